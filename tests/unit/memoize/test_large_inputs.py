@@ -371,7 +371,7 @@ def test_values_that_recur_within_others_have_the_key_of_their_copies() -> None:
 
 
 def test_settings_that_rows_share_are_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    shared = Counter(range(columns.MAX_INNER_CELLS + 1))
+    shared = Counter(range(columns.MAX_INNER_LENGTH_PER_ROW + 1))
     text = "a" * (columns.SLICE_CHARS + 1)
     read = counted(monkeypatch, states, "_attributes")
     hashed = counted(monkeypatch, columns, "digest_of_text")
@@ -382,7 +382,7 @@ def test_settings_that_rows_share_are_read_once(monkeypatch: pytest.MonkeyPatch)
 def test_a_long_text_that_rows_share_is_not_hashed_for_each(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    text = "a" * (columns.MAX_CELL_CHARS + 1)
+    text = "a" * (columns.MAX_AVERAGE_CHARS + 1)
     hashed: list[Any] = []
     monkeypatch.setattr(columns, "digest_of", lambda value: hashed.append(value) or b"")
     monkeypatch.setattr(digests, "_digests", Recent(1))
@@ -392,7 +392,7 @@ def test_a_long_text_that_rows_share_is_not_hashed_for_each(
 
 @pytest.mark.slow
 def test_cycles_and_large_shared_parts_are_not_spelled_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    shared = list(range(100 * columns.MAX_CELLS))
+    shared = list(range(100 * columns.MAX_COLUMN_LENGTH_PER_ROW))
     rows = [{"shared": shared} for _ in range(columns.BATCH_ROWS)]
     for number, row in enumerate(rows):
         row |= {"all": rows, "left": rows[number - 1], "right": rows[number - 2]}

@@ -248,7 +248,7 @@ def test_what_a_call_loads_counts_only_once_something_else_replaces_it(project: 
 
 
 def test_what_lies_too_deep_counts_if_other_code_assigns_it(project: Project) -> None:
-    depth = summaries.MAX_LEVELS + 1
+    depth = summaries.MAX_DEPTH + 1
     keys = set()
     for n in (1, 2):
         top = f"import big\nbig.config.RATE = {'[' * depth}{n}{']' * depth}"

@@ -535,7 +535,7 @@ class Catalog:
         record_keys = [key for key in catalog_keys if key.startswith(records_prefix)]
 
         # A record outlives its result, so not all records describe a stored result.
-        all_records = yield from read_stand_ins(catalog_keys)
+        all_records = yield from read_synthetic_records(catalog_keys)
         stored_records: list[StoredRecord] = []
         for batch in in_batches(record_keys):
             records = yield from read_records(batch)
@@ -804,7 +804,7 @@ def _parse_record(encoded_key: bytes, data: bytes | None) -> Record | None:
     return record if encoded_key == expected_key else None
 
 
-def parse_stand_in(encoded_key: bytes, data: bytes | None) -> Record | None:
+def parse_synthetic_record(encoded_key: bytes, data: bytes | None) -> Record | None:
     """Make up a record that stands for all results of a code version that have no records.
 
     Such results come from batched functions, and the version's entry describes them. Return None if
@@ -906,11 +906,11 @@ def read_records(encoded_keys: Sequence[bytes]) -> Procedure[list[Record]]:
     return [record for record in records.values() if record is not None]
 
 
-def read_stand_ins(catalog_keys: Iterable[bytes]) -> Procedure[list[Record]]:
+def read_synthetic_records(catalog_keys: Iterable[bytes]) -> Procedure[list[Record]]:
     """Return a made-up record for each code version under these keys that has unrecorded rows."""
     version_keys = [key for key in catalog_keys if is_key_of_code_version(key)]
-    stand_ins = yield from read_entries(version_keys, parse_stand_in)
-    return [record for record in stand_ins.values() if record is not None]
+    records = yield from read_entries(version_keys, parse_synthetic_record)
+    return [record for record in records.values() if record is not None]
 
 
 def in_batches(items: Sequence[T]) -> Iterator[Sequence[T]]:

@@ -142,8 +142,8 @@ class ListedFunction:
         version_keys = _keys_starting_with(self._versions_prefix, catalog_keys)
         known_versions = self._default_key_versions
         unknown_keys = [key for key in version_keys if version_of_entry(key) not in known_versions]
-        for stand_in in (yield from catalog.read_stand_ins(unknown_keys)):
-            self._remember_stand_in(stand_in)
+        for synthetic_record in (yield from catalog.read_synthetic_records(unknown_keys)):
+            self._remember_synthetic_record(synthetic_record)
 
         # If those records were deleted or damaged, go on until one of the others has the name.
         for batch in in_batches(catalog_keys):
@@ -266,13 +266,13 @@ class ListedFunction:
             self._remember_record(record)
         return records
 
-    def _remember_stand_in(self, stand_in: Record) -> None:
+    def _remember_synthetic_record(self, synthetic_record: Record) -> None:
         """Note a code version of a batched function, whose results must be found by their keys."""
-        self._learn_name(stand_in)
-        self._seen_versions.add(stand_in.version)
-        self._default_key_versions.add(stand_in.version)
-        self._batched_versions.add(stand_in.version)
-        self._newest_records.setdefault(stand_in.version, stand_in)
+        self._learn_name(synthetic_record)
+        self._seen_versions.add(synthetic_record.version)
+        self._default_key_versions.add(synthetic_record.version)
+        self._batched_versions.add(synthetic_record.version)
+        self._newest_records.setdefault(synthetic_record.version, synthetic_record)
 
     def _remember_record(self, record: Record) -> None:
         """Take the function's name from a record, and note what it shows about its code version."""

@@ -19,7 +19,7 @@ from tiercluster.operations.operations import DeleteOp
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import CATALOG
 
-from .catalog import api_for, code_version_in, parse_count, parse_stand_in, read_entries
+from .catalog import api_for, code_version_in, parse_count, parse_synthetic_record, read_entries
 from .entry_keys import catalog_keys_for, is_key_of_code_version, version_of_entry
 from .records import unverified_stored_at
 from .versions import python_release_of
@@ -139,8 +139,8 @@ def _version_in_key(encoded_key: bytes) -> str | None:
 def _parse_time_of_use(encoded_key: bytes, data: bytes | None) -> float:
     """Return the Unix time of the last hit or of a write that an entry shows; 0 if none."""
     if is_key_of_code_version(encoded_key):
-        stand_in = parse_stand_in(encoded_key, data)
-        return 0.0 if stand_in is None else stand_in.stored_at
+        synthetic_record = parse_synthetic_record(encoded_key, data)
+        return 0.0 if synthetic_record is None else synthetic_record.stored_at
 
     last_hit_us = parse_count(encoded_key, data)
     return last_hit_us / 1e6 if last_hit_us else unverified_stored_at(data)

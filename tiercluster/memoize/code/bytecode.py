@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 from blake3 import blake3
 
 MAX_CODES: Final = 4096  # code objects whose analysis is cached
-ITEM: Final = "[]"  # a subscript in the path of a `Use`
+SUBSCRIPT: Final = "[]"  # a subscript in the path of a `Use`
 PARAMETER: Final = "\x01"  # precedes a parameter's name in a field of an f-string template
 
 _HASHED_FLAGS = (
@@ -58,8 +58,9 @@ class Access(Enum):
 
     READ = auto()
     WRITE = auto()  # ``x.a = 1``, ``x[k] += 1``, ``x += 1``: the old value goes nowhere else
-    LOG = auto()  # ``open(x, "a")``, ``x.open("a")``
-    COLLECT = auto()  # ``[x, y]``, ``{"a": x}``: a read, after which a function may never be called
+    APPEND_TO_FILE = auto()  # ``open(x, "a")``, ``x.open("a")``
+    # ``[x, y]``, ``{"a": x}``: a read, after which a function may never be called.
+    PUT_IN_CONTAINER = auto()
 
 
 class Lookup(Enum):
@@ -75,26 +76,27 @@ class Selector(NamedTuple):
 
     Attributes:
         key: The attribute's name, or the key that is looked up.
-        is_variable: The ``key`` is instead the name of a parameter or closure variable that holds
-            the key, and that the code never assigns.
+        key_is_variable: The ``key`` is instead the name of a parameter or closure variable that
+            holds the key, and that the code never assigns.
     """
 
     lookup: Lookup
     key: Any
-    is_variable: bool = False
+    key_is_variable: bool = False
 
 
-Route = tuple[Selector, ...]
+LookupChain = tuple[Selector, ...]
 
 
 class Use(NamedTuple):
     """One use of a variable, such as ``config.DATA / "sales.csv"``.
 
     Attributes:
-        path: The attributes and subscripts (`ITEM`) that follow the name.
-        joined: The literal strings that are then appended with ``/``.
-        target: For a write, the attribute or `ITEM` that is assigned, which follows the path.
-        route: The start of the path, with its keys, as far as those are known before the code runs.
+        path: The attributes and subscripts (`SUBSCRIPT`) that follow the name.
+        joined_segments: The literal strings that are then appended with ``/``.
+        target: For a write, the attribute or `SUBSCRIPT` that is assigned, which follows the path.
+        lookup_chain: The start of the path, with its keys, as far as those are known before the
+            code runs.
         context_methods: The methods that a ``with`` statement calls on the variable itself.
     """
 
@@ -102,9 +104,9 @@ class Use(NamedTuple):
     is_global: bool
     path: tuple[str, ...] = ()
     access: Access = Access.READ
-    joined: tuple[str, ...] = ()
+    joined_segments: tuple[str, ...] = ()
     target: str = ""
-    route: Route = ()
+    lookup_chain: LookupChain = ()
     context_methods: tuple[str, ...] = ()
 
     @property
@@ -117,21 +119,25 @@ class Use(NamedTuple):
 
         In ``config.rates[year]``, the key is known only if ``year`` is among ``variables``.
         """
-        for index, selector in enumerate(self.route):
-            if selector.is_variable and selector.key not in variables:
-                return self._replace(route=self.route[:index])
+        for index, selector in enumerate(self.lookup_chain):
+            if selector.key_is_variable and selector.key not in variables:
+                return self._replace(lookup_chain=self.lookup_chain[:index])
         return self
 
     def inside_module(self) -> Use:
         """Turn a use of ``module.x.y`` into the use of ``x.y`` inside that module."""
-        starts_with_attribute = self.route and self.route[0].lookup is Lookup.ATTRIBUTE
-        route = self.route[1:] if starts_with_attribute else ()
-        return self._replace(name=self.path[0], path=self.path[1:], route=route)
+        starts_with_attribute = (
+            self.lookup_chain and self.lookup_chain[0].lookup is Lookup.ATTRIBUTE
+        )
+        lookup_chain = self.lookup_chain[1:] if starts_with_attribute else ()
+        return self._replace(name=self.path[0], path=self.path[1:], lookup_chain=lookup_chain)
 
     def with_prefix(self, attributes: tuple[str, ...]) -> Use:
         """Return a copy with these attributes after the variable: ``x.y`` becomes ``x.a.y``."""
         selectors = tuple(Selector(Lookup.ATTRIBUTE, name) for name in attributes)
-        return self._replace(path=attributes + self.path, route=selectors + self.route)
+        return self._replace(
+            path=attributes + self.path, lookup_chain=selectors + self.lookup_chain
+        )
 
 
 class Import(NamedTuple):
@@ -166,11 +172,12 @@ class CodeAnalysis(NamedTuple):
     Attributes:
         digest: The hash of its instructions and signature, without docstrings and positions.
         assigned: The globals, closure variables and attributes that it assigns.
-        rebound: The closure variables among those.
+        assigned_closure_variables: The closure variables among those.
         incremented: The attributes that it changes with an operator such as ``+=``.
         names_read: The attributes and globals that it reads.
         strings: Its literal strings, and its f-strings as templates (see `_template_piece`).
-        mentioned: The attributes that it reads, and its strings, which may name more.
+        possible_attribute_names: The attributes that it reads, and its strings, which may name
+            more.
         events: Its uses and imports in their order, without those of nested code.
         size: The number of its instructions.
     """
@@ -179,11 +186,11 @@ class CodeAnalysis(NamedTuple):
     uses: tuple[Use, ...]
     imports: tuple[Import, ...]
     assigned: frozenset[str]
-    rebound: frozenset[str]
+    assigned_closure_variables: frozenset[str]
     incremented: frozenset[str]
     names_read: frozenset[str]
     strings: frozenset[str]
-    mentioned: frozenset[str]
+    possible_attribute_names: frozenset[str]
     events: tuple[Event, ...]
     size: int
 
@@ -254,7 +261,9 @@ def analyze(code: CodeType) -> CodeAnalysis:
         if type(instruction.argument) is CodeType:
             analysis = _include_nested_code(analysis, instruction.argument)
 
-    modified_variables = _arguments_of(instructions, _STORES + _DELETES) | analysis.rebound
+    modified_variables = (
+        _arguments_of(instructions, _STORES + _DELETES) | analysis.assigned_closure_variables
+    )
     unmodified_inputs = {*parameters_of(code), *code.co_freevars} - modified_variables
     uses = _drop_unreliable_lookups(analysis.uses, unmodified_inputs)
     return analysis._replace(uses=uses)
@@ -265,13 +274,13 @@ def _drop_unreliable_lookups(
 ) -> tuple[Use, ...]:
     """Return the distinct uses, with only those lookups that can be predicted before a call.
 
-    The ``route`` of a use such as ``rates[year]`` says that only one item of ``rates`` is read.
-    Which item that is can be predicted only if ``year`` is one of the ``unmodified_inputs``: the
-    parameters and closure variables that the code never assigns.
+    The ``lookup_chain`` of a use such as ``rates[year]`` says that only one item of ``rates`` is
+    read. Which item that is can be predicted only if ``year`` is one of the ``unmodified_inputs``:
+    the parameters and closure variables that the code never assigns.
     """
     # Through ``locals()`` or ``vars()``, the code can read any part of a variable.
     if any(use.is_global and use.name in _FRAME_READERS for use in uses):
-        uses = [use._replace(route=()) for use in uses]
+        uses = [use._replace(lookup_chain=()) for use in uses]
 
     distinct_uses = dict.fromkeys(use.with_known_keys(unmodified_inputs) for use in uses)
     return tuple(distinct_uses)
@@ -300,11 +309,11 @@ def _analyze_own_instructions(code: CodeType, instructions: Sequence[Instruction
         uses=uses,
         imports=imports,
         assigned=assigned_nonlocals,
-        rebound=assigned_closure_variables,
+        assigned_closure_variables=assigned_closure_variables,
         incremented=frozenset(attributes_incremented),
         names_read=frozenset(names_read),
         strings=strings,
-        mentioned=possible_attribute_names,
+        possible_attribute_names=possible_attribute_names,
         events=events,
         size=len(instructions),
     )
@@ -344,11 +353,12 @@ def _include_nested_code(outer: CodeAnalysis, nested_code: CodeType) -> CodeAnal
         uses=outer.uses + inner_uses,
         imports=outer.imports + inner.imports,
         assigned=outer.assigned | inner.assigned,
-        rebound=outer.rebound | inner.rebound,
+        assigned_closure_variables=outer.assigned_closure_variables
+        | inner.assigned_closure_variables,
         incremented=outer.incremented | inner.incremented,
         names_read=outer.names_read | inner.names_read,
         strings=outer.strings | inner_strings,
-        mentioned=outer.mentioned | inner.mentioned,
+        possible_attribute_names=outer.possible_attribute_names | inner.possible_attribute_names,
         size=outer.size + inner.size,
     )
 
@@ -539,7 +549,7 @@ def _normalize_instruction(
         yield Instruction(name, raw.argval, effect=None, offset=raw.offset)
     elif name in ("BINARY_OP", "BINARY_SUBSCR"):
         # Treat ``x[key]`` as an operator like ``+``, as Python itself does since 3.14.
-        operator = raw.argrepr or ITEM
+        operator = raw.argrepr or SUBSCRIPT
         yield Instruction("BINARY_OP", operator, effect, raw.offset)
     else:
         yield Instruction(name, _resolve_argument(code, raw), effect, raw.offset)
@@ -800,9 +810,9 @@ def trace_use(instructions: Sequence[Instruction], load_index: int) -> Use:
         is_global=load.name in _GLOBAL_LOADS,
         path=tuple(tracer.path),
         access=tracer.access,
-        joined=tuple(tracer.path_segments),
+        joined_segments=tuple(tracer.path_segments),
         target=tracer.target,
-        route=tuple(_parse_selectors(instructions, load_index + 1)),
+        lookup_chain=tuple(_parse_selectors(instructions, load_index + 1)),
         context_methods=_context_methods(instructions[load_index + 1 : load_index + 3]),
     )
 
@@ -833,7 +843,7 @@ class _ValueTracer:
             return True
 
         if self._is_opened_for_appending(previous, current, following):
-            self.access = Access.LOG
+            self.access = Access.APPEND_TO_FILE
             return False
 
         target = self._find_write_target(current, following)
@@ -843,7 +853,7 @@ class _ValueTracer:
             return False
 
         if self._is_put_into_container(current):
-            self.access = Access.COLLECT
+            self.access = Access.PUT_IN_CONTAINER
             return False
 
         return self._skip_unrelated(current)
@@ -873,8 +883,10 @@ class _ValueTracer:
 
         operator = current.argument
         right_operand_is_text = previous.name == "LOAD_CONST" and type(previous.argument) is str
-        if operator == ITEM:  # `ITEM` is "[]", both as an operator and as a step in a path
-            self.path.append(ITEM)
+        if (
+            operator == SUBSCRIPT
+        ):  # `SUBSCRIPT` is "[]", both as an operator and as a step in a path
+            self.path.append(SUBSCRIPT)
         elif operator == "/" and right_operand_is_text:
             self.path_segments.append(previous.argument)
         else:
@@ -898,7 +910,7 @@ class _ValueTracer:
     def _find_write_target(self, current: Instruction, following: Instruction) -> str | None:
         """Return which part of the value ``current`` writes to, or None if it is not a write.
 
-        The result is "name" for ``value.name = 1``, `ITEM` for ``value[key] = 1``, and "" for
+        The result is "name" for ``value.name = 1``, `SUBSCRIPT` for ``value[key] = 1``, and "" for
         ``value += 1``.
         """
         # 0 means that the value is on top of the stack, and 1 that a key or operand lies above it.
@@ -908,9 +920,9 @@ class _ValueTracer:
             case 0, "COPY" if _begins_augmented_assignment(current, following):  # value.name += ...
                 return str(following.argument)
             case 1, "STORE_SUBSCR":  # value[key] = ...
-                return ITEM
+                return SUBSCRIPT
             case 1, "COPY" if current.argument == 2 and following.matches("COPY", 2):
-                return ITEM  # value[key] += ...
+                return SUBSCRIPT  # value[key] += ...
             case 1, "BINARY_OP" if self._stores_same_variable(following):  # value += ...
                 return ""
         return None
@@ -991,7 +1003,7 @@ def _keyed_selector(lookup: Lookup, load_key: tuple[str, Any]) -> Selector | Non
         case "LOAD_CONST", constant:
             return Selector(lookup, constant)
         case "LOAD_FAST" | "LOAD_DEREF", name:
-            return Selector(lookup, name, is_variable=True)
+            return Selector(lookup, name, key_is_variable=True)
     return None
 
 

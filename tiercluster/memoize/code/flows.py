@@ -48,7 +48,7 @@ class _Statement(NamedTuple):
 
 
 @lru_cache(MAX_CODES)
-def self_contained_variables(code: CodeType) -> frozenset[str]:
+def bookkeeping_globals(code: CodeType) -> frozenset[str]:
     """Return the globals that some code changes, and reads only for messages and pauses.
 
     An example is ``calls`` in ``calls += 1; print(calls)``. Such a global cannot affect a result.

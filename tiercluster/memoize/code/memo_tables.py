@@ -15,7 +15,7 @@ from enum import Enum, auto
 from types import CodeType
 from typing import NamedTuple
 
-from .bytecode import ITEM, Instruction, instructions_of
+from .bytecode import SUBSCRIPT, Instruction, instructions_of
 
 _VARIABLE_LOADS = ("LOAD_GLOBAL", "LOAD_DEREF")
 _KEY_PARTS = ("LOAD_FAST", "LOAD_DEREF", "LOAD_CONST", "LOAD_ATTR", "BUILD_TUPLE")
@@ -86,7 +86,7 @@ def _classify_use(instructions: Sequence[Instruction], load_index: int) -> _Dict
         values_added += instructions[index].effect or 0
         index += 1
 
-    if values_added == 1 and instructions[index].matches("BINARY_OP", ITEM):
+    if values_added == 1 and instructions[index].matches("BINARY_OP", SUBSCRIPT):
         return _DictUse(_Action.READ, index)
     if values_added == 1 and instructions[index].name == "STORE_SUBSCR":
         return _DictUse(_Action.STORE, index)

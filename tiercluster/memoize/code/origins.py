@@ -142,10 +142,10 @@ def is_user_code(thing: FunctionType | type | ModuleType) -> bool:
 
     Keys contain a hash of the user's code, but only the names of a library's.
     """
-    kind: type = type(thing)  # `isinstance` would load a lazy module
-    if issubclass(kind, type):
+    cls: type = type(thing)  # `isinstance` would load a lazy module
+    if issubclass(cls, type):
         return _is_user_class(thing)
-    if issubclass(kind, ModuleType):
+    if issubclass(cls, ModuleType):
         return _is_user_module(globals_in(thing))
     if isinstance(thing, FunctionType):
         # Not ``__module__``, which `functools.wraps` overwrites with the wrapped function's.
@@ -158,12 +158,12 @@ def is_user_code(thing: FunctionType | type | ModuleType) -> bool:
 
 
 @lru_cache(MAX_CLASSES)
-def _is_user_class(kind: type) -> bool:
-    if is_from_script(kind):
+def _is_user_class(cls: type) -> bool:
+    if is_from_script(cls):
         return True
-    name = module_of(kind)
+    name = module_of(cls)
     # A class counts as compiled if its module also defines its nearest base that is written in C.
-    is_from_extension_module = module_of(native_base(kind)) == name
+    is_from_extension_module = module_of(native_base(cls)) == name
     # In wrapt's proxy classes, ``__module__`` is a property instead of a string.
     if is_from_extension_module or not isinstance(name, str):
         return False
@@ -426,50 +426,50 @@ def _resolve_leading_parents(path: str, checkout: str) -> str:
 # --- the names of classes -------------------------------------------------------------------------
 
 
-def class_identity(kind: type, may_be_replaced: bool) -> list[str | None]:
+def class_identity(cls: type, may_be_replaced: bool) -> list[str | None]:
     """Return the names that identify a class in any process: its module, its name and its script.
 
     Args:
-        kind: The class.
+        cls: The class.
         may_be_replaced: Accept a class whose name now belongs to a newer one, as after a reload.
 
     Raises:
         TypeError: The class cannot be looked up by its name.
     """
-    if native_base(kind) is kind:  # implemented in C
-        return [kind.__module__, kind.__qualname__]
+    if native_base(cls) is cls:  # implemented in C
+        return [cls.__module__, cls.__qualname__]
 
     # A worker process gets a pickled copy of a script's class, which carries the original's names.
-    original_names = register_if_copied(kind) if is_from_script(kind) else None
+    original_names = register_if_copied(cls) if is_from_script(cls) else None
 
-    if module_of(kind) != SCRIPT:  # the name of its module is unique
+    if module_of(cls) != SCRIPT:  # the name of its module is unique
         if original_names:
             return [original_names[0]]
-        return [_importable_name(kind, may_be_replaced)]
+        return [_importable_name(cls, may_be_replaced)]
 
     # All scripts are called ``__main__``, so the file name has to tell them apart.
     if original_names:
         return list(original_names)
     scope = current_scope.get()
     script_name = _script_file_name(scope.script if scope else None)
-    return [_importable_name(kind, may_be_replaced), script_name]
+    return [_importable_name(cls, may_be_replaced), script_name]
 
 
-def _importable_name(kind: type, may_be_replaced: bool) -> str:
+def _importable_name(cls: type, may_be_replaced: bool) -> str:
     """Return the name by which a class can be looked up, as ``module:qualname``.
 
     Args:
-        kind: The class.
+        cls: The class.
         may_be_replaced: Accept a class of the user's whose name now belongs to a newer class, after
             a reload or the rerun of a notebook cell.
     """
-    name = f"{module_of(kind)}:{kind.__qualname__}"
+    name = f"{module_of(cls)}:{cls.__qualname__}"
     current_class = class_named(name)
-    if current_class is kind:
+    if current_class is cls:
         return name
-    if may_be_replaced and current_class is not None and is_user_code(kind):
+    if may_be_replaced and current_class is not None and is_user_code(cls):
         return name
-    return name_of(kind)  # this raises TypeError if the class has no other name either
+    return name_of(cls)  # this raises TypeError if the class has no other name either
 
 
 def _script_file_name(script_globals: Mapping[str, Any] | None = None) -> str | None:
@@ -499,12 +499,12 @@ def label_script_classes(container: Any = None, prefix: str = "") -> None:
             label_script_classes(value, prefix=f"{value.__qualname__}.")
 
 
-def label_script_class(kind: type) -> None:
+def label_script_class(cls: type) -> None:
     """Store a class's name and its script's name in an attribute of the class.
 
     Pickled copies keep the attribute, so worker processes derive the same cache keys as the script.
     The script must define the class, now or in a moment, under the class's own name.
     """
-    if not vars(kind).get("_is_protocol"):  # a Protocol would require the label of its instances
+    if not vars(cls).get("_is_protocol"):  # a Protocol would require the label of its instances
         with suppress(TypeError):  # not written in Python
-            set_script_origin(kind, _script_file_name())
+            set_script_origin(cls, _script_file_name())

@@ -15,8 +15,8 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 from .bytecode import (
-    ITEM,
     MAX_CODES,
+    SUBSCRIPT,
     Instruction,
     Span,
     indexes_of_f_string_text,
@@ -207,7 +207,7 @@ class _UseClassifier:
         previous, current, following = (self._instructions[index + step] for step in (-1, 0, 1))
         if following.name in _KEY_CONSUMERS or index in self._key_indexes:
             return True
-        if _operation_of(following) == ("BINARY_OP", ITEM):
+        if _operation_of(following) == ("BINARY_OP", SUBSCRIPT):
             return True
         return _operation_of(previous) == ("LOAD_ATTR", "get") and current.name == "LOAD_CONST"
 

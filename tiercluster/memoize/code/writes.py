@@ -15,11 +15,11 @@ from functools import lru_cache
 from types import CodeType
 from typing import Final, NamedTuple
 
-from .bytecode import ITEM, MAX_CODES, Access, Use, analyze, statements_of
+from .bytecode import MAX_CODES, SUBSCRIPT, Access, Use, analyze, statements_of
 
 # Methods of containers that change them. The first kind reveals nothing about their contents.
-RECORDERS: Final = ("append", "appendleft", "extend", "add", "update", "clear")
-FILLERS: Final = (*RECORDERS, "setdefault")
+WRITE_ONLY_METHODS: Final = ("append", "appendleft", "extend", "add", "update", "clear")
+MUTATING_METHODS: Final = (*WRITE_ONLY_METHODS, "setdefault")
 _ATTRIBUTE_CHECKS = ("hasattr", "getattr")
 
 
@@ -134,10 +134,10 @@ def _written_name(use: Use) -> str | None:
     """
     if use.access is Access.WRITE:
         path = use.full_path
-    elif use.path and use.path[-1] in FILLERS:
+    elif use.path and use.path[-1] in MUTATING_METHODS:
         path = use.path[:-1]
     else:
         return None
 
-    attributes = [name for name in path if name != ITEM]
+    attributes = [name for name in path if name != SUBSCRIPT]
     return attributes[-1] if attributes else use.name

@@ -51,13 +51,13 @@ BOOKKEEPING: Final[Mapping[str, tuple[str, ...]]] = {
 COLLECTING_HOOKS: Final = ("transformers.utils.output_capturing",)
 
 
-def class_and_base_names(kind: type) -> list[str]:
+def class_and_base_names(cls: type) -> list[str]:
     """Return ``package.Class`` for a class and each of its bases, nearest first."""
-    return [f"{package_of(base)}.{base.__name__}" for base in kind.__mro__]
+    return [f"{package_of(base)}.{base.__name__}" for base in cls.__mro__]
 
 
-def is_bookkeeping(kind: type, name: str) -> bool:
+def is_bookkeeping(cls: type, name: str) -> bool:
     """Return whether `BOOKKEEPING` lists an attribute for a class."""
-    packages = [package_of(base) for base in kind.__mro__]
-    owners = class_and_base_names(kind) + packages
+    packages = [package_of(base) for base in cls.__mro__]
+    owners = class_and_base_names(cls) + packages
     return any(name in BOOKKEEPING.get(owner, ()) for owner in owners)

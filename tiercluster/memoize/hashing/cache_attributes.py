@@ -18,7 +18,14 @@ from functools import cached_property, lru_cache
 from types import CodeType, FunctionType
 from typing import Any, Final
 
-from tiercluster.memoize.code.bytecode import ITEM, Access, Event, Use, analyze, instructions_of
+from tiercluster.memoize.code.bytecode import (
+    SUBSCRIPT,
+    Access,
+    Event,
+    Use,
+    analyze,
+    instructions_of,
+)
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.code.writes import Write, checks_before_writing, writes_in
 from tiercluster.values.classes import MAX_CLASSES, package_of
@@ -36,7 +43,7 @@ _MUTATING_METHOD = re.compile(
 )
 
 
-class Role(Enum):
+class AttributeRole(Enum):
     """The purpose of an attribute: ordinary state, or some kind of cache."""
 
     STATE = auto()
@@ -44,7 +51,8 @@ class Role(Enum):
     LAZY_VALUE = auto()  # ``if self._model is None: self._model = load()``
     MEMO = auto()  # ``if key not in self._found: self._found[key] = ...``, or named like a cache
     METADATA = auto()  # what a library adds to a finished object, such as the time of its last use
-    SCRATCH = auto()  # a cached hash, a library's `bookkeeping`, or what ``__exit__`` will restore
+    # A cached hash, a library's `bookkeeping`, or what ``__exit__`` will restore.
+    IRRELEVANT = auto()
 
 
 class _WriteKind(Enum):
@@ -70,111 +78,111 @@ _POSSIBLE_MUTATIONS = frozenset((_WriteKind.UNCHECKED_LOAD, _WriteKind.MUTATE))
 
 
 @lru_cache(MAX_CLASSES)
-def cache_roles(kind: type, names: tuple[str, ...]) -> Mapping[str, Role]:
+def cache_roles(cls: type, names: tuple[str, ...]) -> Mapping[str, AttributeRole]:
     """Classify the attributes of an object, and return those that are not ordinary state.
 
     Args:
-        kind: The object's class.
+        cls: The object's class.
         names: The names of the object's attributes.
     """
-    roles = {name: _guess_role(kind, name) for name in names if type(name) is str and name}
-    return {name: role for name, role in roles.items() if role is not Role.STATE}
+    roles = {name: _guess_role(cls, name) for name in names if type(name) is str and name}
+    return {name: role for name, role in roles.items() if role is not AttributeRole.STATE}
 
 
-def _guess_role(kind: type, name: str) -> Role:
+def _guess_role(cls: type, name: str) -> AttributeRole:
     """Decide from a class's code whether an attribute is ordinary state or a kind of cache."""
-    class_member = inspect.getattr_static(kind, name, None)
+    class_member = inspect.getattr_static(cls, name, None)
     if _is_cached_property(class_member):
         # If a method also assigns the attribute, it holds more than the property's result.
-        is_overwritten = bool(_write_kinds(kind, name) & _POSSIBLE_MUTATIONS)
-        return Role.STATE if is_overwritten else Role.CACHED_PROPERTY
+        is_overwritten = bool(_write_kinds(cls, name) & _POSSIBLE_MUTATIONS)
+        return AttributeRole.STATE if is_overwritten else AttributeRole.CACHED_PROPERTY
 
-    if _is_scratch(kind, name):
-        return Role.SCRATCH
+    if _is_irrelevant(cls, name):
+        return AttributeRole.IRRELEVANT
     if _CACHE_NAME.search(name):
-        return Role.MEMO
-    if is_user_code(kind) and _is_loaded_by_each_reader(kind, name):
-        return Role.LAZY_VALUE
+        return AttributeRole.MEMO
+    if is_user_code(cls) and _is_loaded_by_each_reader(cls, name):
+        return AttributeRole.LAZY_VALUE
 
     # The program may read a public attribute directly, without the method that would fill it.
     if not name.startswith("_"):
-        return Role.STATE
-    return _guess_role_of_private(kind, name)
+        return AttributeRole.STATE
+    return _guess_role_of_private(cls, name)
 
 
-def _guess_role_of_private(kind: type, name: str) -> Role:
+def _guess_role_of_private(cls: type, name: str) -> AttributeRole:
     """Classify a private attribute by the ways in which the methods of its class write to it."""
     # Both caches and ordinary state get reset to None, so such writes tell nothing.
-    writes = _write_kinds(kind, name) - {_WriteKind.RESET}
+    writes = _write_kinds(cls, name) - {_WriteKind.RESET}
 
     is_only_loaded_lazily = writes == {_WriteKind.LAZY_LOAD}
-    if is_only_loaded_lazily or _is_behind_cython_property(kind, name):
-        return Role.LAZY_VALUE
+    if is_only_loaded_lazily or _is_behind_cython_property(cls, name):
+        return AttributeRole.LAZY_VALUE
 
     may_be_mutated = bool(writes & _POSSIBLE_MUTATIONS)
     if writes and not may_be_mutated:  # each write only stores something that was missing
-        return Role.MEMO
+        return AttributeRole.MEMO
 
-    if not is_user_code(kind) and _is_added_after_construction(kind, name):
-        return Role.METADATA
-    return Role.STATE
+    if not is_user_code(cls) and _is_added_after_construction(cls, name):
+        return AttributeRole.METADATA
+    return AttributeRole.STATE
 
 
-def refine_role(kind: type, name: str, guess: Role, value: Any) -> Role:
+def refine_role(cls: type, name: str, guess: AttributeRole, value: Any) -> AttributeRole:
     """Correct the guessed role of an attribute if its present value contradicts the guess.
 
     Args:
-        kind: The class that has the attribute.
+        cls: The class that has the attribute.
         name: The attribute's name.
         guess: The role that the code of the class suggests: ordinary state, or a kind of cache.
         value: The attribute's value.
     """
     value_type: type = type(value)
     match guess:
-        case Role.LAZY_VALUE:
+        case AttributeRole.LAZY_VALUE:
             # Unlike a loaded model, plain data in a public attribute is often a result that the
             # caller goes on to read.
             if value is not None and not name.startswith("_") and _is_plain_data(value_type):
-                return Role.STATE
+                return AttributeRole.STATE
             if value is False:  # a flag such as ``_is_loaded``, which loading will overwrite
-                return Role.METADATA
-        case Role.METADATA:
+                return AttributeRole.METADATA
+        case AttributeRole.METADATA:
             if value_type not in (bool, int, float):  # more than a flag, counter or timestamp
-                return Role.STATE
-        case Role.CACHED_PROPERTY:
+                return AttributeRole.STATE
+        case AttributeRole.CACHED_PROPERTY:
             # If the value comes from the same library as its owner, it is only a view or an
             # accessor, like ``df.plot``, and has no data of its own.
-            if not is_user_code(value_type) and _has_base_in(kind, package_of(value_type)):
-                return Role.SCRATCH
-        case Role.MEMO:
+            if not is_user_code(value_type) and _has_base_in(cls, package_of(value_type)):
+                return AttributeRole.IRRELEVANT
+        case AttributeRole.MEMO:
             if "Cache" in value_type.__name__:  # such as an LRUCache, which even reads change
-                return Role.METADATA
+                return AttributeRole.METADATA
     return guess
 
 
-def _is_plain_data(kind: type) -> bool:
+def _is_plain_data(cls: type) -> bool:
     """Return whether a class is from the standard library, an array or table, or a dataclass."""
-    is_standard = package_of(kind) in sys.stdlib_module_names
-    return is_standard or bool(library_name(kind)) or is_dataclass(kind)
+    is_standard = package_of(cls) in sys.stdlib_module_names
+    return is_standard or bool(library_name(cls)) or is_dataclass(cls)
 
 
-def _has_base_in(kind: type, package: str) -> bool:
-    return package != "builtins" and any(package_of(base) == package for base in kind.__mro__)
+def _has_base_in(cls: type, package: str) -> bool:
+    return package != "builtins" and any(package_of(base) == package for base in cls.__mro__)
 
 
-def is_written(kind: type, name: str) -> bool:
+def is_written(cls: type, name: str) -> bool:
     """Return whether any method other than a constructor writes to this attribute."""
-    return bool(_write_kinds(kind, name))
+    return bool(_write_kinds(cls, name))
 
 
 @lru_cache(MAX_CLASSES)
-def names_in_library(kind: type) -> frozenset[str]:
+def names_in_library(cls: type) -> frozenset[str]:
     """Return all names that are defined or mentioned in a class and its bases, except the user's.
 
     An attribute with any other name must have been set by the application.
     """
     names: set[str] = set()
-    for base in kind.__mro__:
+    for base in cls.__mro__:
         if is_user_code(base):
             continue
         names.update(vars(base))
@@ -190,46 +198,48 @@ def _is_cached_property(member: Any) -> bool:
 
     Only a descriptor without ``__set__`` can be shadowed by such an attribute.
     """
-    kind: type = type(member)
-    if kind.__name__ == cached_property.__name__:
+    cls: type = type(member)
+    if cls.__name__ == cached_property.__name__:
         return True
 
-    is_non_data_descriptor = hasattr(kind, "__get__") and not hasattr(kind, "__set__")
-    is_method = callable(member) or issubclass(kind, classmethod)
+    is_non_data_descriptor = hasattr(cls, "__get__") and not hasattr(cls, "__set__")
+    is_method = callable(member) or issubclass(cls, classmethod)
     return is_non_data_descriptor and not is_method
 
 
-def _is_behind_cython_property(kind: type, name: str) -> bool:
+def _is_behind_cython_property(cls: type, name: str) -> bool:
     """Return whether the attribute ``_x`` belongs to a read-only Cython property ``x``.
 
     Compiled code cannot be analyzed, but such an attribute usually caches the property's result.
     """
-    public_member = inspect.getattr_static(kind, name.removeprefix("_"), None)
+    public_member = inspect.getattr_static(cls, name.removeprefix("_"), None)
     if type(public_member) is not property or public_member.fset is not None:
         return False
     return type(public_member.fget).__name__ == "cython_function_or_method"
 
 
-def _is_scratch(kind: type, name: str) -> bool:
+def _is_irrelevant(cls: type, name: str) -> bool:
     """Return whether an attribute never affects results, and so need not be hashed at all."""
-    if is_bookkeeping(kind, name):
+    if is_bookkeeping(cls, name):
         # The library only keeps statistics there, but the user's subclass may rely on them.
-        return not any(name in analyze(method).mentioned for method in _user_methods(kind))
+        return not any(
+            name in analyze(method).possible_attribute_names for method in _user_methods(cls)
+        )
 
-    if _is_assigned_in(kind, "__hash__", name):
+    if _is_assigned_in(cls, "__hash__", name):
         return True  # a cached hash differs among processes
 
     # A library's ``__enter__`` often saves a previous setting for ``__exit__`` to restore. Such an
     # attribute starts out empty; if the constructor gives it a value, it is real state.
-    if not is_user_code(kind) and _is_assigned_in(kind, "__enter__", name):
-        constructors = [code for code in _methods_using(kind, name) if code.co_name == "__init__"]
+    if not is_user_code(cls) and _is_assigned_in(cls, "__enter__", name):
+        constructors = [code for code in _methods_using(cls, name) if code.co_name == "__init__"]
         return all(_assigns_only_empty(constructor, name) for constructor in constructors)
     return False
 
 
-def _is_assigned_in(kind: type, method_name: str, attribute: str) -> bool:
+def _is_assigned_in(cls: type, method_name: str, attribute: str) -> bool:
     """Return whether a method of this name, in the class or any base, assigns an attribute."""
-    for base in kind.__mro__:
+    for base in cls.__mro__:
         method = vars(base).get(method_name)
         if type(method) is FunctionType:
             code = method.__code__
@@ -239,17 +249,17 @@ def _is_assigned_in(kind: type, method_name: str, attribute: str) -> bool:
     return False
 
 
-def _is_added_after_construction(kind: type, name: str) -> bool:
+def _is_added_after_construction(cls: type, name: str) -> bool:
     """Return whether an attribute looks like a note that a library adds to a finished object.
 
     The class does not declare such an attribute, ``__init__`` does not mention it, and no method
     copies a local variable into it. An example is ``self._last_used = time.time()``.
     """
-    is_declared = any(name in vars(base) for base in kind.__mro__)
+    is_declared = any(name in vars(base) for base in cls.__mro__)
     if is_declared:
         return False
 
-    for method in _methods_using(kind, name):
+    for method in _methods_using(cls, name):
         if method.co_name == "__init__":
             return False
         if _Source.LOCAL_VARIABLE in _assignment_sources(method, name):
@@ -257,18 +267,18 @@ def _is_added_after_construction(kind: type, name: str) -> bool:
     return True
 
 
-def _is_loaded_by_each_reader(kind: type, name: str) -> bool:
+def _is_loaded_by_each_reader(cls: type, name: str) -> bool:
     """Return whether each public method that needs an attribute first loads it if it is missing.
 
     Only then is it harmless that a cache hit skips the load. A counterexample is a model that
     ``fit`` assigns, and that ``predict`` expects to find.
     """
-    methods = [code for code in _user_methods(kind) if code.co_name not in _CONSTRUCTORS]
+    methods = [code for code in _user_methods(cls) if code.co_name not in _CONSTRUCTORS]
     loaders, readers = _find_loaders_and_readers(methods, name)
     if not loaders:
         return False
 
-    other_writes = _write_kinds(kind, name) - _LOADS - {_WriteKind.RESET}
+    other_writes = _write_kinds(cls, name) - _LOADS - {_WriteKind.RESET}
     if other_writes:
         return False  # some method changes the attribute in another way, so it is real state
 
@@ -329,36 +339,36 @@ def _uses_attribute(code: CodeType, name: str) -> bool:
 
 
 @lru_cache(MAX_CLASSES)
-def _methods_defined_in(kind: type) -> Sequence[CodeType]:
+def _methods_defined_in(cls: type) -> Sequence[CodeType]:
     """Return the code of the methods that a class defines itself, without inherited ones."""
-    members = list(vars(kind).values())
+    members = list(vars(cls).values())
     return [code for member in members for code in _code_objects_in(member, MAX_WRAPPERS)]
 
 
-def _user_methods(kind: type) -> list[CodeType]:
+def _user_methods(cls: type) -> list[CodeType]:
     """Return the code of the methods that the user has written, in a class and its bases."""
-    user_classes = [base for base in kind.__mro__ if is_user_code(base)]
+    user_classes = [base for base in cls.__mro__ if is_user_code(base)]
     return [code for base in user_classes for code in _methods_defined_in(base)]
 
 
-def _methods_using(kind: type, attribute: str) -> list[CodeType]:
+def _methods_using(cls: type, attribute: str) -> list[CodeType]:
     """Return the code of the methods, including inherited ones, that mention an attribute."""
-    methods = [code for base in kind.__mro__ for code in _methods_defined_in(base)]
+    methods = [code for base in cls.__mro__ for code in _methods_defined_in(base)]
     return [code for code in methods if attribute in code.co_names and code.co_argcount]
 
 
 def _code_objects_in(member: Any, max_depth: int) -> Iterator[CodeType]:
     """Yield the code of a class member, looking through properties and decorators."""
-    kind: type = type(member)
-    if kind is FunctionType:
+    cls: type = type(member)
+    if cls is FunctionType:
         yield member.__code__
     if max_depth == 0:
         return
 
-    if issubclass(kind, property):
+    if issubclass(cls, property):
         yield from _code_objects_in(member.fget, max_depth - 1)
         yield from _code_objects_in(member.fset, max_depth - 1)
-    elif hasattr(kind, "__get__") and kind.__dictoffset__:
+    elif hasattr(cls, "__get__") and cls.__dictoffset__:
         # `functools.wraps` sets ``__wrapped__``, and `functools.cached_property` sets ``func``.
         attrs = object.__getattribute__(member, "__dict__")
         yield from _code_objects_in(attrs.get("__wrapped__"), max_depth - 1)
@@ -369,13 +379,13 @@ def _code_objects_in(member: Any, max_depth: int) -> Iterator[CodeType]:
 
 
 @lru_cache(MAX_CLASSES)
-def _write_kinds(kind: type, name: str) -> frozenset[_WriteKind]:
+def _write_kinds(cls: type, name: str) -> frozenset[_WriteKind]:
     """Return the kinds of writes that a class makes to an attribute outside its constructors."""
     write_kinds: set[_WriteKind] = set()
-    for method in _methods_using(kind, name):
+    for method in _methods_using(cls, name):
         if method.co_name in _CONSTRUCTORS:
             continue
-        write_kinds.update(_classify_writes(method, name, is_user_class=is_user_code(kind)))
+        write_kinds.update(_classify_writes(method, name, is_user_class=is_user_code(cls)))
         if _WriteKind.MUTATE in write_kinds:
             break  # that settles the matter, and each method takes a millisecond to analyze
     return frozenset(write_kinds)
@@ -403,11 +413,11 @@ def _classify_writes(method: CodeType, name: str, is_user_class: bool) -> Iterat
         if len(path) == 1:  # ``self._model = ...``
             is_after_check = _follows_check(method, events[index])
             yield _classify_assignment(method, name, is_after_check, is_user_class)
-        elif path[1] == ITEM:  # ``self._squares[key] = ...``
+        elif path[1] == SUBSCRIPT:  # ``self._squares[key] = ...``
             is_memo = _follows_check(method, events[index]) and _stores_memo_item(uses, index)
             yield _WriteKind.MEMOIZE if is_memo else _WriteKind.MUTATE
         elif is_user_class:  # ``self._model.limit = limit``
-            assigned_name = name if path[-1] == ITEM else path[-1]
+            assigned_name = name if path[-1] == SUBSCRIPT else path[-1]
             if _assigns_from_arguments(method, assigned_name):
                 yield _WriteKind.MUTATE
 
@@ -452,10 +462,10 @@ def _stores_memo_item(uses: Sequence[Use], write_index: int) -> bool:
         write_index: The position of the write among them.
     """
     name, *subscripts = uses[write_index].full_path
-    if subscripts != [ITEM]:
+    if subscripts != [SUBSCRIPT]:
         return False  # a deeper write, such as ``self.table[key].count = 1``
 
-    lookups = [(name, ITEM), (name, "get")]  # ``self.table[key]`` and ``self.table.get(key)``
+    lookups = [(name, SUBSCRIPT), (name, "get")]  # ``self.table[key]`` and ``self.table.get(key)``
     is_also_read = any(use.access is not Access.WRITE and use.path in lookups for use in uses)
     return is_also_read and not _stores_length(uses, write_index)
 

@@ -42,13 +42,13 @@ def exported_name(value: Any) -> str | None:
 
     Return None for the user's own code, and for a callable that cannot be looked up by its name.
     """
-    kind = type(value)
-    definition = value if kind is FunctionType else kind
-    if kind is MethodType or is_user_code(definition):
+    cls = type(value)
+    definition = value if cls is FunctionType else cls
+    if cls is MethodType or is_user_code(definition):
         return None
 
     # Functions such as `os.path.exists` are native on Windows, but must have the same name there.
-    if kind is BuiltinFunctionType and value in NATIVE_TESTS:
+    if cls is BuiltinFunctionType and value in NATIVE_TESTS:
         return f"genericpath.{NATIVE_TESTS[value]}"
 
     name = peek_attribute(value, "__qualname__", default=peek_attribute(value, "__name__"))
@@ -56,7 +56,7 @@ def exported_name(value: Any) -> str | None:
         return None
 
     # A numpy ufunc does not know its module, so try the modules that usually define ufuncs.
-    candidates = _UFUNC_MODULES if kind.__name__ == "ufunc" else (module_of(value),)
+    candidates = _UFUNC_MODULES if cls.__name__ == "ufunc" else (module_of(value),)
     for candidate in candidates:
         module = sys.modules.get(candidate)
         if module is None:
@@ -80,47 +80,47 @@ def _look_up(module: Any, qualified_name: str) -> Any:
 
 def find_wrapped_function(wrapper: Any) -> Any:
     """Return the function inside a library's wrapper, such as `numpy.vectorize`, or None."""
-    kind: Any = type(wrapper)
-    if is_user_code(kind):
+    cls: Any = type(wrapper)
+    if is_user_code(cls):
         return None
 
     # A proxy reports the ``__class__`` of its target. It wraps a function only if that is one.
-    is_proxy_for_data = wrapper.__class__ not in (kind, FunctionType, MethodType)
+    is_proxy_for_data = wrapper.__class__ not in (cls, FunctionType, MethodType)
     if is_proxy_for_data:
         return None
 
-    if module_of(kind) == "joblib.memory":
+    if module_of(cls) == "joblib.memory":
         return wrapper.func
 
     # Most wrappers keep the function in an attribute such as ``__wrapped__``. Do not test for it
     # with `hasattr(wrapper, ...)`, since an RPC client pretends to have every attribute.
     instance_dict = peek_attribute(wrapper, "__dict__", default=())
     for name in _WRAPPED_ATTRIBUTES:
-        if name in instance_dict or hasattr(kind, name):
+        if name in instance_dict or hasattr(cls, name):
             candidate = getattr(wrapper, name)
             if callable(candidate):
                 return candidate
 
     # A numpy ufunc has no attribute for its Python function, but the garbage collector sees it.
-    if kind.__name__ == "ufunc":
+    if cls.__name__ == "ufunc":
         return next(filter(callable, gc.get_referents(wrapper)), None)
     return None
 
 
 def wrapper_state(wrapper: Any) -> State:
     """Return the options of a decorator's object, from its pickle or else from its attributes."""
-    kind: type = type(wrapper)
-    if module_of(kind) == "joblib.memory":
+    cls: type = type(wrapper)
+    if module_of(cls) == "joblib.memory":
         return State({})  # its options only say where results are stored
 
-    if not is_wrapt_wrapper(kind):
+    if not is_wrapt_wrapper(cls):
         with suppress(Exception):  # its pickling methods may raise anything
             return state_of(wrapper)
 
     # Fall back to the public properties of its C base class, and its public instance attributes.
     attrs = {
         name: peek_attribute(wrapper, name)
-        for name, member in vars(native_base(kind)).items()
+        for name, member in vars(native_base(cls)).items()
         if type(member) is GetSetDescriptorType
     }
     attrs |= peek_attribute(wrapper, "__dict__", default={})

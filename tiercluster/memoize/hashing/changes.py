@@ -16,7 +16,7 @@ from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.bytecode import digest_of
 
 from .bookkeeping import class_and_base_names
-from .cache_attributes import Role
+from .cache_attributes import AttributeRole
 
 MAX_FILLS: Final = 100_000  # the most that a process remembers; older ones are part of keys again
 MAX_COUNTERS: Final = 3  # the most attributes that a warning names
@@ -40,7 +40,7 @@ class CacheEntry(NamedTuple):
     """
 
     name: str
-    role: Role
+    role: AttributeRole
     digest: bytes
 
 
@@ -90,7 +90,7 @@ class Fingerprint(NamedTuple):
         hashing_error: The reason why ``digest`` must not be used, if there is one.
         secrets: The credentials that ``digest`` leaves out, by name.
         objects: Its instances of the user's classes, to name a changed attribute in a warning.
-        kinds: The classes of its parts that are compared by identity, also only for warnings.
+        classes: The classes of its parts that are compared by identity, also only for warnings.
     """
 
     digest: bytes
@@ -100,7 +100,7 @@ class Fingerprint(NamedTuple):
     hashing_error: str | None = None
     secrets: Mapping[str, str] = MappingProxyType({})
     objects: Sequence[ObjectSnapshot] = ()
-    kinds: Collection[type] = ()
+    classes: Collection[type] = ()
 
 
 def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str]) -> bool:
@@ -124,10 +124,10 @@ def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str
         # A cache only ever gains entries. So overwriting one is a real change, unless the entry is
         # only a library's metadata, such as a timestamp.
         old_entry = before.entries.get(entry_id)
-        if old_entry is not None and old_entry.role is not Role.METADATA:
+        if old_entry is not None and old_entry.role is not AttributeRole.METADATA:
             return True
         # The function has assigned to a cached property instead of reading it.
-        if entry.role is Role.CACHED_PROPERTY and entry.name in assigned:
+        if entry.role is AttributeRole.CACHED_PROPERTY and entry.name in assigned:
             return True
     return False
 
@@ -143,13 +143,13 @@ def remember_fills(before: Fingerprint, after: Fingerprint) -> None:
         # another value before must stay in keys. Metadata, such as a timestamp, is exempt.
         earlier_fill = _fills.get(entry_id)
         had_other_value = earlier_fill is not None and earlier_fill.digest != entry.digest
-        if had_other_value and entry.role is not Role.METADATA:
+        if had_other_value and entry.role is not AttributeRole.METADATA:
             continue
 
         # Lazy loading may have overwritten a placeholder, such as ``_is_loaded = False``. Keep the
         # placeholder's hash, which keys must go on using.
         replaced_digest = None
-        if entry.role is Role.LAZY_VALUE and entry_id in before.entries:
+        if entry.role is AttributeRole.LAZY_VALUE and entry_id in before.entries:
             replaced_digest = before.entries[entry_id].digest
         _fills.put(entry_id, Fill(entry.name, entry.digest, replaced_digest))
 
@@ -176,7 +176,7 @@ def lazy_loads_in(fingerprint: Fingerprint) -> list[Fill]:
     """Return the attributes in a value that cached functions have loaded on first use."""
     loads = []
     for entry_id, entry in fingerprint.entries.items():
-        if entry.role in (Role.LAZY_VALUE, Role.CACHED_PROPERTY):
+        if entry.role in (AttributeRole.LAZY_VALUE, AttributeRole.CACHED_PROPERTY):
             fill = find_fill(entry_id, entry)
             if fill is not None:
                 loads.append(fill)
@@ -196,7 +196,7 @@ def advice_for_change(before: Fingerprint, after: Fingerprint) -> str:
 
     The usual advice is to declare the object constant, so that its changes are ignored.
     """
-    class_names = {name for kind in before.kinds for name in class_and_base_names(kind)}
+    class_names = {name for cls in before.classes for name in class_and_base_names(cls)}
 
     # Ignoring the changes of a random generator would make each call return the same numbers.
     holds_random_generator = bool(class_names & _RANDOM_GENERATORS)

@@ -40,7 +40,7 @@ from tiercluster.values.classes import (
 )
 
 from . import secrets
-from .cache_attributes import Role, cache_roles, names_in_library
+from .cache_attributes import AttributeRole, cache_roles, names_in_library
 from .columns import PRIMITIVES
 from .states import has_base, is_compared_by_identity, is_standard
 
@@ -51,7 +51,7 @@ _CLIENT_SUFFIXES = ("Client", "Session", "PoolManager")
 _DATABASE_METHODS = ("cursor", "commit", "rollback", "query", "upsert", "scroll", "sql")
 _CONTAINER_MODULES = ("builtins", "collections", "functools")
 _HTTP_PACKAGE = lazy_pattern(r"\w*(http|urllib|requests)\w*")
-_MACHINERY_CLASSES = (
+_TRANSPORT_CLASSES = (
     r"_thread\.(lock|RLock)|asyncio\.(locks\.\w+|events\.AbstractEventLoop)|ssl\.SSLContext"
     r"|contextlib\._BaseExitStack|weakref\.ProxyType|logging\.Logger"
     r"|concurrent\.futures\._base\.Executor|\w*http[\w.]*Connector"
@@ -78,16 +78,16 @@ _jars_in_use: list[_JarInUse] = []  # the oldest first
 
 
 @lru_cache(MAX_CLASSES)
-def may_be_client(kind: type) -> bool:
+def may_be_client(cls: type) -> bool:
     """Return whether the names and methods of a class are those of an API client."""
-    library_bases = [base for base in kind.__mro__ if not is_user_code(base)]
+    library_bases = [base for base in cls.__mro__ if not is_user_code(base)]
     if not any(base.__name__.endswith(_CLIENT_SUFFIXES) for base in library_bases):
         return False
 
     # An HTTP library may have a method ``query`` without being a database driver.
     non_http_bases = [base for base in library_bases if not _is_from_http_library(base)]
     is_database = any(name in vars(base) for base in non_http_bases for name in _DATABASE_METHODS)
-    is_pure_python = native_base(kind) is object
+    is_pure_python = native_base(cls) is object
     return is_pure_python and not is_database
 
 
@@ -109,23 +109,23 @@ def holds_headers(client: Any) -> bool:
 
 def _is_component(value: Any, client_class: type) -> bool:
     """Return whether an object comes from the client's own library or from an HTTP library."""
-    kind: type = type(value)
-    return _is_component_class(kind, client_class)
+    cls: type = type(value)
+    return _is_component_class(cls, client_class)
 
 
 @lru_cache(MAX_CLASSES)
-def _is_component_class(kind: type, client_class: type) -> bool:
-    is_from_http_library = _is_from_http_library(kind)
-    if native_base(kind) is not object or is_user_code(kind) or issubclass(kind, Enum):
+def _is_component_class(cls: type, client_class: type) -> bool:
+    is_from_http_library = _is_from_http_library(cls)
+    if native_base(cls) is not object or is_user_code(cls) or issubclass(cls, Enum):
         return False
 
     client_packages = {package_of(base) for base in client_class.__mro__ if not is_standard(base)}
-    return is_from_http_library or package_of(kind) in client_packages
+    return is_from_http_library or package_of(cls) in client_packages
 
 
 @lru_cache(MAX_CLASSES)
-def _is_from_http_library(kind: type) -> bool:
-    return bool(_HTTP_PACKAGE().fullmatch(package_of(kind))) and not is_user_code(kind)
+def _is_from_http_library(cls: type) -> bool:
+    return bool(_HTTP_PACKAGE().fullmatch(package_of(cls))) and not is_user_code(cls)
 
 
 # --- settings -------------------------------------------------------------------------------------
@@ -179,48 +179,50 @@ class Settings:
             return ["again", self._component_numbers[id(component)]]
         self._component_numbers[id(component)] = len(self._component_numbers)
 
-        kind: type = type(component)
+        cls: type = type(component)
         attrs = attributes(component)
-        description: list[Any] = [kind.__name__]
-        for name, role in _roles_of_possible_settings(kind, tuple(attrs)).items():
+        description: list[Any] = [cls.__name__]
+        for name, role in _roles_of_possible_settings(cls, tuple(attrs)).items():
             value = attrs[name]
             # Upgrading the library must not change the key, although it changes the version
             # string and may add options that are None.
             if value is None or value is self._library_version:
                 continue
 
-            if self._is_setting(kind, name, role, value):
+            if self._is_setting(cls, name, role, value):
                 setting = self._describe_attribute(name, value)
                 if setting is not None:
                     description.append([name, setting])
-            elif role in (Role.STATE, Role.CACHED_PROPERTY):
+            elif role in (AttributeRole.STATE, AttributeRole.CACHED_PROPERTY):
                 # Internal state is left out, but it may hold a mock or the user's own code.
                 self.foreign_objects += _find_foreign_objects(value, self._client_class, MAX_DEPTH)
         return description
 
-    def _is_setting(self, owner: type, name: str, role: Role, value: Any) -> bool:
+    def _is_setting(self, owner: type, name: str, role: AttributeRole, value: Any) -> bool:
         """Return whether an attribute in an API client is a setting, rather than internal state.
 
         ``owner`` is the class that has the attribute. ``role`` says whether the code of that class
         treats the attribute as ordinary state or as a cache.
         """
-        kind: type = type(value)
-        is_primitive = kind in PRIMITIVES
+        cls: type = type(value)
+        is_primitive = cls in PRIMITIVES
         is_public = not name.startswith("_")
-        if role is Role.STATE and (is_primitive or is_public):
+        if role is AttributeRole.STATE and (is_primitive or is_public):
             return True
-        if role is Role.MEMO and is_primitive and is_public:  # an option such as ``use_cache``
+        if (
+            role is AttributeRole.MEMO and is_primitive and is_public
+        ):  # an option such as ``use_cache``
             return True
 
-        is_data = is_primitive or issubclass(kind, list | set | dict)
+        is_data = is_primitive or issubclass(cls, list | set | dict)
         if not is_data and not _is_component(value, self._client_class):
             # An object that is not part of the client, such as the user's hook, may affect results.
             # The exception is the enum in which an HTTP library keeps "open" or "closed".
-            is_connection_status = issubclass(kind, Enum) and _is_from_http_library(kind)
+            is_connection_status = issubclass(cls, Enum) and _is_from_http_library(cls)
             return not is_connection_status
 
         # What remains is private data, a cache, or one of the client's own helper objects.
-        return role is Role.STATE and self._is_private_setting(owner, name, value)
+        return role is AttributeRole.STATE and self._is_private_setting(owner, name, value)
 
     def _is_private_setting(self, owner: type, name: str, value: Any) -> bool:
         """Return whether a container or helper object in a private attribute holds settings.
@@ -234,14 +236,14 @@ class Settings:
             return True
 
         # In such a helper, accept only the values that clearly look like settings.
-        kind: type = type(value)
-        if kind is dict:
+        cls: type = type(value)
+        if cls is dict:
             is_small = len(value) <= MAX_OPTIONS  # a larger dict is probably a lookup table
             return is_small and PRIMITIVES.issuperset(map(type, value.values()))
-        if may_be_client(kind) or secrets.may_hold_secret(name):
+        if may_be_client(cls) or secrets.may_hold_secret(name):
             return True
 
-        value_is_config = not is_compared_by_identity(kind)
+        value_is_config = not is_compared_by_identity(cls)
         return value_is_config and _is_component(value, self._client_class)
 
     def _describe_attribute(self, name: str, value: Any) -> Any:
@@ -263,28 +265,28 @@ class Settings:
 
     def _describe_value(self, value: Any) -> Any:
         """Convert a value in an API client to nested lists to hash; None for a pool, lock, etc."""
-        kind: type = type(value)
-        if kind is str:
+        cls: type = type(value)
+        if cls is str:
             return secrets.masked(value, self._credential_variables, left_out=self.secrets)
-        if kind in PRIMITIVES:
+        if cls in PRIMITIVES:
             return value
-        if has_base(kind, _MACHINERY_CLASSES):
+        if has_base(cls, _TRANSPORT_CLASSES):
             return None
 
-        if derives_from(kind, "http.cookiejar:CookieJar"):
+        if derives_from(cls, "http.cookiejar:CookieJar"):
             cookies = _cookies_to_hash(value, self._function)
             return ["cookies", *sorted(cookies.items())]
-        if kind in (list, tuple) or (issubclass(kind, tuple) and _is_from_http_library(kind)):
+        if cls in (list, tuple) or (issubclass(cls, tuple) and _is_from_http_library(cls)):
             return ["items", *map(self._describe_value, value)]
-        if _is_plain_mapping(kind):
+        if _is_plain_mapping(cls):
             return self._describe_mapping(value)
 
         # The client's own helper objects, their methods, and the library's plain functions.
         if _is_component(value, self._client_class):
             return self._describe_component(value)
-        if kind is MethodType and _is_component(value.__self__, self._client_class):
+        if cls is MethodType and _is_component(value.__self__, self._client_class):
             return self._describe_value((value.__func__, value.__self__))
-        if kind is FunctionType and not value.__closure__ and not is_user_code(value):
+        if cls is FunctionType and not value.__closure__ and not is_user_code(value):
             return ["function", value.__module__, value.__qualname__]
 
         # Anything else, such as the user's hook, is hashed by the caller. Leave a placeholder.
@@ -302,31 +304,31 @@ class Settings:
 
 
 @lru_cache(MAX_CLASSES)
-def _roles_of_possible_settings(kind: type, names: tuple[str, ...]) -> dict[str, Role]:
+def _roles_of_possible_settings(cls: type, names: tuple[str, ...]) -> dict[str, AttributeRole]:
     """Return the purpose of each attribute of an API client, or of one of its helper objects.
 
     Options such as timeouts and proxies are left out, since they do not affect the answers.
     """
     # An attribute of a client that its library never mentions was added by the application.
-    added_by_application = set(names) - names_in_library(kind) if may_be_client(kind) else set()
+    added_by_application = set(names) - names_in_library(cls) if may_be_client(cls) else set()
 
     roles = {}
     for name in names:
         if name in added_by_application:
-            roles[name] = Role.STATE  # its meaning is unknown, so it has to be hashed
+            roles[name] = AttributeRole.STATE  # its meaning is unknown, so it has to be hashed
         elif not _TRANSPORT_OPTION().search(name):
-            roles[name] = _role_of_library_attribute(kind, name)
+            roles[name] = _role_of_library_attribute(cls, name)
     return roles
 
 
-def _role_of_library_attribute(kind: type, name: str) -> Role:
+def _role_of_library_attribute(cls: type, name: str) -> AttributeRole:
     """Return whether an attribute of a client library's class is state, a cache or a pool."""
     if _POOL_NAME().search(name):
-        return Role.SCRATCH  # connection pools never affect the answers
+        return AttributeRole.IRRELEVANT  # connection pools never affect the answers
 
-    role = cache_roles(kind, (name,)).get(name, Role.STATE)
-    if role is Role.METADATA:
-        return Role.STATE  # what a library adds to a finished client may well be a setting
+    role = cache_roles(cls, (name,)).get(name, AttributeRole.STATE)
+    if role is AttributeRole.METADATA:
+        return AttributeRole.STATE  # what a library adds to a finished client may well be a setting
     return role
 
 
@@ -337,11 +339,11 @@ def _is_software_header(header: object, value: object) -> bool:
 
 
 @lru_cache(MAX_CLASSES)
-def _is_plain_mapping(kind: type) -> bool:
+def _is_plain_mapping(cls: type) -> bool:
     """Return whether this mapping consists of its items alone, as headers do."""
-    has_typical_name = kind.__name__.lower().endswith(("dict", "headers", "params"))
-    has_known_origin = kind is dict or _is_from_http_library(kind) or kind.__name__ == "OrderedDict"
-    return has_typical_name and has_known_origin and issubclass(kind, Mapping)
+    has_typical_name = cls.__name__.lower().endswith(("dict", "headers", "params"))
+    has_known_origin = cls is dict or _is_from_http_library(cls) or cls.__name__ == "OrderedDict"
+    return has_typical_name and has_known_origin and issubclass(cls, Mapping)
 
 
 def _find_foreign_objects(value: Any, client_class: type, max_depth: int) -> list[Any]:
@@ -349,18 +351,18 @@ def _find_foreign_objects(value: Any, client_class: type, max_depth: int) -> lis
 
     These may affect results, although the state around them is left out of the key.
     """
-    kind: Any = type(value)
-    if has_base(kind, _MACHINERY_CLASSES):
+    cls: Any = type(value)
+    if has_base(cls, _TRANSPORT_CLASSES):
         return []
 
     # Look into containers and the client's own helper objects. Anything else ends the search.
-    if kind is dict:
+    if cls is dict:
         children = list(islice(value.values(), MAX_OPTIONS))
-    elif kind in (list, tuple):
+    elif cls in (list, tuple):
         children = list(value[:MAX_OPTIONS])
     elif not _is_component(value, client_class):
         return [value] if _is_foreign(value) else []
-    elif may_be_client(kind):
+    elif may_be_client(cls):
         return []  # a reference back to a client
     else:
         children = list(attributes(value).values())
@@ -377,11 +379,11 @@ def _find_foreign_objects(value: Any, client_class: type, max_depth: int) -> lis
 
 def _is_foreign(value: Any) -> bool:
     """Return whether an object is the user's own, a mock, or implemented by a C extension."""
-    kind: Any = type(value)
-    definition = value if kind is FunctionType else kind
-    if is_user_code(definition) or package_of(kind) == "unittest":
+    cls: Any = type(value)
+    definition = value if cls is FunctionType else cls
+    if is_user_code(definition) or package_of(cls) == "unittest":
         return True
-    return module_of(native_base(kind)) not in _CONTAINER_MODULES
+    return module_of(native_base(cls)) not in _CONTAINER_MODULES
 
 
 # --- cookies --------------------------------------------------------------------------------------

@@ -34,9 +34,9 @@ MAX_KINDS: Final = 16  # the most types in one column, since each type takes a p
 
 # If many rows share one large part, a column would repeat that part for each row. So above these
 # average sizes, the values are hashed one by one instead, which hashes a shared part only once.
-MAX_CELLS: Final = 256  # column length for each item of the outermost collection
-MAX_INNER_CELLS: Final = 24  # column length for each container within those items
-MAX_CELL_CHARS: Final = 2048
+MAX_COLUMN_LENGTH_PER_ROW: Final = 256  # column length for each item of the outermost collection
+MAX_INNER_LENGTH_PER_ROW: Final = 24  # column length for each container within those items
+MAX_AVERAGE_CHARS: Final = 2048
 MAX_ARRAY_BYTES: Final = 16 * 1024
 
 BATCH_ROWS: Final = 1024  # rows described at a time, so that they stay in the processor's cache
@@ -58,25 +58,25 @@ class Nesting(NamedTuple):
     """The position of a column within a nested collection.
 
     Attributes:
-        max_cells: The limit on the length of the columns nested in this column.
+        max_length: The limit on the length of the columns nested in this column.
         enclosing_groups: The groups of values from which this column was split, outermost first.
     """
 
-    max_cells: int
+    max_length: int
     enclosing_groups: tuple[Column, ...] = ()
 
     def enter(self, group: Column) -> Nesting:
         """Return the position of the columns that a group is split into."""
-        return Nesting(self.max_cells, (*self.enclosing_groups, group))
+        return Nesting(self.max_length, (*self.enclosing_groups, group))
 
-    def max_cells_for(self, group: Column) -> int:
+    def max_length_for(self, group: Column) -> int:
         """Return the limit on the length of a group's columns.
 
         Inner groups get a lower limit, since rows often share a larger container of settings.
         """
         if not self.enclosing_groups:
-            return self.max_cells
-        return min(self.max_cells, MAX_INNER_CELLS * len(group))
+            return self.max_length
+        return min(self.max_length, MAX_INNER_LENGTH_PER_ROW * len(group))
 
     def may_be_cyclic(self, group: Column) -> bool:
         """Return whether these values of one type may contain themselves, as linked nodes may.
@@ -113,7 +113,7 @@ def group_by_type(items: Column) -> tuple[bytes, list[Column]]:
     For example, ``[1, "a", 2]`` gives ``bytes([0, 1, 0])`` and ``[[1, 2], ["a"]]``.
     """
     types = list(map(type, items))
-    number_by_type = {kind: number for number, kind in enumerate(dict.fromkeys(types))}
+    number_by_type = {cls: number for number, cls in enumerate(dict.fromkeys(types))}
     group_numbers = bytes(map(number_by_type.__getitem__, types))
 
     groups = []
@@ -126,24 +126,24 @@ def group_by_type(items: Column) -> tuple[bytes, list[Column]]:
     return group_numbers, groups
 
 
-def split_into_columns(group: Column, max_cells: int) -> list[Column] | None:
+def split_into_columns(group: Column, max_length: int) -> list[Column] | None:
     """Split containers, dates or numpy values of one type into lists of their components.
 
     For example, ``[{"a": 1}, {"b": 2}]`` gives a column for the lengths, ``["a", "b"]`` and
-    ``[1, 2]``. Return None for any other type, or if a column would be longer than ``max_cells``.
+    ``[1, 2]``. Return None for any other type, or if a column would be longer than ``max_length``.
     """
-    kind: type = type(group[0])
-    if kind in (list, tuple, dict, set, frozenset):
-        return _split_containers(kind, group, max_cells)
+    cls: type = type(group[0])
+    if cls in (list, tuple, dict, set, frozenset):
+        return _split_containers(cls, group, max_length)
 
-    if kind in SCALARS:
+    if cls in SCALARS:
         # Treat each date, time or Decimal as the tuple of its constructor's arguments.
         # Pickling an object gives (constructor, arguments). Hot path: the loops run in C.
         reductions = map(methodcaller("__reduce_ex__", 4), group)
         argument_tuples = list(map(itemgetter(1), reductions))
-        return _split_containers(tuple, argument_tuples, max_cells)
+        return _split_containers(tuple, argument_tuples, max_length)
 
-    type_name = library_name(kind)
+    type_name = library_name(cls)
     if type_name == "numpy.ndarray":
         return _split_arrays(group)
     if type_name == "numpy.str_":
@@ -154,21 +154,21 @@ def split_into_columns(group: Column, max_cells: int) -> list[Column] | None:
     return None
 
 
-def _split_containers(kind: type, containers: Column, max_cells: int) -> list[Column] | None:
+def _split_containers(cls: type, containers: Column, max_length: int) -> list[Column] | None:
     """Split built-in containers into a column with a hash of their lengths, and one of all items.
 
     Dicts get a third column for their values. Return None if there are too many items, or if the
     containers are sets whose members cannot be sorted.
     """
     lengths = list(map(len, containers))
-    if sum(lengths) > max_cells:
+    if sum(lengths) > max_length:
         return None
 
     lengths_column = [digest_of(lengths)]
     items = _flatten(containers)
-    if kind is dict:
+    if cls is dict:
         return [lengths_column, items, _flatten(map(dict.values, containers))]
-    if kind in (list, tuple):
+    if cls in (list, tuple):
         return [lengths_column, items]
     if are_sortable(items):
         return [lengths_column, _flatten(map(sorted, containers))]
@@ -228,7 +228,7 @@ def containers_in_plain_rows(rows: Column) -> Column | None:
 
         is_container = map(container_types.__contains__, types)
         containers = list(compress(level, is_container))
-        is_too_large = sum(map(len, containers)) > MAX_CELLS * len(rows)
+        is_too_large = sum(map(len, containers)) > MAX_COLUMN_LENGTH_PER_ROW * len(rows)
         if is_too_large:
             return None
 
@@ -243,7 +243,7 @@ def containers_in_plain_rows(rows: Column) -> Column | None:
     return None
 
 
-def plain_memory(rows: Column) -> bytes:
+def serialize_quickly(rows: Column) -> bytes:
     """Serialize JSON-like rows quickly. Equal bytes imply equal rows, but not the reverse."""
     return marshal.dumps(rows, 4)
 
@@ -259,7 +259,7 @@ def digest_of_primitives(values: Column, types: set[type]) -> bytes:
     length_of = len if are_all_strings else length_hint
     lengths = list(map(length_of, values))
 
-    are_long_on_average = sum(lengths) > MAX_CELL_CHARS * len(values)
+    are_long_on_average = sum(lengths) > MAX_AVERAGE_CHARS * len(values)
     if are_long_on_average:
         # Serializing all of them at once would make a copy that takes too much memory.
         return _digest_of_long_texts(values)
@@ -288,7 +288,7 @@ def _digest_of_batch(values: Column) -> bytes:
         digests = {value_id: digest_of(value) for value_id, value in distinct.items()}
         return digest(digests[id(value)] for value in values)
 
-    serialized = plain_memory(values)
+    serialized = serialize_quickly(values)
     return remembered(lambda: [b"leaves", serialized], compute)
 
 
@@ -399,4 +399,4 @@ def _are_immutable(elements: Column, types: set[type]) -> bool:
             return False
 
     other_types = types - PRIMITIVES - SCALARS
-    return all(_IMMUTABLE_LIBRARY_TYPE.fullmatch(library_name(kind) or "") for kind in other_types)
+    return all(_IMMUTABLE_LIBRARY_TYPE.fullmatch(library_name(cls) or "") for cls in other_types)

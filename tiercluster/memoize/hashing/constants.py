@@ -28,14 +28,14 @@ class Constant:
 
     Attributes:
         definitions: The functions, classes and modules whose code is hashed, with their names.
-        kinds: The classes of the value and its parts.
+        classes: The classes of the value and its parts.
         variables: The environment variables that the value refers to.
         watcher: The weak reference that removes this entry when the value dies.
     """
 
     digest: bytes
     definitions: Sequence[tuple[Symbol, ref[Any]]]
-    kinds: Collection[type]
+    classes: Collection[type]
     variables: Sequence[str]
     paths: Sequence[str]
     secrets: Mapping[str, str]

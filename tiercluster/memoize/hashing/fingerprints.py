@@ -67,7 +67,7 @@ from tiercluster.values.digests import remembered
 from tiercluster.values.shapes import library_name, library_shape, registered_shape
 
 from . import callables, columns
-from .cache_attributes import Role, cache_roles, is_written, refine_role
+from .cache_attributes import AttributeRole, cache_roles, is_written, refine_role
 from .changes import CacheEntry, Fingerprint, ObjectSnapshot, StreamPosition, find_fill
 from .clients import Settings, holds_headers, may_be_client
 from .columns import BUILT_IN_TYPES, MIN_ROWS, PRIMITIVES, SCALARS, Column, Nesting
@@ -135,25 +135,26 @@ class TooLarge(TypeError):
     """A value is too large to hash. No single part is the cause, so none can be left out."""
 
 
-class Holder(Enum):
+class OwnedBy(Enum):
     """The kind of object that contains the value that is being described."""
 
     USER = auto()  # the user's own data
     LIBRARY = auto()  # a library's object, whose strings may name files or environment variables
-    WRAPPER = auto()  # a library's decorator object, whose unhashable parts are only its internals
+    # A library's decorator object, whose unhashable parts are only its internals.
+    DECORATOR = auto()
 
 
 class _Context(NamedTuple):
     """Where the value that is being described was found.
 
     Attributes:
-        holder: The kind of object that contains the value.
+        owned_by: The kind of object that contains the value.
         possible_handle: The outermost enclosing library object that is compared by identity, if
             any. If it contains something unhashable, such as a socket, it is a *handle*, and is
             not hashed by its state.
     """
 
-    holder: Holder = Holder.USER
+    owned_by: OwnedBy = OwnedBy.USER
     possible_handle: Any = None
 
 
@@ -179,7 +180,7 @@ class _DeferredEntry(NamedTuple):
     object_index: int
     attribute: str
     key: tuple[Any, ...]
-    role: Role
+    role: AttributeRole
     value: Any
     context: _Context
 
@@ -331,7 +332,7 @@ class Description:
 
     def _record_module(self, name: str) -> None:
         """Record that the user's data depends on a module. A library's dependencies are ignored."""
-        if self._context.holder is Holder.USER:
+        if self._context.owned_by is OwnedBy.USER:
             self._labels.modules.add(name)
 
     def digest(self, value: Any) -> bytes:
@@ -445,19 +446,19 @@ class Description:
             if constant is not None:
                 return self._describe_constant(value, constant)
 
-        kind: Any = type(value)
-        if kind in PRIMITIVES:  # None, a number or a string
+        cls: Any = type(value)
+        if cls in PRIMITIVES:  # None, a number or a string
             return value
 
         # ``[a, a]`` and ``[a, a.copy()]`` behave differently once ``a`` is modified, so they need
         # different hashes. To tell them apart, keep a list of the user's mutable objects.
-        is_mutable = kind.__hash__ is None
+        is_mutable = cls.__hash__ is None
         if is_mutable and self._context is _IN_USER_DATA:
             self._graph.mutables.append(value)
 
         # Large objects are described only once, even if they occur often. For a date, a Decimal or
         # a short list, that bookkeeping would cost more than it saves.
-        if kind in SCALARS or (kind in _INLINE_CONTAINERS and _is_small(value)):
+        if cls in SCALARS or (cls in _INLINE_CONTAINERS and _is_small(value)):
             return self._describe_or_skip(value, max_depth)
         return self._describe_once(value, max_depth)
 
@@ -543,21 +544,21 @@ class Description:
 
     def _tolerate_error(self, error: Exception, value: Any) -> bool:
         """Return whether to skip a value that cannot be hashed, instead of raising the error."""
-        return self._context.holder is Holder.WRAPPER
+        return self._context.owned_by is OwnedBy.DECORATOR
 
     def _require_rehashing(self) -> None:
         """Tell a subclass that the value can change while it holds the same objects."""
 
     def _describe_by_type(self, value: Any, max_depth: int) -> Any:
         """Convert a value to nested lists of primitives, by the first rule that fits its type."""
-        kind: type = type(value)
+        cls: type = type(value)
 
         # 1. The built-in containers.
-        if kind is tuple or kind is list:
-            return [kind.__name__, *self._describe_items(value, max_depth)]
-        if kind is dict:
+        if cls is tuple or cls is list:
+            return [cls.__name__, *self._describe_items(value, max_depth)]
+        if cls is dict:
             return self._describe_dict(value, max_depth)
-        if kind is set or kind is frozenset:
+        if cls is set or cls is frozenset:
             return self._describe_set(value, max_depth)
 
         # 2. The user's ``hash_by`` option, which overrides all of the following rules.
@@ -566,19 +567,19 @@ class Description:
             return self._describe_with_hash_by(value, hash_by_class)
 
         # 3. Well-known types from the standard library, and the arrays and tables of numpy etc.
-        if kind is OrderedDict and not vars(value):
+        if cls is OrderedDict and not vars(value):
             return self._describe_dict(value, max_depth)
-        if kind in SCALARS:
+        if cls in SCALARS:
             # Pickling a date, time or Decimal gives (constructor, arguments).
             constructor_arguments = value.__reduce_ex__(_PICKLE_PROTOCOL)[1]
-            return [kind.__name__, *self._describe_items(constructor_arguments, max_depth)]
-        if table_type_name := library_name(kind):  # such as "numpy.ndarray"
+            return [cls.__name__, *self._describe_items(constructor_arguments, max_depth)]
+        if table_type_name := library_name(cls):  # such as "numpy.ndarray"
             return self._describe_table(table_type_name, value, max_depth)
 
         # 4. Classes that define their own key, or for which the user has registered a serializer.
-        if hasattr(kind, "__cache_key__"):
+        if hasattr(cls, "__cache_key__"):
             return self._describe_substitute(value, value.__cache_key__(), self._hash_by)
-        if serializer := registered_shape(kind):
+        if serializer := registered_shape(cls):
             return self._describe_substitute(value, serializer.components(value), hash_by={})
 
         # 5. Functions, classes and modules, and finally any other object.
@@ -588,14 +589,14 @@ class Description:
 
     def _describe_dict(self, mapping: dict[Any, Any], max_depth: int) -> list[Any]:
         """Describe a dict or an OrderedDict by its keys and its values, in their order."""
-        kind = type(mapping)
-        is_in_library_object = self._context.holder is not Holder.USER
-        if is_in_library_object and kind is dict and "__builtins__" in mapping:
+        cls = type(mapping)
+        is_in_library_object = self._context.owned_by is not OwnedBy.USER
+        if is_in_library_object and cls is dict and "__builtins__" in mapping:
             raise TypeError("it refers to a module's whole globals() dictionary")
 
         keys = self._describe_items(mapping, max_depth)
         values = self._describe_items(mapping.values(), max_depth)
-        return [kind.__name__, keys, values]
+        return [cls.__name__, keys, values]
 
     def _describe_set(self, members: Collection[Any], max_depth: int) -> list[Any]:
         """Describe a set or frozenset in a way that does not depend on the order of its members."""
@@ -638,9 +639,9 @@ class Description:
         Inside a decorator's object, UUIDs are removed from the strings instead, because decorators
         often generate random names.
         """
-        if self._context.holder is Holder.LIBRARY:
+        if self._context.owned_by is OwnedBy.LIBRARY:
             self._visit_references(possible_references(items))
-        elif self._context.holder is Holder.WRAPPER:
+        elif self._context.owned_by is OwnedBy.DECORATOR:
             return [_UUID.sub("", item) if type(item) is str else item for item in items]
         return items
 
@@ -697,14 +698,14 @@ class Description:
 
     def _find_hash_by_class(self, value: Any) -> type | None:
         """Return the most specific class in ``hash_by`` that the value is an instance of."""
-        matching = [kind for kind in self._hash_by if isinstance(value, kind)]
-        return max(matching, key=lambda kind: len(kind.__mro__), default=None)
+        matching = [cls for cls in self._hash_by if isinstance(value, cls)]
+        return max(matching, key=lambda cls: len(cls.__mro__), default=None)
 
-    def _describe_with_hash_by(self, value: Any, kind: type) -> list[Any]:
-        """Describe a value by the result of the ``hash_by`` function for the class ``kind``."""
+    def _describe_with_hash_by(self, value: Any, cls: type) -> list[Any]:
+        """Describe a value by the result of the ``hash_by`` function for the class ``cls``."""
         # The result may be of that class again, so the same rule must not be applied to it.
-        other_rules = {other: rule for other, rule in self._hash_by.items() if other is not kind}
-        substitute = apply_rule(self._hash_by[kind], value)
+        other_rules = {other: rule for other, rule in self._hash_by.items() if other is not cls}
+        substitute = apply_rule(self._hash_by[cls], value)
         return self._describe_substitute(value, substitute, other_rules)
 
     def _describe_substitute(self, value: Any, substitute: Any, hash_by: HashBy) -> list[Any]:
@@ -726,7 +727,7 @@ class Description:
 
         # The recorded hash was computed without the user's custom hash functions (``hash_by``). If
         # one of them applies to a part of the value, the value must be hashed again with it.
-        if self._hash_by and _may_apply_to_any(self._hash_by, constant.kinds):
+        if self._hash_by and _may_apply_to_any(self._hash_by, constant.classes):
             return None
 
         # The record is useless if a function or class in it has been garbage collected.
@@ -763,7 +764,7 @@ class Description:
         """
 
         def compute_digest(hasher: Description) -> bytes:
-            nesting = Nesting(max_cells=columns.MAX_CELLS * len(rows))
+            nesting = Nesting(max_length=columns.MAX_COLUMN_LENGTH_PER_ROW * len(rows))
             return digest_of(hasher._describe_column(rows, max_depth, nesting))
 
         is_worth_memoizing = len(rows) == columns.BATCH_ROWS and type(rows[0]) not in PRIMITIVES
@@ -780,7 +781,7 @@ class Description:
         child = self._create_child(hash_by={})
         child._graph = _Graph()
         return remembered(
-            lambda: [b"rows", columns.plain_memory(rows)],
+            lambda: [b"rows", columns.serialize_quickly(rows)],
             lambda: compute_digest(child),
         )
 
@@ -802,19 +803,19 @@ class Description:
         if len(items) < MIN_ROWS:  # too few to gain anything from the bulk methods
             return ["few", *self._describe_items(items, max_depth)]
 
-        kinds = set(map(type, items))
-        if kinds <= PRIMITIVES:
-            if str in kinds:
+        classes = set(map(type, items))
+        if classes <= PRIMITIVES:
+            if str in classes:
                 items = list(self._process_library_strings(items))
-            return ["leaves", self._hash_primitives(items, kinds)]
+            return ["leaves", self._hash_primitives(items, classes)]
 
-        if 1 < len(kinds) <= columns.MAX_KINDS:
+        if 1 < len(classes) <= columns.MAX_KINDS:
             # Split a mix of types into one list for each type.
             group_numbers, groups = columns.group_by_type(items)
             descriptions = [self._describe_column(group, max_depth, nesting) for group in groups]
             return ["kinds", group_numbers, *descriptions]
 
-        if len(kinds) == 1:
+        if len(classes) == 1:
             bulk_description = self._describe_group(items, max_depth, nesting)
             if bulk_description is not None:
                 return bulk_description
@@ -825,8 +826,8 @@ class Description:
         ]
         return ["each", *descriptions]
 
-    def _hash_primitives(self, primitives: Column, kinds: set[type]) -> bytes:
-        return columns.digest_of_primitives(primitives, kinds)
+    def _hash_primitives(self, primitives: Column, classes: set[type]) -> bytes:
+        return columns.digest_of_primitives(primitives, classes)
 
     def _describe_group(self, group: Column, max_depth: int, nesting: Nesting) -> list[Any] | None:
         """Describe many values of one class at once, by splitting them into lists of components.
@@ -837,9 +838,9 @@ class Description:
         if max_depth <= 0 or nesting.may_be_cyclic(group) or self._needs_special_rule(group):
             return None
 
-        kind: Any = type(group[0])
-        are_records = is_record(kind)  # instances of a plain data class
-        max_column_length = nesting.max_cells_for(group)
+        cls: Any = type(group[0])
+        are_records = is_record(cls)  # instances of a plain data class
+        max_column_length = nesting.max_length_for(group)
         if are_records:
             group_columns = self._split_records(group, max_column_length)
         else:
@@ -848,14 +849,14 @@ class Description:
             return None
 
         self._visit_group(group)
-        self._record_module(package_of(kind))
+        self._record_module(package_of(cls))
 
         outer_context = self._context
         if are_records:
-            description = ["group", self._describe_class(kind)]
+            description = ["group", self._describe_class(cls)]
             self._context = self._context_inside(group[0])
         else:
-            description = ["group", library_name(kind) or kind.__name__]
+            description = ["group", library_name(cls) or cls.__name__]
 
         inner_nesting = nesting.enter(group)
         try:
@@ -867,51 +868,51 @@ class Description:
 
     def _needs_special_rule(self, group: Column) -> bool:
         """Return whether these values of one class must be hashed one by one, and not in bulk."""
-        kind: type = type(group[0])
-        if spoofs_class(kind):
+        cls: type = type(group[0])
+        if spoofs_class(cls):
             return True  # a proxy, which has to be refused
 
         if DECLARED_CONSTANTS and self.trusts_constants and has_constant(group):
             return True  # the user has passed one to `tiercluster.constant`, so its hash is known
 
-        if kind not in BUILT_IN_TYPES and self._find_hash_by_class(group[0]):
+        if cls not in BUILT_IN_TYPES and self._find_hash_by_class(group[0]):
             return True  # the user's ``hash_by`` option says how to hash them
 
         # A dict with the key "__builtins__" holds the globals of a module. If a library's object
         # refers to one, `_describe_dict` has to refuse it.
         is_inside_library_object = self._context is not _IN_USER_DATA
-        return kind is dict and is_inside_library_object and _any_has_key(group, "__builtins__")
+        return cls is dict and is_inside_library_object and _any_has_key(group, "__builtins__")
 
-    def _split_records(self, records: Column, max_cells: int) -> list[Column] | None:
+    def _split_records(self, records: Column, max_length: int) -> list[Column] | None:
         """Split instances of a plain data class into columns of attribute names and values.
 
         Return None if the instances must be described one by one, as they must if a column would be
-        longer than ``max_cells``.
+        longer than ``max_length``.
         """
-        kind: type = type(records[0])
-        has_type_arguments = kind.__dictoffset__ and _any_has_key(map(vars, records), ALIAS)
+        cls: type = type(records[0])
+        has_type_arguments = cls.__dictoffset__ and _any_has_key(map(vars, records), ALIAS)
         if has_type_arguments:  # as instances of ``Box[int]`` have
             return None
-        if issubclass(kind, dict | tuple) and sum(map(len, records)) > max_cells:
+        if issubclass(cls, dict | tuple) and sum(map(len, records)) > max_length:
             return None
 
         try:
-            self._describe_class(kind)  # called only to find out whether it raises
+            self._describe_class(cls)  # called only to find out whether it raises
             attribute_dicts, extras = states_of_records(records)
         except Exception:  # noqa: BLE001 - one by one, the other records can still be hashed
             return None
 
-        attribute_columns = columns.split_into_columns(attribute_dicts, max_cells)
+        attribute_columns = columns.split_into_columns(attribute_dicts, max_length)
         if attribute_columns is None:
             return None
         _lengths, names, _values = attribute_columns
-        has_internal_caches = bool(cache_roles(kind, tuple(dict.fromkeys(names))))
+        has_internal_caches = bool(cache_roles(cls, tuple(dict.fromkeys(names))))
         if has_internal_caches:
             return None
 
         # Without ``__eq__``, code can tell an object from an equal copy. So number the objects, to
         # recognize them if they occur again. Repeats and sentinels need the slower way.
-        if is_compared_by_identity(kind):
+        if is_compared_by_identity(cls):
             may_be_sentinel = not all(attribute_dicts)  # an object without any attributes
             if may_be_sentinel or not self._are_all_new(records):
                 return None
@@ -950,26 +951,28 @@ class Description:
 
         The caches are queued, to be hashed separately after the object.
         """
-        kind: type = type(value)
+        cls: type = type(value)
         self._graph.objects += 1  # queued caches identify their owner by this count
-        guessed_roles = cache_roles(kind, tuple(attrs))
+        guessed_roles = cache_roles(cls, tuple(attrs))
         if not guessed_roles:
             return attrs
 
         remaining = dict(attrs)
         for name, guessed_role in guessed_roles.items():
-            role = refine_role(kind, name, guessed_role, attrs[name])
-            if role is Role.SCRATCH:  # never affects a result, so it is not hashed at all
+            role = refine_role(cls, name, guessed_role, attrs[name])
+            if (
+                role is AttributeRole.IRRELEVANT
+            ):  # never affects a result, so it is not hashed at all
                 del remaining[name]
-            elif role is not Role.STATE and not self._keeps_caches_inline():
+            elif role is not AttributeRole.STATE and not self._keeps_caches_inline():
                 self._defer_cache(name, role, remaining.pop(name))
         return remaining
 
     def _keeps_caches_inline(self) -> bool:
         """Return whether to hash an object's internal caches like its other attributes."""
-        return self._context.holder is Holder.WRAPPER
+        return self._context.owned_by is OwnedBy.DECORATOR
 
-    def _defer_cache(self, name: str, role: Role, value: Any) -> None:
+    def _defer_cache(self, name: str, role: AttributeRole, value: Any) -> None:
         """Queue the contents of an object's internal cache, to be hashed after the object itself.
 
         ``name`` and ``value`` are those of the attribute that holds the cache. A memo dict is
@@ -977,9 +980,9 @@ class Description:
         """
         # Each entry is a pair: ``((key,), item)`` for an item of a dict, or else ``((), value)``.
         entries: list[tuple[tuple[Any, ...], Any]]
-        if role is Role.MEMO and type(value) in _DICT_TYPES:
+        if role is AttributeRole.MEMO and type(value) in _DICT_TYPES:
             entries = [((key,), item) for key, item in list(value.items())]
-        elif value is None and role is not Role.CACHED_PROPERTY:
+        elif value is None and role is not AttributeRole.CACHED_PROPERTY:
             entries = []  # None means "not loaded yet", except as the result of a cached property
         else:
             entries = [((), value)]
@@ -1008,7 +1011,7 @@ class Description:
             hashing_error=caches.first_error,
             secrets=self.secrets,
             objects=graph.user_objects,
-            kinds=set(map(type, graph.numbered)),
+            classes=set(map(type, graph.numbered)),
         )
 
     def _add_cache_entry(
@@ -1112,8 +1115,8 @@ class Description:
             is_fortran_order = value.flags.fnc
             return [type_name, value.shape, is_fortran_order, digest]
 
-        kind: type = type(value)
-        serializer = library_shape(kind)
+        cls: type = type(value)
+        serializer = library_shape(cls)
         split = serializer.key or serializer.components  # some types have a special form for keys
         try:
             components = list(split(value))
@@ -1154,14 +1157,14 @@ class Description:
 
     def _describe_code(self, value: Any, max_depth: int) -> list[Any] | None:
         """Describe a class, module, code object or function. Return None for any other value."""
-        kind: Any = type(value)  # `isinstance` would make a lazy proxy load its target
-        if issubclass(kind, type):
+        cls: Any = type(value)  # `isinstance` would make a lazy proxy load its target
+        if issubclass(cls, type):
             return ["class", *self._describe_class(value)]
-        if issubclass(kind, ModuleType):
+        if issubclass(cls, ModuleType):
             return self._describe_module(value)
-        if kind is CodeType:
+        if cls is CodeType:
             return ["code", analyze(value).digest]
-        if callable(value) and not spoofs_class(kind):
+        if callable(value) and not spoofs_class(cls):
             return self._describe_callable(value, max_depth)
         return None
 
@@ -1175,12 +1178,12 @@ class Description:
 
     def _describe_callable(self, value: Any, max_depth: int) -> list[Any] | None:
         """Describe a function by its name. Return None for other callables, such as partials."""
-        kind: Any = type(value)
-        if issubclass(kind, StandsFor):  # another cached function
+        cls: Any = type(value)
+        if issubclass(cls, StandsFor):  # another cached function
             name = f"{module_of(value)}.{getattr(value, '__qualname__', '')}"
             symbol = Symbol(SymbolKind.DECORATOR_OPTIONS, name)
             return ["cached", self._add_definition(value, symbol)]
-        if kind in _METHOD_DESCRIPTORS:  # such as `str.upper`
+        if cls in _METHOD_DESCRIPTORS:  # such as `str.upper`
             return ["method", self._describe_class(value.__objclass__), value.__name__]
 
         exported_name = callables.exported_name(unpatched(value))
@@ -1188,14 +1191,14 @@ class Description:
             self._record_module(exported_name)
             return ["imported", exported_name]
 
-        if kind is FunctionType:
+        if cls is FunctionType:
             # Inside an object such as a web request, a library's closure may refer to the whole
             # application, which is too much to hash.
             if self._context.possible_handle is not None and callables.is_library_closure(value):
                 raise TypeError(f"it holds the callback {value.__qualname__}")
             return ["function", self._add_definition(value, callables.function_symbol(value))]
 
-        if kind in (MethodType, partial):
+        if cls in (MethodType, partial):
             return None  # these are described as objects, by their function and arguments
 
         # The value may be a decorator's object, such as the result of `numpy.vectorize`.
@@ -1209,9 +1212,9 @@ class Description:
 
         The description consists of the wrapped function and the decorator's options.
         """
-        kind: type = type(wrapper)
-        self._record_module(package_of(kind))
-        if kind is LRU_CACHE_WRAPPER:  # from `functools.lru_cache`
+        cls: type = type(wrapper)
+        self._record_module(package_of(cls))
+        if cls is LRU_CACHE_WRAPPER:  # from `functools.lru_cache`
             function_name = str(getattr(wrapper, "__name__", "a function"))
             self._add_definition(wrapper, Symbol(SymbolKind.MEMOIZED_HELPER, function_name))
 
@@ -1224,13 +1227,13 @@ class Description:
         options = {
             name: option
             for name, option in state.attrs.items()
-            if not (name.startswith("_") and is_written(kind, name))
+            if not (name.startswith("_") and is_written(cls, name))
         }
         state = state._replace(attrs=options)
         described_options = self._describe_state(
-            wrapper, state, _Context(Holder.WRAPPER), max_depth
+            wrapper, state, _Context(OwnedBy.DECORATOR), max_depth
         )
-        return ["wrapper", kind.__name__, functions, described_options]
+        return ["wrapper", cls.__name__, functions, described_options]
 
     def _add_definition(self, definition: Any, name: Symbol) -> str:
         """Record a function, class or module whose code must be hashed, and return its label."""
@@ -1238,79 +1241,79 @@ class Description:
         self.definitions[label] = definition
         return self._labels.text_to_hash(label)
 
-    def _describe_class(self, kind: type) -> list[Any]:
+    def _describe_class(self, cls: type) -> list[Any]:
         """Describe a class. Raise TypeError if neither its name nor its code can identify it."""
         graph = self._graph
-        if id(kind) not in graph.class_descriptions:
-            description = [*self._class_identity(kind), *self.describe_any_class(kind)]
-            graph.class_descriptions[id(kind)] = description
-            graph.kept_alive.append(kind)
-        return graph.class_descriptions[id(kind)]
+        if id(cls) not in graph.class_descriptions:
+            description = [*self._class_identity(cls), *self.describe_any_class(cls)]
+            graph.class_descriptions[id(cls)] = description
+            graph.kept_alive.append(cls)
+        return graph.class_descriptions[id(cls)]
 
-    def _class_identity(self, kind: type) -> Sequence[str | None]:
+    def _class_identity(self, cls: type) -> Sequence[str | None]:
         """Return the names by which a class can be looked up in any process.
 
         A class that has none, such as a local class, is accepted only if its code will be hashed.
         """
         try:
-            return class_identity(kind, may_be_replaced=self.includes_class_code)
+            return class_identity(cls, may_be_replaced=self.includes_class_code)
         except TypeError:
-            if self.includes_class_code and is_user_code(kind):
+            if self.includes_class_code and is_user_code(cls):
                 return []
             raise
 
-    def describe_any_class(self, kind: type) -> list[Any]:
+    def describe_any_class(self, cls: type) -> list[Any]:
         """Describe a class, even one that cannot be looked up by its name."""
-        if is_torch_module(kind):
+        if is_torch_module(cls):
             self.has_tensors = True
 
         # The pickled copy of a class in a worker process has lost its ``__qualname__``.
-        name = Symbol(SymbolKind.CLASS, f"{module_of(kind)}.{kind.__name__}")
-        if is_user_code(kind):
-            register_if_copied(kind)  # the result may contain instances of this class
-            return [self._add_definition(kind, name)]
-        if _is_generated_for_user(kind):
-            return [self._add_definition(kind, name)]
+        name = Symbol(SymbolKind.CLASS, f"{module_of(cls)}.{cls.__name__}")
+        if is_user_code(cls):
+            register_if_copied(cls)  # the result may contain instances of this class
+            return [self._add_definition(cls, name)]
+        if _is_generated_for_user(cls):
+            return [self._add_definition(cls, name)]
 
-        self._record_module(package_of(kind))
-        if self._context.holder is Holder.USER:
-            self._labels.library_classes.add(kind)
-        return [str(name), kind.__qualname__]
+        self._record_module(package_of(cls))
+        if self._context.owned_by is OwnedBy.USER:
+            self._labels.library_classes.add(cls)
+        return [str(name), cls.__qualname__]
 
     # --- other objects --------------------------------------------------------------------------
 
     def _describe_object(self, value: Any, max_depth: int) -> Any:
         """Describe an object that is neither a built-in container, nor an array, nor code."""
-        kind: Any = type(value)
-        if module_of(kind) in _TYPE_HINT_MODULES:
+        cls: Any = type(value)
+        if module_of(cls) in _TYPE_HINT_MODULES:
             structure = type_structure(value)
             if structure is not value:
                 return ["hint", self.describe(structure, max_depth)]
 
         # A proxy such as Flask's ``current_user`` would have the same hash for all users.
-        if spoofs_class(kind) or value.__class__ is not kind:
-            raise TypeError(f"a {kind.__qualname__} is only a proxy for another object")
+        if spoofs_class(cls) or value.__class__ is not cls:
+            raise TypeError(f"a {cls.__qualname__} is only a proxy for another object")
 
         # joblib passes arrays to its workers as memory maps, which must hash like the arrays.
-        if kind.__name__ == "memmap" and kind is class_named("numpy:memmap"):
+        if cls.__name__ == "memmap" and cls is class_named("numpy:memmap"):
             array = value.view(type(value).__base__)
             return self._describe_by_type(array, max_depth)
 
         # `DataFrame.itertuples` creates a new named tuple class at each call.
-        if module_of(kind) == "pandas.core.frame" and issubclass(kind, tuple):
-            return ["row", kind.__name__, self.describe(value._asdict(), max_depth)]
+        if module_of(cls) == "pandas.core.frame" and issubclass(cls, tuple):
+            return ["row", cls.__name__, self.describe(value._asdict(), max_depth)]
 
         if isinstance(value, PurePath):
             return self._describe_path(value, max_depth)
 
         # A decorator's own context variables are internal to it, and are skipped as unhashable.
-        if kind is ContextVar and self._context.holder is not Holder.WRAPPER:
+        if cls is ContextVar and self._context.owned_by is not OwnedBy.DECORATOR:
             self._require_rehashing()  # each thread and task has a value of its own
             return ["context", *self._describe_items(_current_state_of(value), max_depth)]
 
         parts = _identifying_parts(value)  # for an enum member, a method, a partial or a logger
         if parts is not None:
-            return ["object", self._describe_class(kind), *self._describe_items(parts, max_depth)]
+            return ["object", self._describe_class(cls), *self._describe_items(parts, max_depth)]
 
         description = self._describe_special_instance(value, max_depth)
         return description or self._describe_class_and_state(value, max_depth)
@@ -1320,18 +1323,18 @@ class Description:
         text = str(path)
         if isinstance(path, Path):
             text = slashed(text)
-            is_held_by_library = self._context.holder is Holder.LIBRARY
+            is_held_by_library = self._context.owned_by is OwnedBy.LIBRARY
             self.paths.append(DataPath(text) if is_held_by_library else text)
             text = portable_path(text, self._checkout)
 
         extra_attributes = _extra_path_attributes(path)
 
-        kind = type(path)
+        cls = type(path)
         class_description: str | list[Any]
-        if package_of(kind) == "pathlib":  # the module's full name differs among Python versions
-            class_description = POSIX_NAMES.get(kind.__name__, kind.__name__)
+        if package_of(cls) == "pathlib":  # the module's full name differs among Python versions
+            class_description = POSIX_NAMES.get(cls.__name__, cls.__name__)
         else:
-            class_description = self._describe_class(kind)
+            class_description = self._describe_class(cls)
 
         return ["path", class_description, text, self.describe(extra_attributes, max_depth)]
 
@@ -1343,61 +1346,61 @@ class Description:
         Raises:
             TypeError: The object is already known to contain something unhashable.
         """
-        kind: type = type(value)
+        cls: type = type(value)
         if id(value) in self._handles:
             raise self._handles[id(value)].error
 
         # A logger or a lock does not affect results, so it is skipped. Inside a library's object,
         # though, a lock must raise an error: it shows that the object is a connection or the like.
-        if self._context.possible_handle is None and is_inert(kind) and not is_user_code(kind):
+        if self._context.possible_handle is None and is_inert(cls) and not is_user_code(cls):
             return ["inert"]
 
         # Within a library's object, that library's own global objects are identified by name.
-        if self._context.holder is not Holder.USER:
+        if self._context.owned_by is not OwnedBy.USER:
             singleton_name = self._singleton_name(value)
             if singleton_name:
                 return ["imported", singleton_name]
 
         # Without ``__eq__``, code can tell an object from an equal copy. So represent it by a
         # number for now, and describe its state when it comes out of the queue.
-        if is_compared_by_identity(kind) and value is not self._graph.dequeued:
+        if is_compared_by_identity(cls) and value is not self._graph.dequeued:
             return self._graph.enqueue(value, self._context)
 
-        if may_be_client(kind) and holds_headers(value):
+        if may_be_client(cls) and holds_headers(value):
             return self._describe_api_client(value, max_depth)
         return None
 
     def _describe_class_and_state(self, value: Any, max_depth: int) -> list[Any]:
         """Describe an object by its class, its attributes, and its type arguments if it has any."""
-        kind: type = type(value)
+        cls: type = type(value)
         state = self._read_state(value)
         contents = self._describe_state(value, state, self._context_inside(value), max_depth)
 
         # An instance of ``Box[int]`` keeps that type in its ``__dict__``.
-        generic_alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None
+        generic_alias = vars(value).get(ALIAS) if cls.__dictoffset__ else None
         type_hint = generic_alias
         if generic_alias:
             type_hint = self.describe(type_structure(generic_alias), max_depth)
 
-        if state.is_direct or is_user_code(kind):
-            return ["object", self._describe_class(kind), contents, type_hint]
+        if state.is_direct or is_user_code(cls):
+            return ["object", self._describe_class(cls), contents, type_hint]
 
         # The state came from ``__reduce__``, which also names the object's constructor. That
         # identifies the object well enough even if its class cannot be imported by name.
-        return ["object", self.describe_any_class(kind), contents, type_hint]
+        return ["object", self.describe_any_class(cls), contents, type_hint]
 
     def _singleton_name(self, value: Any) -> str | None:
         """Return the name of a library's module-level object, such as ``polars.col``, or None."""
-        kind = type(value)
+        cls = type(value)
         graph = self._graph
-        if kind not in graph.singleton_names:
-            singletons = find_singletons(kind)
+        if cls not in graph.singleton_names:
+            singletons = find_singletons(cls)
             graph.kept_alive += singletons.values()  # so that no other object reuses their ids
             # Go backwards, so that the first name wins if an object has several.
-            graph.singleton_names[kind] = {
+            graph.singleton_names[cls] = {
                 id(singleton): name for name, singleton in reversed(singletons.items())
             }
-        return graph.singleton_names[kind].get(id(value))
+        return graph.singleton_names[cls].get(id(value))
 
     def _describe_api_client(self, client: Any, max_depth: int) -> list[Any]:
         """Describe an HTTP API client by its settings, without its connections and credentials."""
@@ -1410,14 +1413,14 @@ class Description:
             if not self._tolerate_error(error, client):
                 raise error
 
-        kind: type = type(client)
+        cls: type = type(client)
         self.has_client = True
         self.secrets |= settings.secrets
 
         # Objects that the client merely holds, such as hooks, are hashed like any other object.
         state = State(attrs={}, extras=tuple(settings.foreign_objects))
         foreign = self._describe_state(client, state, self._context_inside(client), max_depth)
-        return ["client", self.describe_any_class(kind), settings.digest, foreign]
+        return ["client", self.describe_any_class(cls), settings.digest, foreign]
 
     def _read_client_settings(self, client: Any) -> Settings:
         return Settings(client, self.scope.function)
@@ -1458,7 +1461,7 @@ class Description:
         Raises:
             TypeError: The sentinel is in the user's own data, where only its identity tells that.
         """
-        if self._context.holder is Holder.USER:
+        if self._context.owned_by is OwnedBy.USER:
             raise TypeError(
                 f"{type(value).__qualname__} objects are compared by identity, and have no content "
                 "to hash"
@@ -1471,21 +1474,21 @@ class Description:
         The context says whether those attributes are the user's data or a library's. It also names
         the outermost enclosing object that may be a *handle*, such as a database connection.
         """
-        kind: type = type(value)
-        if is_user_code(kind):
+        cls: type = type(value)
+        if is_user_code(cls):
             return _IN_USER_DATA
 
-        holder, possible_handle = self._context
-        if holder is Holder.USER and not is_standard(kind):
-            holder = Holder.LIBRARY
+        owned_by, possible_handle = self._context
+        if owned_by is OwnedBy.USER and not is_standard(cls):
+            owned_by = OwnedBy.LIBRARY
 
         # A client, or a library's object without ``__eq__``, may be a connection, whose state is
         # left out. Callables and models also lack ``__eq__``, but their state must be hashed.
-        may_be_connection = is_compared_by_identity(kind) or may_be_client(kind)
-        may_be_handle = may_be_connection and not (callable(value) or is_model(kind))
+        may_be_connection = is_compared_by_identity(cls) or may_be_client(cls)
+        may_be_handle = may_be_connection and not (callable(value) or is_model(cls))
         if may_be_handle and possible_handle is None:  # keep the outermost one
             possible_handle = value
-        return _Context(holder, possible_handle)
+        return _Context(owned_by, possible_handle)
 
     def _describe_state(
         self, value: Any, state: State, context: _Context, max_depth: int
@@ -1517,13 +1520,13 @@ class Description:
     def _select_attributes(self, value: Any, state: State) -> dict[str, Any]:
         """Return the attributes of an object that belong in its hash, with credentials masked."""
         attrs = state.attrs
-        if self._context.holder is Holder.WRAPPER:
+        if self._context.owned_by is OwnedBy.DECORATOR:
             # In a decorator's object, only the options matter. A complex attribute that the object
             # does not pickle is probably compiled code rather than an option, so leave it out.
             attrs = {
                 name: attribute
                 for name, attribute in attrs.items()
-                if name not in state.unpickled_names or _is_primitive_or_function(attribute)
+                if name not in state.names_not_in_pickle or _is_primitive_or_function(attribute)
             }
 
         untracked = self.scope.untracked  # the user's option, with entries like "Model.calls"
@@ -1538,32 +1541,32 @@ class Description:
 
 
 @lru_cache(MAX_CLASSES)
-def is_inert(kind: type) -> bool:
+def is_inert(cls: type) -> bool:
     """Return whether a class only reports on or schedules work, as loggers and locks do."""
-    is_rate_limiter = kind.__name__.endswith(("Limiter", "Throttler")) and hasattr(kind, "acquire")
-    if is_rate_limiter and not is_user_code(kind):
+    is_rate_limiter = cls.__name__.endswith(("Limiter", "Throttler")) and hasattr(cls, "acquire")
+    if is_rate_limiter and not is_user_code(cls):
         return True
-    return has_base(kind, _INERT_CLASSES)
+    return has_base(cls, _INERT_CLASSES)
 
 
-def _may_apply_to_any(hash_by: HashBy, kinds: Iterable[type]) -> bool:
+def _may_apply_to_any(hash_by: HashBy, classes: Iterable[type]) -> bool:
     """Return whether ``hash_by`` may apply to a nested object of one of these classes."""
     classes_with_rules = tuple(hash_by)
-    candidates = set(kinds) - BUILT_IN_TYPES
+    candidates = set(classes) - BUILT_IN_TYPES
     try:
-        return any(issubclass(kind, classes_with_rules) for kind in candidates)
+        return any(issubclass(cls, classes_with_rules) for cls in candidates)
     except TypeError:  # a protocol with attributes supports only `isinstance`
         return True
 
 
-def _is_generated_for_user(kind: type) -> bool:
+def _is_generated_for_user(cls: type) -> bool:
     """Return whether the standard library has created a class on the user's behalf.
 
     A class from `dataclasses.make_dataclass`, for example, claims to be in the module ``types``.
     """
-    module = module_of(kind)
-    may_be_generated = is_dataclass(kind) or module in ("abc", "types")
-    return may_be_generated and class_named(f"{module}:{kind.__qualname__}") is not kind
+    module = module_of(cls)
+    may_be_generated = is_dataclass(cls) or module in ("abc", "types")
+    return may_be_generated and class_named(f"{module}:{cls.__qualname__}") is not cls
 
 
 def _extra_path_attributes(path: PurePath) -> dict[str, Any]:

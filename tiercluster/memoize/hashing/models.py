@@ -81,9 +81,9 @@ _unloaded_images: dict[int, _UnloadedImage] = {}  # by the image's id, for as lo
 _onnx_model_digests = weakref.WeakKeyDictionary[Any, bytes]()  # by the native session
 
 
-def is_model(kind: type) -> bool:
+def is_model(cls: type) -> bool:
     """Return whether this module has a special rule for reading the state of a class's objects."""
-    return _find_state_reader(kind) is not None
+    return _find_state_reader(cls) is not None
 
 
 def model_state(value: Any) -> State | None:
@@ -92,17 +92,17 @@ def model_state(value: Any) -> State | None:
     Raises:
         TypeError: The state cannot be read.
     """
-    kind: type = type(value)
-    read_state = _find_state_reader(kind)
+    cls: type = type(value)
+    read_state = _find_state_reader(cls)
     return read_state(value) if read_state else None
 
 
 @lru_cache(MAX_CLASSES)
-def _find_state_reader(kind: type) -> Callable[[Any], State] | None:
-    if package_of(kind) == "streamlit" and derives_from(kind, "collections.abc:Mapping"):
+def _find_state_reader(cls: type) -> Callable[[Any], State] | None:
+    if package_of(cls) == "streamlit" and derives_from(cls, "collections.abc:Mapping"):
         return _streamlit_session_state
 
-    for name in class_and_base_names(kind):
+    for name in class_and_base_names(cls):
         if name in _STATE_READERS:
             return _STATE_READERS[name]
     return None
@@ -116,9 +116,9 @@ def _sorted_without(attrs: dict[str, Any], excluded: Collection[str] = ()) -> di
 
 
 @lru_cache(MAX_CLASSES)
-def is_torch_module(kind: type) -> bool:
+def is_torch_module(cls: type) -> bool:
     """Return whether a class derives from PyTorch's ``Module``."""
-    return "torch" in sys.modules and derives_from(kind, _TORCH_MODULE)
+    return "torch" in sys.modules and derives_from(cls, _TORCH_MODULE)
 
 
 def torch_mode() -> list[Any]:
@@ -307,8 +307,8 @@ def _onnx_session_state(session: Any) -> State:
     if native_session not in _onnx_model_digests:
         _onnx_model_digests[native_session] = digest(_onnx_file_digests(session))
 
-    kind: type = type(session)
-    added_by_program = _sorted_without(attributes(session), names_in_library(kind))
+    cls: type = type(session)
+    added_by_program = _sorted_without(attributes(session), names_in_library(cls))
     extras = (
         _onnx_model_digests[native_session],
         int(session.get_session_options().graph_optimization_level),

@@ -46,39 +46,39 @@ class SetSorter:
 
     def _rough_hash(self, value: Any, depth: int) -> bytes:
         """Hash the top ``depth`` levels of a value. Deeper objects contribute only their type."""
-        kind: type = type(value)
-        if kind in PRIMITIVES:
+        cls: type = type(value)
+        if cls in PRIMITIVES:
             return digest_of(value)
         if depth == 0:
-            return digest_of([kind.__name__])
+            return digest_of([cls.__name__])
 
         memo_key = (id(value), depth)
         if memo_key not in self._digests:
             lazy_digests = (self._rough_hash(part, depth - 1) for part in _parts_of(value))
-            if kind in (set, frozenset):
+            if cls in (set, frozenset):
                 part_digests = sorted(lazy_digests)  # all of them, as a set has no stable "first"
             else:
                 part_digests = list(islice(lazy_digests, MAX_PARTS))
 
-            self._digests[memo_key] = digest_of([kind.__name__, part_digests])
+            self._digests[memo_key] = digest_of([cls.__name__, part_digests])
             self._kept_alive.append(value)
         return self._digests[memo_key]
 
 
 def _parts_of(value: Any) -> Iterable[Any]:
     """Return the items or attribute values that tell a value from others of its class."""
-    kind: Any = type(value)
-    if kind is dict:
+    cls: Any = type(value)
+    if cls is dict:
         return chain.from_iterable(value.items())
-    if kind in BUILT_IN_TYPES:
+    if cls in BUILT_IN_TYPES:
         items: Iterable[Any] = value
         return items
-    if issubclass(kind, FunctionType | type):
+    if issubclass(cls, FunctionType | type):
         return [str(module_of(value)), value.__qualname__]
 
     try:
-        state = State({}) if spoofs_class(kind) else state_of(value)
-        cache_names = cache_roles(kind, tuple(state.attrs))
+        state = State({}) if spoofs_class(cls) else state_of(value)
+        cache_names = cache_roles(cls, tuple(state.attrs))
     except Exception as error:  # noqa: BLE001 - it is reported when the value itself is hashed
         raise_wrapped_interrupt(error)
         return ()

@@ -40,7 +40,7 @@ from tiercluster.values.classes import (
 )
 from tiercluster.values.shapes import library_name, registered_shape
 
-from .cache_attributes import Role, cache_roles, names_in_library
+from .cache_attributes import AttributeRole, cache_roles, names_in_library
 
 _PICKLE_PROTOCOL = 4  # protocol 5 hands out buffers instead of values
 _NEW_ARGS_METHODS = ("__getnewargs_ex__", "__getnewargs__")
@@ -62,14 +62,14 @@ class State(NamedTuple):
         is_direct: The state was read from the object itself, not computed by a method such as
             ``__reduce__``. So it cannot change unless the object's attributes or items do.
         paths: The paths that the object holds in another form than as strings.
-        unpickled_names: The names in ``attrs`` that the object's pickle leaves out.
+        names_not_in_pickle: The names in ``attrs`` that the object's pickle leaves out.
     """
 
     attrs: dict[str, Any]
     extras: tuple[Any, ...] = ()
     is_direct: bool = False
     paths: tuple[str, ...] = ()
-    unpickled_names: Collection[str] = ()
+    names_not_in_pickle: Collection[str] = ()
 
 
 def state_of(value: Any) -> State:
@@ -78,21 +78,21 @@ def state_of(value: Any) -> State:
     Raises:
         TypeError: Some state cannot be read. The object's own methods may raise any error.
     """
-    kind: type = type(value)
-    base = native_base(kind)  # the nearest base class that is implemented in C
+    cls: type = type(value)
+    base = native_base(cls)  # the nearest base class that is implemented in C
     if base in _CONTENT_READERS:  # a subclass of list, dict, str or the like
         attrs = _attributes(value)
         contents = _CONTENT_READERS[base](value)
         return State(attrs, extras=(contents,), is_direct=True)
     if hasattr(base, "__next__"):
-        raise TypeError(f"a {kind.__qualname__} cannot be read without consuming it")
+        raise TypeError(f"a {cls.__qualname__} cannot be read without consuming it")
 
-    if base is object and is_user_code(kind) and _is_immutable_class(kind):
+    if base is object and is_user_code(cls) and _is_immutable_class(cls):
         return _state_of_immutable(value)
 
     # Read a pure Python object directly, unless a library defines how to pickle it. The user's own
     # ``__getstate__`` is ignored, because it may omit attributes that affect results.
-    if _has_no_native_data(base) and (is_user_code(kind) or not _customizes_pickling(kind)):
+    if _has_no_native_data(base) and (is_user_code(cls) or not _customizes_pickling(cls)):
         return _state_from_attributes(value)
 
     state = _state_from_pickle_protocol(value)
@@ -103,9 +103,9 @@ def state_of(value: Any) -> State:
 
 def states_of_records(records: list[Any]) -> tuple[list[dict[str, Any]], list[Any]]:
     """Return the `State.attrs` of many records of one class, and their `State.extras`, if any."""
-    kind: type = type(records[0])
-    if is_user_code(kind) and native_base(kind) is object and not _is_immutable_class(kind):
-        return attributes_of_each(kind, records), []
+    cls: type = type(records[0])
+    if is_user_code(cls) and native_base(cls) is object and not _is_immutable_class(cls):
+        return attributes_of_each(cls, records), []
 
     states = list(map(state_of, records))
     return [state.attrs for state in states], [state.extras for state in states]
@@ -113,9 +113,9 @@ def states_of_records(records: list[Any]) -> tuple[list[dict[str, Any]], list[An
 
 def peek_attribute(value: Any, name: str, default: Any = None) -> Any:
     """Get an attribute without ``__getattr__``, which may load the object or call a service."""
-    kind: Any = type(value)
+    cls: Any = type(value)
     try:
-        return kind.__getattribute__(value, name)
+        return cls.__getattribute__(value, name)
     except AttributeError:
         return default
 
@@ -130,8 +130,8 @@ def without_wraps_metadata(attrs: dict[str, Any]) -> dict[str, Any]:
 def _attributes(value: Any) -> dict[str, Any]:
     """Return an object's attributes, without those that never belong in its hash."""
     attrs = without_wraps_metadata(attributes(value))
-    kind: type = type(value)
-    if _customizes_pickling(kind) and is_user_code(kind):
+    cls: type = type(value)
+    if _customizes_pickling(cls) and is_user_code(cls):
         # Thread-local data cannot be pickled, so the class cannot regard it as state.
         return {name: part for name, part in attrs.items() if type(part) is not threading.local}
     return attrs
@@ -150,128 +150,128 @@ def _state_of_immutable(value: Any) -> State:
     The state consists of the arguments of ``__new__`` and the attributes. Private slots are left
     out, since they follow from the arguments, or are filled in later, like a cached hash.
     """
-    kind: type = type(value)
-    instance_dict = vars(value) if kind.__dictoffset__ else {}
+    cls: type = type(value)
+    instance_dict = vars(value) if cls.__dictoffset__ else {}
     attrs = {
         name: attribute
         for name, attribute in attributes(value).items()
         if not name.startswith("_") or name in instance_dict
     }
-    return State(attrs, extras=(_new_arguments(kind, value),), is_direct=True)
+    return State(attrs, extras=(_new_arguments(cls, value),), is_direct=True)
 
 
-def _new_arguments(kind: type, value: Any) -> Any:
+def _new_arguments(cls: type, value: Any) -> Any:
     """Return the arguments that pickle would pass to ``__new__`` to recreate an object."""
     for method in _NEW_ARGS_METHODS:
-        if _overrides(kind, method):
-            return getattr(kind, method)(value)
+        if _overrides(cls, method):
+            return getattr(cls, method)(value)
     return ()
 
 
 # --- kinds of classes -----------------------------------------------------------------------------
 
 
-def is_record(kind: type) -> bool:
+def is_record(cls: type) -> bool:
     """Return whether a class holds only plain data, as a dataclass or a named tuple does."""
     has_special_rule = any(
-        _overrides(kind, method) for method in ("__cache_key__", "__call__", "__class__")
+        _overrides(cls, method) for method in ("__cache_key__", "__call__", "__class__")
     )
-    if has_special_rule or registered_shape(kind):
+    if has_special_rule or registered_shape(cls):
         return False  # such a class is not hashed by its attributes
 
-    builtin_base = native_base(kind)  # the nearest base class that is implemented in C
-    if kind in (dict, tuple) or builtin_base not in _RECORD_NATIVE_BASES:
+    builtin_base = native_base(cls)  # the nearest base class that is implemented in C
+    if cls in (dict, tuple) or builtin_base not in _RECORD_NATIVE_BASES:
         return False
-    if derives_from(kind, "pydantic.main:BaseModel"):
+    if derives_from(cls, "pydantic.main:BaseModel"):
         return True
-    if builtin_base is object and not is_user_code(kind):
+    if builtin_base is object and not is_user_code(cls):
         return False  # an ordinary class from a library may hold anything
 
     # A base class from any other package may give the object more than plain data.
-    base_packages = {package_of(base) for base in kind.__mro__ if not is_user_code(base)}
+    base_packages = {package_of(base) for base in cls.__mro__ if not is_user_code(base)}
     return base_packages <= _RECORD_PACKAGES
 
 
-def is_connection_class(kind: type) -> bool:
+def is_connection_class(cls: type) -> bool:
     """Return whether a class can ``close`` or ``connect``, as connections and engines can."""
-    return any("close" in vars(base) or "connect" in vars(base) for base in kind.__mro__)
+    return any("close" in vars(base) or "connect" in vars(base) for base in cls.__mro__)
 
 
-def is_compared_by_identity(kind: Any) -> bool:
-    return kind.__eq__ is object.__eq__
+def is_compared_by_identity(cls: Any) -> bool:
+    return cls.__eq__ is object.__eq__
 
 
-def is_sentinel_class(kind: type) -> bool:
+def is_sentinel_class(cls: type) -> bool:
     """Return whether a class is compared by identity and has no behavior, like `object`."""
-    names = [name for base in kind.__mro__[:-1] for name in vars(base)]
+    names = [name for base in cls.__mro__[:-1] for name in vars(base)]
     has_behavior = any(name == "__call__" or not name.startswith("__") for name in names)
-    return is_compared_by_identity(kind) and not has_behavior
+    return is_compared_by_identity(cls) and not has_behavior
 
 
-def is_proxy(kind: type) -> bool:
+def is_proxy(cls: type) -> bool:
     """Return whether a library's class forwards to outside state, such as the current request."""
-    return _looks_like_proxy(kind) and not (is_standard(kind) or is_user_code(kind))
+    return _looks_like_proxy(cls) and not (is_standard(cls) or is_user_code(cls))
 
 
 @lru_cache(MAX_CLASSES)
-def _looks_like_proxy(kind: type) -> bool:
-    forwards_attributes = _overrides(kind, "__getattr__") and _overrides(kind, "__setattr__")
-    return forwards_attributes or _overrides(kind, "__class__") or kind.__name__.endswith("Proxy")
+def _looks_like_proxy(cls: type) -> bool:
+    forwards_attributes = _overrides(cls, "__getattr__") and _overrides(cls, "__setattr__")
+    return forwards_attributes or _overrides(cls, "__class__") or cls.__name__.endswith("Proxy")
 
 
 @lru_cache(MAX_CLASSES)
-def spoofs_class(kind: type) -> bool:
+def spoofs_class(cls: type) -> bool:
     """Return whether a class's objects are proxies that report another class as their own.
 
     Even `isinstance` would make a lazy proxy load its target. wrapt's wrappers are exempt, since
     they are never lazy.
     """
-    return _overrides(kind, "__class__") and not is_wrapt_wrapper(kind)
+    return _overrides(cls, "__class__") and not is_wrapt_wrapper(cls)
 
 
-def is_wrapt_wrapper(kind: type) -> bool:
+def is_wrapt_wrapper(cls: type) -> bool:
     """Return whether a class is one of the function wrappers of the library wrapt."""
-    return any(base.__name__ in _WRAPT_CLASSES for base in kind.__mro__)
+    return any(base.__name__ in _WRAPT_CLASSES for base in cls.__mro__)
 
 
 @lru_cache(MAX_CLASSES)
-def is_standard(kind: type) -> bool:
+def is_standard(cls: type) -> bool:
     """Return whether a class is from the standard library."""
-    return package_of(kind) in sys.stdlib_module_names
+    return package_of(cls) in sys.stdlib_module_names
 
 
 @lru_cache(MAX_CLASSES)
-def has_base(kind: type, pattern: str) -> bool:
+def has_base(cls: type, pattern: str) -> bool:
     """Return whether the ``module.Class`` of a class or of any base matches a pattern."""
-    return any(re.fullmatch(pattern, f"{module_of(base)}.{base.__name__}") for base in kind.__mro__)
+    return any(re.fullmatch(pattern, f"{module_of(base)}.{base.__name__}") for base in cls.__mro__)
 
 
-def find_singletons(kind: type) -> dict[str, Any]:
+def find_singletons(cls: type) -> dict[str, Any]:
     """Return the instances of a library's class that are globals of its module, by full name.
 
     An example is ``polars.col``. The name of such an object is enough to identify it.
     """
-    module = module_of(kind)
-    if is_user_code(kind) or module == "builtins":
+    module = module_of(cls)
+    if is_user_code(cls) or module == "builtins":
         return {}
 
     # A name is not enough for a mutable object or a proxy, such as Abseil's FLAGS, because the
     # program may store its own settings in it.
-    is_mutable = kind.__hash__ is None
-    if is_mutable or is_proxy(kind):
+    is_mutable = cls.__hash__ is None
+    if is_mutable or is_proxy(cls):
         return {}
 
     module_globals = globals_in(sys.modules.get(module)).copy()
     return {
-        f"{module}.{name}": value for name, value in module_globals.items() if type(value) is kind
+        f"{module}.{name}": value for name, value in module_globals.items() if type(value) is cls
     }
 
 
 @lru_cache(MAX_CLASSES)
-def _is_immutable_class(kind: Any) -> bool:
+def _is_immutable_class(cls: Any) -> bool:
     """Return whether a class's objects are hashed by value and built by ``__new__``."""
-    is_hashed_by_value = not is_compared_by_identity(kind) and kind.__hash__ is not None
-    return is_hashed_by_value and any(_overrides(kind, name) for name in _NEW_ARGS_METHODS)
+    is_hashed_by_value = not is_compared_by_identity(cls) and cls.__hash__ is not None
+    return is_hashed_by_value and any(_overrides(cls, name) for name in _NEW_ARGS_METHODS)
 
 
 def _has_no_native_data(base: type) -> bool:
@@ -279,10 +279,10 @@ def _has_no_native_data(base: type) -> bool:
     return base.__basicsize__ == object.__basicsize__ and not base.__itemsize__
 
 
-def _overrides(kind: type, method: str) -> bool:
+def _overrides(cls: type, method: str) -> bool:
     """Return whether a class, or any of its bases other than `object`, defines a method."""
     # Hot path: this runs several times for each object, so the loop runs in C.
-    namespaces = map(vars, kind.__mro__[:-1])
+    namespaces = map(vars, cls.__mro__[:-1])
     return any(map(contains, namespaces, repeat(method)))
 
 
@@ -300,10 +300,10 @@ class _Reduction(NamedTuple):
 
 
 @lru_cache(MAX_CLASSES)
-def _customizes_pickling(kind: type) -> bool:
-    if kind in copyreg.dispatch_table:
+def _customizes_pickling(cls: type) -> bool:
+    if cls in copyreg.dispatch_table:
         return True
-    return any(_overrides(kind, name) for name in _PICKLING_METHODS)
+    return any(_overrides(cls, name) for name in _PICKLING_METHODS)
 
 
 def _state_from_pickle_protocol(value: Any) -> State:
@@ -312,9 +312,9 @@ def _state_from_pickle_protocol(value: Any) -> State:
     Raises:
         TypeError: The class cannot be pickled, or its pickle would not contain its data.
     """
-    kind: type = type(value)
-    base = native_base(kind)
-    library_class = _nearest_library_class(kind)
+    cls: type = type(value)
+    base = native_base(cls)
+    library_class = _nearest_library_class(cls)
     if not _customizes_pickling(library_class):
         name = base.__qualname__
         raise TypeError(f"{name} is an extension class whose state cannot be inspected")
@@ -337,11 +337,11 @@ def _state_from_pickle_protocol(value: Any) -> State:
     return _state_from_reduction(value, library_class, reduction)
 
 
-def _nearest_library_class(kind: type) -> type:
+def _nearest_library_class(cls: type) -> type:
     """Return the class itself, or its nearest base, that the user has not written. Skip mixins."""
-    base = native_base(kind)
+    base = native_base(cls)
     return next(
-        parent for parent in kind.__mro__ if issubclass(parent, base) and not is_user_code(parent)
+        parent for parent in cls.__mro__ if issubclass(parent, base) and not is_user_code(parent)
     )
 
 
@@ -364,9 +364,9 @@ def _state_from_reduction(value: Any, library_class: type, reduction: _Reduction
         list(reduction.list_items or ()),
         list(reduction.dict_items or ()),
     )
-    unpickled_attrs = _relevant_unpickled_attributes(value, pickled_attrs)
-    attrs = without_wraps_metadata(pickled_attrs | unpickled_attrs)
-    return State(attrs, extras, unpickled_names=unpickled_attrs.keys())
+    omitted_attrs = _relevant_omitted_attributes(value, pickled_attrs)
+    attrs = without_wraps_metadata(pickled_attrs | omitted_attrs)
+    return State(attrs, extras, names_not_in_pickle=omitted_attrs.keys())
 
 
 def _split_pickled_state(state: Any, value: Any) -> tuple[dict[str, Any], Any]:
@@ -380,12 +380,12 @@ def _split_pickled_state(state: Any, value: Any) -> tuple[dict[str, Any], Any]:
     return {}, state
 
 
-def _without_private_caches(kind: type, attrs: dict[str, Any]) -> dict[str, Any]:
+def _without_private_caches(cls: type, attrs: dict[str, Any]) -> dict[str, Any]:
     """Leave out the private cached properties of a library's class, which no program assigns."""
     private_caches = [
         name
-        for name, role in cache_roles(kind, tuple(attrs)).items()
-        if role is Role.CACHED_PROPERTY and name.startswith("_")
+        for name, role in cache_roles(cls, tuple(attrs)).items()
+        if role is AttributeRole.CACHED_PROPERTY and name.startswith("_")
     ]
     if not private_caches:
         return attrs
@@ -396,11 +396,11 @@ def _is_pickle_data(part: Any) -> bool:
     return type(part) is bytes and part.startswith(_PICKLE_HEADERS) and part.endswith(b".")
 
 
-def reducer_of(kind: type) -> Callable[[Any], Any] | None:
+def reducer_of(cls: type) -> Callable[[Any], Any] | None:
     """Return the function that takes the place of a class's own pickling methods, if any."""
-    if kind is IPv6Address:  # Python 3.11.2 would drop the zone of fe80::1%eth0
+    if cls is IPv6Address:  # Python 3.11.2 would drop the zone of fe80::1%eth0
         return lambda address: (type(address), (str(address),))
-    return copyreg.dispatch_table.get(kind)
+    return copyreg.dispatch_table.get(cls)
 
 
 def _reduce(library_class: Any, value: Any) -> Any:
@@ -437,12 +437,12 @@ def _state_of_global(value: Any, name: str) -> State:
     Raises:
         TypeError: The object is not a library's constant, so its name does not identify it.
     """
-    kind: type = type(value)
-    modules = [module_defining(kind), sys.modules.get(package_of(kind))]
+    cls: type = type(value)
+    modules = [module_defining(cls), sys.modules.get(package_of(cls))]
     is_exported = any(globals_in(module).get(name) is value for module in modules)
     if not is_exported or attributes(value):
         raise TypeError(
-            f"a {kind.__qualname__} is pickled by name only, so its state cannot be inspected"
+            f"a {cls.__qualname__} is pickled by name only, so its state cannot be inspected"
         )
     return State({}, extras=(name,))
 
@@ -453,35 +453,35 @@ def _refuse_if_holds_os_resource(value: Any) -> None:
     The pickle of such an object, like that of shared memory, only says where to find the data.
     """
     for attribute in attributes(value).values():
-        kind: type = type(attribute)
-        if module_of(native_base(kind)) in _OS_RESOURCE_MODULES:
+        cls: type = type(attribute)
+        if module_of(native_base(cls)) in _OS_RESOURCE_MODULES:
             raise TypeError(f"a {type(value).__qualname__} has state that cannot be inspected")
 
 
-def _relevant_unpickled_attributes(value: Any, pickled: Mapping[str, Any]) -> dict[str, Any]:
+def _relevant_omitted_attributes(value: Any, pickled: Mapping[str, Any]) -> dict[str, Any]:
     """Return the attributes that belong in an object's hash although its pickle omits them."""
-    kind: type = type(value)
+    cls: type = type(value)
     omitted = {name: part for name, part in attributes(value).items() if name not in pickled}
-    if is_user_code(kind) or not omitted:
+    if is_user_code(cls) or not omitted:
         return omitted
 
     # An attribute whose name the library never mentions was added by the application.
-    library_names = names_in_library(kind)
+    library_names = names_in_library(cls)
     return {
         name: attribute
         for name, attribute in omitted.items()
-        if name not in library_names or _may_affect_results(kind, name, attribute)
+        if name not in library_names or _may_affect_results(cls, name, attribute)
     }
 
 
 def _may_affect_results(owner: type, name: str, value: Any) -> bool:
     """Return whether to hash an attribute that the library's class ``owner`` does not pickle."""
-    kind: type = type(value)
-    if kind in _FUNCTION_TYPES:
+    cls: type = type(value)
+    if cls in _FUNCTION_TYPES:
         return True  # the pickle may have only the function's name
 
     # An object without ``__eq__``, such as a connection pool, is recreated after unpickling.
-    is_helper = is_compared_by_identity(kind) and not is_user_code(kind) and value is not None
+    is_helper = is_compared_by_identity(cls) and not is_user_code(cls) and value is not None
     if is_helper:
         return False
 

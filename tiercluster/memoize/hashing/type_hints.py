@@ -66,14 +66,14 @@ def _definition_structure(hint: Any, enclosing_ids: tuple[int, ...]) -> tuple[An
 
 def _pydantic_structure(hint: Any) -> Any:
     """Break down a pydantic ``Field(...)`` or its constraints. Return anything else unchanged."""
-    kind = type(hint)
-    if module_of(kind) == "pydantic.fields":
+    cls = type(hint)
+    if module_of(cls) == "pydantic.fields":
         unset = sys.modules["pydantic_core"].PydanticUndefined
         options = {name: value for name, value in attributes(hint).items() if value is not unset}
         options["metadata"] = type_structure(options.get("metadata"))
         return ("field", options)
 
-    if (module_of(kind), kind.__name__) == _PYDANTIC_CONSTRAINTS:
+    if (module_of(cls), cls.__name__) == _PYDANTIC_CONSTRAINTS:
         return ("constraints", attributes(hint))
     return hint
 

@@ -196,13 +196,13 @@ def _find_entries(objects: Sequence[Any], keys: Collection[Any]) -> Iterator[tup
         return
 
     for item in objects:
-        kind = type(item)
-        if kind is tuple or kind is list:
+        cls = type(item)
+        if cls is tuple or cls is list:
             # An HTTP header may be a triple, with two spellings of its name before the value.
             is_pair_or_header = 2 <= len(item) <= 3 and type(item[0]) in (str, bytes)
             if is_pair_or_header and item[0] in keys:
                 yield item[0], item[-1]
-        elif kind is not str and issubclass(kind, dict):
+        elif cls is not str and issubclass(cls, dict):
             # Call the methods of `dict` itself, since a subclass may override them.
             for key in dict.keys(item) & keys:
                 yield key, dict.get(item, key)

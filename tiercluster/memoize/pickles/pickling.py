@@ -238,22 +238,22 @@ class _Pickler(pickle.Pickler):
 
         Pickle calls this once for each object that is not a plain scalar or container.
         """
-        kind: Any = type(item)
-        if issubclass(kind, type):
+        cls: Any = type(item)
+        if issubclass(cls, type):
             self.packages.update(_packages_of(item))
             return _reduce_class(item)
-        if kind in (FunctionType, BuiltinFunctionType):
+        if cls in (FunctionType, BuiltinFunctionType):
             self.packages.add(package_of(item))
             return _reduce_function(item)
 
-        if kind not in self._seen_classes:
-            self._seen_classes.add(kind)
-            self._inspect_class(kind)
+        if cls not in self._seen_classes:
+            self._seen_classes.add(cls)
+            self._inspect_class(cls)
         return self._reduce_instance(item)
 
-    def _inspect_class(self, kind: type) -> None:
+    def _inspect_class(self, cls: type) -> None:
         """Prepare for the first instance of a class."""
-        self.packages.update(_packages_of(kind))
+        self.packages.update(_packages_of(cls))
 
     def _reduce_instance(self, item: Any) -> Any:
         reducer = reducer_of(type(item))
@@ -275,23 +275,23 @@ class _LossCheckingPickler(_Pickler):
         # The values that a library's ``__setstate__`` will be given, by id.
         self._restored_by_library: dict[int, Any] = {}
 
-    def _inspect_class(self, kind: type) -> None:
+    def _inspect_class(self, cls: type) -> None:
         """Work out how to pickle a class's instances. Raise `WouldBeLost` if that is unsafe."""
-        super()._inspect_class(kind)
-        self._sentinels.add_class(kind)
+        super()._inspect_class(cls)
+        self._sentinels.add_class(cls)
 
-        generated_name = self._sentinels.find_generated_class(kind)
+        generated_name = self._sentinels.find_generated_class(cls)
         if generated_name is not None:
-            self._generated_classes[kind] = generated_name
+            self._generated_classes[cls] = generated_name
 
-        if shapes.registered_shape(kind) is not None:
+        if shapes.registered_shape(cls) is not None:
             return  # the user has registered how to serialize this class
 
-        _refuse_if_owns_resource(kind)
+        _refuse_if_owns_resource(cls)
 
-        is_pure_python = native_base(kind) is object and kind is not object
-        if is_pure_python and not _pickling_overrides(kind):
-            self._plain_classes.add(kind)
+        is_pure_python = native_base(cls) is object and cls is not object
+        if is_pure_python and not _pickling_overrides(cls):
+            self._plain_classes.add(cls)
 
     def _reduce_instance(self, item: Any) -> Any:
         """Return a ``__reduce__`` tuple that pickles an object without a loss, or `_USE_DEFAULT`.
@@ -299,22 +299,22 @@ class _LossCheckingPickler(_Pickler):
         Raises:
             WouldBeLost: The object cannot be pickled faithfully.
         """
-        kind: Any = type(item)
+        cls: Any = type(item)
 
         # A sentinel such as ``MISSING = object()`` is stored by name, to keep its identity.
         sentinel = self._sentinels.find_sentinel(item)
         if sentinel is not None:
-            return _sentinel, (sentinel.module, sentinel.path, kind.__qualname__, attributes(item))
+            return _sentinel, (sentinel.module, sentinel.path, cls.__qualname__, attributes(item))
 
-        if kind in self._plain_classes:  # pickle keeps all of their attributes
+        if cls in self._plain_classes:  # pickle keeps all of their attributes
             return _USE_DEFAULT
-        if kind is object:
+        if cls is object:
             self._anonymous_object_ids.add(id(item))  # `check_result` may refuse it
 
         # The user may have registered functions that take this type apart and rebuild it.
-        registration = shapes.registered_shape(kind)
+        registration = shapes.registered_shape(cls)
         if registration is not None:
-            return _of_parts, (kind, *registration.components(item))
+            return _of_parts, (cls, *registration.components(item))
 
         library_reduction = self._reduce_library_data(item)
         if library_reduction is not None:
@@ -332,8 +332,8 @@ class _LossCheckingPickler(_Pickler):
             return our_reduction
 
         # A data frame inside a library's object, such as a fitted model, is left to that library.
-        kind: type = type(item)
-        if id(item) in self._restored_by_library and shapes.library_name(kind):
+        cls: type = type(item)
+        if id(item) in self._restored_by_library and shapes.library_name(cls):
             return _USE_DEFAULT
 
         shapes.check_no_known_loss(item)
@@ -341,13 +341,13 @@ class _LossCheckingPickler(_Pickler):
 
     def _reduce_unusual_instance(self, item: Any) -> Any:
         """Return how to pickle an object whose class pickle could mishandle, or `_USE_DEFAULT`."""
-        kind: Any = type(item)
-        if kind in self._generated_classes:  # such as pint's ``units.Quantity``
-            module, path = self._generated_classes[kind]
+        cls: Any = type(item)
+        if cls in self._generated_classes:  # such as pint's ``units.Quantity``
+            module, path = self._generated_classes[cls]
             return _of_made_class, (module, path, attributes(item))
-        if _converts_its_contents(kind):  # such as a `dict` subclass with its own ``__setitem__``
+        if _converts_its_contents(cls):  # such as a `dict` subclass with its own ``__setitem__``
             return _reduce_as_built_in(item)
-        if _pickling_overrides(kind):  # such as ``__getstate__``, which may drop attributes
+        if _pickling_overrides(cls):  # such as ``__getstate__``, which may drop attributes
             return self._reduce_with_overrides(item)
         return _USE_DEFAULT
 
@@ -360,7 +360,7 @@ class _LossCheckingPickler(_Pickler):
         if not self._anonymous_object_ids:
             return
 
-        user_classes = {kind for kind in self._seen_classes if is_user_code(kind)}
+        user_classes = {cls for cls in self._seen_classes if is_user_code(cls)}
         user_states = [attributes(item) for item in objects if type(item) in user_classes]
         user_containers = [[value], *user_states]
 
@@ -374,13 +374,13 @@ class _LossCheckingPickler(_Pickler):
 
     def _reduce_with_overrides(self, item: Any) -> Any:
         """Call an object's own pickling methods, and arrange for checks of what they leave out."""
-        kind: Any = type(item)
-        reducer = reducer_of(kind)
+        cls: Any = type(item)
+        reducer = reducer_of(cls)
         reduction: Any = reducer(item) if reducer else item.__reduce_ex__(PROTOCOL)
-        if isinstance(reduction, str) or issubclass(kind, Enum):
+        if isinstance(reduction, str) or issubclass(cls, Enum):
             return reduction  # loading will look up the original, so nothing can be lost
 
-        defining_classes = _pickling_overrides(kind).values()
+        defining_classes = _pickling_overrides(cls).values()
         if any(is_user_code(defining_class) for defining_class in defining_classes):
             self._audit_user_reduction(item, reduction)
             return reduction
@@ -388,10 +388,10 @@ class _LossCheckingPickler(_Pickler):
         # A library has written the methods.
         omitted = _omitted_attributes(attributes(item), reduction)
         self._audit_library_reduction(item, reduction, omitted)
-        self._exempt_library_state(kind, reduction)
+        self._exempt_library_state(cls, reduction)
         if omitted:  # the class's own constructor may be needed to rebuild those attributes
             return reduction
-        return _bypass_subclass_constructor(kind, reduction)
+        return _bypass_subclass_constructor(cls, reduction)
 
     def _audit_user_reduction(self, item: Any, reduction: _Reduction) -> None:
         """Arrange for checks that the user's own pickling methods preserve every attribute."""
@@ -426,13 +426,13 @@ class _LossCheckingPickler(_Pickler):
         ]
         self._record_possible_loss(item, attrs, added_by_user)
 
-    def _exempt_library_state(self, kind: type, reduction: _Reduction) -> None:
+    def _exempt_library_state(self, cls: type, reduction: _Reduction) -> None:
         """Exempt the values that a library's ``__setstate__`` gets from the check for losses.
 
         For example, statsmodels sets attributes on the data frames in a model. Pickle drops those,
         but statsmodels sets them again when the model is loaded.
         """
-        if "__setstate__" in _pickling_overrides(kind) and not is_user_code(kind):
+        if "__setstate__" in _pickling_overrides(cls) and not is_user_code(cls):
             for value in _state_dict_of(reduction).values():
                 self._restored_by_library[id(value)] = value
 
@@ -452,23 +452,23 @@ class _LossCheckingPickler(_Pickler):
 
 
 @lru_cache(MAX_CLASSES)
-def _pickling_overrides(kind: type) -> Mapping[str, Any]:
+def _pickling_overrides(cls: type) -> Mapping[str, Any]:
     """Return the pickling methods that a class overrides, each with the class that defines it.
 
     A function that is registered with `copyreg` is listed under the name "copyreg".
     """
     overrides: dict[str, Any] = {}
-    for base in reversed(kind.__mro__[:-1]):  # so that the nearest definition wins
+    for base in reversed(cls.__mro__[:-1]):  # so that the nearest definition wins
         for method in _PICKLING_METHODS:
             if method in vars(base):
                 overrides[method] = base
 
-    if kind in copyreg.dispatch_table:
-        overrides["copyreg"] = kind
+    if cls in copyreg.dispatch_table:
+        overrides["copyreg"] = cls
     return overrides
 
 
-def _bypass_subclass_constructor(kind: Any, reduction: _Reduction) -> _Reduction:
+def _bypass_subclass_constructor(cls: Any, reduction: _Reduction) -> _Reduction:
     """Rewrite a ``__reduce__`` tuple so that loading uses the constructor of a standard base class.
 
     Python's own classes, such as `Exception`, call a subclass with the arguments that their own
@@ -476,22 +476,22 @@ def _bypass_subclass_constructor(kind: Any, reduction: _Reduction) -> _Reduction
     fail to load. Any other tuple is returned as it is.
     """
     constructor, arguments, *remainder = reduction
-    if constructor is not kind:
+    if constructor is not cls:
         return reduction
 
-    base = _standard_base_that_pickles(kind)
+    base = _standard_base_that_pickles(cls)
     if base is None:
         return reduction
 
-    has_same_constructor = kind.__init__ is base.__init__ and kind.__new__ is base.__new__
+    has_same_constructor = cls.__init__ is base.__init__ and cls.__new__ is base.__new__
     if has_same_constructor:
         return reduction
-    return (_made_as_base, (kind, base, *arguments), *remainder)
+    return (_made_as_base, (cls, base, *arguments), *remainder)
 
 
-def _standard_base_that_pickles(kind: type) -> Any | None:
+def _standard_base_that_pickles(cls: type) -> Any | None:
     """Return the standard library's class whose ``__reduce__`` a subclass uses, or None."""
-    overrides = _pickling_overrides(kind)
+    overrides = _pickling_overrides(cls)
     if "copyreg" in overrides:  # a registered function takes the place of ``__reduce__``
         return None
 
@@ -501,28 +501,28 @@ def _standard_base_that_pickles(kind: type) -> Any | None:
 
     # Use the class that defines ``__reduce__`` or the nearest built-in base, whichever is more
     # specific. For example, ValueError inherits that method from BaseException.
-    built_in = native_base(kind)
+    built_in = native_base(cls)
     base = defining_class if issubclass(defining_class, built_in) else built_in
     return base if is_standard(base) else None
 
 
 @lru_cache(MAX_CLASSES)
-def _converts_its_contents(kind: type) -> bool:
+def _converts_its_contents(cls: type) -> bool:
     """Return whether unpickling would convert the contents of a built-in's subclass again.
 
     Examples are a user's `str` that adds a prefix, and a `dict` that converts its values.
     """
-    built_in = native_base(kind)
-    if built_in not in _BUILT_INS or not is_user_code(kind):
+    built_in = native_base(cls)
+    if built_in not in _BUILT_INS or not is_user_code(cls):
         return False
 
     # Collect the methods that the class and its bases define on top of the built-in type.
-    added_classes = [base for base in kind.__mro__ if base not in built_in.__mro__]
+    added_classes = [base for base in cls.__mro__ if base not in built_in.__mro__]
     added_methods = {name for base in added_classes for name in vars(base)}
 
     # A class that customizes its pickling is trusted to have taken care of the problem.
     pickling_methods = _PICKLING_METHODS + _NEW_ARGS_METHODS
-    if any(name in added_methods for name in pickling_methods) or kind in copyreg.dispatch_table:
+    if any(name in added_methods for name in pickling_methods) or cls in copyreg.dispatch_table:
         return False
 
     # Pickle restores the contents through methods such as ``__new__`` and ``__setitem__``.
@@ -534,48 +534,48 @@ def _reduce_as_built_in(item: Any) -> _Reduction:
 
     The subclass's own methods are bypassed, because they could convert the contents a second time.
     """
-    kind: type = type(item)
+    cls: type = type(item)
     # The last three parts of a reduction are optional.
     padded_reduction: Any = (*item.__reduce_ex__(PROTOCOL), None, None, None)
     _constructor, arguments, _state, list_items, dict_items = padded_reduction[:5]
-    if arguments[:1] == (kind,):  # `copyreg.__newobj__` takes the class first
+    if arguments[:1] == (cls,):  # `copyreg.__newobj__` takes the class first
         arguments = arguments[1:]
 
     # Pickle would add the items with the subclass's methods, so `_fill` gets them as the state.
     state = (list(list_items or ()), list(dict_items or ()), attributes(item))
-    constructor_arguments = (kind, native_base(kind), *arguments)
+    constructor_arguments = (cls, native_base(cls), *arguments)
     return _made_as_base, constructor_arguments, state, None, None, _fill
 
 
 # --- what a class leaves out ----------------------------------------------------------------------
 
 
-def _refuse_if_owns_resource(kind: type) -> None:
+def _refuse_if_owns_resource(cls: type) -> None:
     """Raise `WouldBeLost` if instances of a class may own a resource.
 
     A copy would close or delete what the original owns. A library is trusted to handle that, unless
     pickle would copy a file descriptor.
     """
-    finalizing_class = next((base for base in kind.__mro__ if "__del__" in vars(base)), None)
+    finalizing_class = next((base for base in cls.__mro__ if "__del__" in vars(base)), None)
     if finalizing_class is not None and is_user_code(finalizing_class):
-        raise WouldBeLost(f"{kind.__qualname__} has a __del__ method, so it may own a resource")
+        raise WouldBeLost(f"{cls.__qualname__} has a __del__ method, so it may own a resource")
 
-    uses_default_pickling = native_base(kind) is object and not _pickling_overrides(kind)
-    would_copy_descriptor = uses_default_pickling and "fileno" in definitions(kind)
-    if kind is weakref.finalize or would_copy_descriptor:
+    uses_default_pickling = native_base(cls) is object and not _pickling_overrides(cls)
+    would_copy_descriptor = uses_default_pickling and "fileno" in definitions(cls)
+    if cls is weakref.finalize or would_copy_descriptor:
         raise WouldBeLost("it holds an open file or another resource, which cannot be stored")
 
 
 def _attributes_to_preserve(item: Any) -> dict[str, Any]:
     """Return the attributes that the user's own pickling methods must preserve: all but caches."""
-    kind: Any = type(item)
+    cls: Any = type(item)
     # An object that is hashed by value is immutable, so its private attributes are derived data.
-    is_hashed_by_value = kind.__hash__ not in (None, object.__hash__)
+    is_hashed_by_value = cls.__hash__ not in (None, object.__hash__)
 
     preserved = {}
     for name, value in attributes(item).items():
-        is_cached_property = isinstance(getattr(kind, name, None), cached_property)
-        is_derived = is_hashed_by_value and name.startswith("_") and name not in _field_names(kind)
+        is_cached_property = isinstance(getattr(cls, name, None), cached_property)
+        is_derived = is_hashed_by_value and name.startswith("_") and name not in _field_names(cls)
         if not is_cached_property and not is_derived:
             preserved[name] = value
     return preserved
@@ -614,27 +614,27 @@ def _items_of(container: Any) -> Iterable[Any]:
     return container if type(container) in (tuple, list) else ()
 
 
-def _is_added_by_user(kind: type, name: str, value: Any) -> bool:
+def _is_added_by_user(cls: type, name: str, value: Any) -> bool:
     """Return whether the user has put this attribute on an object that a library pickles.
 
     A library knows which of its own attributes it can leave out.
     """
-    library_packages = _packages_of(kind) - {"builtins"}
+    library_packages = _packages_of(cls) - {"builtins"}
     value_type = type(value)
     if package_of(value_type) in library_packages and not is_user_code(value_type):
         return False  # the value is one of the library's own objects
-    return _is_user_attribute_name(kind, name)
+    return _is_user_attribute_name(cls, name)
 
 
 @lru_cache(MAX_CLASSES)
-def _is_user_attribute_name(kind: type, name: str) -> bool:
+def _is_user_attribute_name(cls: type, name: str) -> bool:
     """Return whether an attribute's name comes from the user, and not from a library."""
-    user_classes = [base for base in kind.__mro__ if is_user_code(base)]
-    library_classes = [base for base in kind.__mro__ if base not in user_classes]
+    user_classes = [base for base in cls.__mro__ if is_user_code(base)]
+    library_classes = [base for base in cls.__mro__ if base not in user_classes]
 
     # A name that the class itself defines, as for a property, belongs to that definition.
     user_slots = {slot for base in user_classes for slot in vars(base).get("__slots__", ())}
-    if name in definitions(kind) and name not in user_slots:
+    if name in definitions(cls) and name not in user_slots:
         return False
 
     # A private name is assumed to be the library's, unless the user's methods assign it.
@@ -663,13 +663,13 @@ def _any_function_assigns(namespaces: Iterable[Mapping[str, Any]], attribute: st
 
 
 @lru_cache(MAX_CLASSES)
-def _packages_of(kind: type) -> frozenset[str]:
-    return frozenset(package_of(base) for base in kind.__mro__)
+def _packages_of(cls: type) -> frozenset[str]:
+    return frozenset(package_of(base) for base in cls.__mro__)
 
 
-def _field_names(kind: type) -> list[str]:
+def _field_names(cls: type) -> list[str]:
     """Return the fields of a dataclass, a pydantic model or a named tuple; empty for others."""
-    members = definitions(kind)
+    members = definitions(cls)
     names: list[str] = []
     for list_name in _FIELD_LISTS:
         fields: Any = members.get(list_name)
@@ -678,25 +678,25 @@ def _field_names(kind: type) -> list[str]:
     return names
 
 
-def _reduce_class(kind: type) -> Any:
+def _reduce_class(cls: type) -> Any:
     """Return a ``__reduce__`` tuple that finds a class by name, or `_USE_DEFAULT`.
 
     For a script's class, pickle would look in ``__main__``, which in a worker is another program.
     It would also refuse a class that a reload has replaced, and overlook a change of its fields.
     """
     # Pydantic creates a class for ``Page[Item]``, which need not be in any module.
-    generic = vars(kind).get("__pydantic_generic_metadata__")
+    generic = vars(cls).get("__pydantic_generic_metadata__")
     if generic and generic["origin"]:
         return getitem, (generic["origin"], generic["args"])
 
-    if not is_from_script(kind):
-        if not is_user_code(kind):
+    if not is_from_script(cls):
+        if not is_user_code(cls):
             return _USE_DEFAULT  # pickle finds a library's class by itself
-        if not _field_names(kind) and class_named(full_name(kind)) is None:
+        if not _field_names(cls) and class_named(full_name(cls)) is None:
             return _USE_DEFAULT  # we cannot find it either, and it has no fields to check
 
     # Loading will call `_class`, which looks the class up and compares its fields.
-    return _class, (name_of(kind), _field_names(kind))
+    return _class, (name_of(cls), _field_names(cls))
 
 
 def _reduce_function(function: Any) -> Any:
@@ -727,15 +727,15 @@ def _global(module: str, path: str) -> Any:
 def _class(name: str, fields: list[str]) -> type:
     """Look up the class ``module:qualname``, and check that it still has the same fields."""
     module, _, path = name.partition(":")
-    kind = class_named(name)
-    if kind is None and module != SCRIPT:  # the module may not be imported yet
-        kind = _global(module, path)
+    cls = class_named(name)
+    if cls is None and module != SCRIPT:  # the module may not be imported yet
+        cls = _global(module, path)
 
-    if kind is None:
+    if cls is None:
         raise LookupError(f"{name} is not defined in this process")
-    if _field_names(kind) != fields:
+    if _field_names(cls) != fields:
         raise ValueError(f"{path} has changed since the value was stored")
-    return kind
+    return cls
 
 
 def _sentinel(module: str, name: str, class_name: str, attrs: dict[str, Any]) -> Any:
@@ -746,9 +746,9 @@ def _sentinel(module: str, name: str, class_name: str, attrs: dict[str, Any]) ->
     return sentinel
 
 
-def _made_as_base(kind: type, base: Any, *arguments: Any) -> Any:
+def _made_as_base(cls: type, base: Any, *arguments: Any) -> Any:
     """Create an instance of a class with the constructor of one of its bases."""
-    instance = base.__new__(kind, *arguments)
+    instance = base.__new__(cls, *arguments)
     if base.__init__ is not object.__init__:
         base.__init__(instance, *arguments)
     return instance
@@ -757,8 +757,8 @@ def _made_as_base(kind: type, base: Any, *arguments: Any) -> Any:
 def _fill(instance: Any, state: tuple[list[Any], list[Any], dict[str, Any]]) -> None:
     """Restore the items and attributes of a list or dict subclass, without calling its methods."""
     list_items, dict_items, attrs = state
-    kind: type = type(instance)
-    base: Any = native_base(kind)
+    cls: type = type(instance)
+    base: Any = native_base(cls)
     for item in list_items:
         base.append(instance, item)
     for key, item in dict_items:
@@ -771,11 +771,11 @@ def _of_made_class(module: str, path: str, attrs: dict[str, Any]) -> Any:
     return with_attributes(_global(module, path), attrs)
 
 
-def _of_parts(kind: type, *parts: Any) -> Any:
+def _of_parts(cls: type, *parts: Any) -> Any:
     """Recreate an instance of a registered type from its parts."""
-    shape = shapes.registered_shape(kind)
+    shape = shapes.registered_shape(cls)
     if shape is None:
         raise LookupError(
-            f"{kind.__qualname__} is not registered in this process (with register_type())"
+            f"{cls.__qualname__} is not registered in this process (with register_type())"
         )
-    return shape.make(kind, *parts)
+    return shape.make(cls, *parts)

@@ -272,7 +272,7 @@ class _LateImports:
         # `sys.modules` is in the order of the imports.
         modules = set(islice(sys.modules.copy(), scope.modules_before, self._module_count))
         return any(
-            module_of(kind) in modules and not is_user_code(kind) for kind in scope.stored_classes
+            module_of(cls) in modules and not is_user_code(cls) for cls in scope.stored_classes
         )
 
 

@@ -58,22 +58,22 @@ class SentinelFinder:
         for module in sorted(_user_modules()):
             self._add_module(module)
 
-    def add_class(self, kind: type) -> None:
+    def add_class(self, cls: type) -> None:
         """Add a class and its module to the namespaces that are searched."""
-        module = module_of(kind)
+        module = module_of(cls)
         self._add_module(module)
-        if "<locals>" not in kind.__qualname__:
-            self._add_namespace(module, vars(kind), prefix=f"{kind.__qualname__}.")
+        if "<locals>" not in cls.__qualname__:
+            self._add_namespace(module, vars(cls), prefix=f"{cls.__qualname__}.")
 
     def find_sentinel(self, item: Any) -> GlobalName | None:
         """Return the global name of a sentinel such as ``MISSING = object()``; None for others.
 
         A sentinel is equal only to itself, holds only scalars, and is a constant in some module.
         """
-        kind: Any = type(item)
+        cls: Any = type(item)
         if id(item) not in self._global_ids:
             return None
-        if kind.__eq__ is not object.__eq__:
+        if cls.__eq__ is not object.__eq__:
             return None  # it is compared by value, so a copy will do
 
         attribute_types = {type(value) for value in attributes(item).values()}
@@ -85,23 +85,23 @@ class SentinelFinder:
                 return name
         return None
 
-    def find_generated_class(self, kind: type) -> GlobalName | None:
+    def find_generated_class(self, cls: type) -> GlobalName | None:
         """Return the path to a class that a global object has created, or None for other classes.
 
         For example, pint's ``units = UnitRegistry()`` creates the class ``units.Quantity``. The
         library's own pickle would tie the instances of that class to another registry.
         """
-        if native_base(kind) is not object:
+        if native_base(cls) is not object:
             return None  # it extends a built-in type
-        if class_named(full_name(kind)) is kind:
+        if class_named(full_name(cls)) is cls:
             return None  # it is an ordinary class, which can be found by its name
 
         # Look for an attribute of the class that is a global, and that refers back to the class.
-        for creator in vars(kind).values():
+        for creator in vars(cls).values():
             for module, path in self._names_of(creator):
                 is_top_level = "." not in path
-                if is_top_level and attributes(creator).get(kind.__name__) is kind:
-                    return GlobalName(module, f"{path}.{kind.__name__}")
+                if is_top_level and attributes(creator).get(cls.__name__) is cls:
+                    return GlobalName(module, f"{path}.{cls.__name__}")
         return None
 
     def _add_module(self, module: str) -> None:
@@ -134,9 +134,9 @@ class SentinelFinder:
         return self._names_by_id[id(item)]
 
 
-def full_name(kind: type) -> str:
+def full_name(cls: type) -> str:
     """Return a class's name in the form ``module:qualname``."""
-    return f"{module_of(kind)}:{kind.__qualname__}"
+    return f"{module_of(cls)}:{cls.__qualname__}"
 
 
 def script_globals() -> Mapping[str, Any]:
@@ -153,8 +153,8 @@ def _is_constant(item: Any, name: GlobalName) -> bool:
     if belongs_to_library:
         return True
 
-    kind: type = type(item)
-    if native_base(kind) is not object:
+    cls: type = type(item)
+    if native_base(cls) is not object:
         return False  # it extends a built-in type, whose contents we cannot see
 
     has_upper_case_name = name.path.rpartition(".")[2].isupper()

@@ -26,7 +26,7 @@ from .guards import Guards
 from .members import unwrap_descriptor
 from .variables import closure_of
 
-MAX_LEVELS: Final = 4  # of descriptors and wrappers around the user's function
+MAX_DEPTH: Final = 4  # of descriptors and wrappers around the user's function
 
 _IMMUTABLE_TYPE = 1 << 8  # a bit of ``type.__flags__``; most classes that are written in C have it
 
@@ -81,7 +81,7 @@ def attachments_to(package: str) -> list[Attachment]:
     if search is None or search.modules != modules or not search.versions.are_current():
         classes = _with_bases(_classes_in(modules))
         versions = ClassVersions(classes)
-        attachments = [attachment for kind in classes for attachment in _attachments_in(kind)]
+        attachments = [attachment for cls in classes for attachment in _attachments_in(cls)]
         search = _Search(attachments, versions, modules)
         _searches.put(package, search)
     return search.attachments
@@ -105,7 +105,7 @@ def watch_likely_places(
     given classes, and those that the modules export. They notice any new member, and the
     replacement of a member that has one of the ``names``.
     """
-    namespaces = [vars(kind) for kind in _with_bases([*classes, *_classes_in(modules)])]
+    namespaces = [vars(cls) for cls in _with_bases([*classes, *_classes_in(modules)])]
     if not namespaces:
         return
 
@@ -125,12 +125,12 @@ def _classes_in(modules: Iterable[str]) -> Iterator[type]:
 
 def _with_bases(classes: Iterable[type]) -> Collection[type]:
     """Return the classes and their bases, except those that are the user's or are immutable."""
-    distinct = {id(kind): kind for kind in classes}
-    with_bases = {id(base): base for kind in distinct.values() for base in kind.__mro__}
+    distinct = {id(cls): cls for cls in classes}
+    with_bases = {id(base): base for cls in distinct.values() for base in cls.__mro__}
     return [
-        kind
-        for kind in with_bases.values()
-        if not kind.__flags__ & _IMMUTABLE_TYPE and not _is_user_definition(kind)
+        cls
+        for cls in with_bases.values()
+        if not cls.__flags__ & _IMMUTABLE_TYPE and not _is_user_definition(cls)
     ]
 
 
@@ -138,52 +138,52 @@ def _attachments_in(owner: type) -> Iterator[Attachment]:
     """Yield each member of a library's class that contains a function or class of the user's."""
     library_globals = globals_in(module_defining(owner))
     for name, value in list(vars(owner).items()):
-        kind = type(value)
+        cls = type(value)
         # Hot path: PyTorch has tens of thousands of members, most of which are plain methods.
-        if kind is FunctionType and value.__closure__ is None:
+        if cls is FunctionType and value.__closure__ is None:
             if value.__globals__ is library_globals:
                 continue  # the library has defined this method itself
-        elif not (callable(value) or hasattr(kind, "__get__")):
+        elif not (callable(value) or hasattr(cls, "__get__")):
             continue  # data, such as a registry, changes as the library runs
 
         member = unpatched(value)  # tiercluster's own patches do not count
-        definitions = tuple(_user_definitions_in(member, MAX_LEVELS))
+        definitions = tuple(_user_definitions_in(member, MAX_DEPTH))
         if definitions:
             yield Attachment(owner, name, member, definitions)
 
 
-def _user_definitions_in(value: Any, levels: int) -> Iterator[Any]:
+def _user_definitions_in(value: Any, max_depth: int) -> Iterator[Any]:
     """Yield the user's functions and classes that a method, descriptor or wrapper consists of.
 
     For ``property(my_getter)``, that is ``my_getter``.
     """
-    kind: type = type(value)
+    cls: type = type(value)
     if _is_user_definition(value):
         yield value
-    elif issubclass(kind, StandsFor):
+    elif issubclass(cls, StandsFor):
         if callable(value):  # a cached function
             yield value
-    elif hasattr(kind, "__get__") and _is_user_definition(kind):  # the user's own descriptor
+    elif hasattr(cls, "__get__") and _is_user_definition(cls):  # the user's own descriptor
         yield value
-    elif levels > 0:
+    elif max_depth > 0:
         for inner in _wrapped_values(value):
-            yield from _user_definitions_in(inner, levels - 1)
+            yield from _user_definitions_in(inner, max_depth - 1)
 
 
 def _wrapped_values(value: Any) -> Iterable[Any]:
     """Return the values inside a closure, a partial or a descriptor; none for any other object."""
-    kind: type = type(value)
-    if kind is FunctionType:
+    cls: type = type(value)
+    if cls is FunctionType:
         return closure_of(value).values()
-    if kind is partial:
+    if cls is partial:
         return [value.func]
-    if issubclass(kind, property):
+    if issubclass(cls, property):
         return [value.fget, value.fset]
-    if issubclass(kind, staticmethod | classmethod):
+    if issubclass(cls, staticmethod | classmethod):
         return [value.__func__]
 
-    is_descriptor_with_dict = hasattr(kind, "__get__") and kind.__dictoffset__
-    if is_descriptor_with_dict and not issubclass(kind, type):
+    is_descriptor_with_dict = hasattr(cls, "__get__") and cls.__dictoffset__
+    if is_descriptor_with_dict and not issubclass(cls, type):
         return list(peek_attribute(value, "__dict__", {}).values())  # such as an accessor's class
     return ()
 

@@ -24,7 +24,7 @@ _NO_TAG = bytes(ctypes.sizeof(_Tag))
 class _TaggedClass(NamedTuple):
     """A class, a live view of its version tag, and the value that the tag had at first."""
 
-    kind: type
+    cls: type
     tag: memoryview
     original_tag: bytes
 
@@ -53,8 +53,8 @@ class ClassVersions:
 
     def __init__(self, classes: Collection[type]) -> None:
         # The tags come first, so that they do not hide a change while the members are listed.
-        tagged = [_with_tag(kind) for kind in classes]
-        self._guards_by_class_id = {id(kind): _watch_members(kind) for kind in classes}
+        tagged = [_with_tag(cls) for cls in classes]
+        self._guards_by_class_id = {id(cls): _watch_members(cls) for cls in classes}
         self._checks = self._choose_checks(tagged, member_guards=Guards())
 
     def are_current(self) -> bool:
@@ -77,7 +77,7 @@ class ClassVersions:
             if tagged.is_unchanged:
                 unchanged.append(tagged)
             else:
-                all_member_guards.extend(self._guards_by_class_id[id(tagged.kind)])
+                all_member_guards.extend(self._guards_by_class_id[id(tagged.cls)])
 
         return _Checks(
             tagged=unchanged,
@@ -87,21 +87,21 @@ class ClassVersions:
         )
 
 
-def _with_tag(kind: type) -> _TaggedClass:
-    tag = _tag_of(kind) if _are_tags_readable() else memoryview(_NO_TAG)
-    return _TaggedClass(kind, tag, original_tag=bytes(tag))
+def _with_tag(cls: type) -> _TaggedClass:
+    tag = _tag_of(cls) if _are_tags_readable() else memoryview(_NO_TAG)
+    return _TaggedClass(cls, tag, original_tag=bytes(tag))
 
 
-def _watch_members(kind: type) -> Guards:
+def _watch_members(cls: type) -> Guards:
     guards = Guards()
-    guards.watch_contents(vars(kind).values())
+    guards.watch_contents(vars(cls).values())
     return guards
 
 
-def _tag_of(kind: type) -> memoryview:
+def _tag_of(cls: type) -> memoryview:
     """Return a live view of a class's tag, and use the class so that it has one."""
-    type.__getattribute__(kind, "__init_subclass__")
-    return memoryview(_Tag.from_address(id(kind) + _TAG_OFFSET))
+    type.__getattribute__(cls, "__init_subclass__")
+    return memoryview(_Tag.from_address(id(cls) + _TAG_OFFSET))
 
 
 @cache

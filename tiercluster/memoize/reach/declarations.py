@@ -86,7 +86,7 @@ class _Declaration(UnguardedDescription):
         return Constant(
             digest=digest,
             definitions=definitions,
-            kinds=WeakSet(self._classes),
+            classes=WeakSet(self._classes),
             variables=sorted(self._environment_variables),
             paths=self.paths,
             secrets=self.secrets,
@@ -95,9 +95,9 @@ class _Declaration(UnguardedDescription):
             has_client=self.has_client,
         )
 
-    def _describe_by_type(self, value: Any, levels: int) -> Any:
+    def _describe_by_type(self, value: Any, max_depth: int) -> Any:
         self._classes.add(type(value))
-        return super()._describe_by_type(value, levels)
+        return super()._describe_by_type(value, max_depth)
 
     def _visit_group(self, group: list[Any]) -> None:
         self._classes.add(type(group[0]))

@@ -22,15 +22,15 @@ from typing import Any, Final
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.origins import is_user_code, portable_directories, portable_path
 from tiercluster.memoize.hashing import secrets
-from tiercluster.memoize.hashing.cache_attributes import Role
+from tiercluster.memoize.hashing.cache_attributes import AttributeRole
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.clients import Settings
-from tiercluster.memoize.hashing.columns import MIN_ROWS, PRIMITIVES, plain_memory
+from tiercluster.memoize.hashing.columns import MIN_ROWS, PRIMITIVES, serialize_quickly
 from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS, Constant
 from tiercluster.memoize.hashing.fingerprints import (
     Description,
     HashBy,
-    Holder,
+    OwnedBy,
     Scope,
     TooLarge,
     is_inert,
@@ -149,8 +149,8 @@ class VariableDescription(Description):
 
     def _walk(self, value: Any) -> bytes:
         self._reset()
-        kind: type = type(value)
-        self._is_library_callable = callable(value) and _is_third_party_class(kind)
+        cls: type = type(value)
+        self._is_library_callable = callable(value) and _is_third_party_class(cls)
         digest = super()._walk(value)
         self._check_size()
         return digest
@@ -182,10 +182,10 @@ class VariableDescription(Description):
 
     # --- credentials ----------------------------------------------------------------------------
 
-    def _describe_items(self, items: Collection[Any], levels: int) -> list[Any]:
+    def _describe_items(self, items: Collection[Any], max_depth: int) -> list[Any]:
         if self._credentials and len(items) < MIN_ROWS:
             items = [self._mask_credential(item) for item in items]
-        return super()._describe_items(items, levels)
+        return super()._describe_items(items, max_depth)
 
     def _mask_secrets(self, attributes: dict[str, Any]) -> dict[str, Any]:
         """Return the attributes with credentials masked, except inside nested dicts.
@@ -201,10 +201,10 @@ class VariableDescription(Description):
 
     # --- paths in the checkout or the home directory, which must hash alike for everyone --------
 
-    def describe(self, value: Any, levels: int) -> Any:
+    def describe(self, value: Any, max_depth: int) -> Any:
         if type(value) is str and not (id(value) in DECLARED_CONSTANTS and self.trusts_constants):
             return self._make_relative(value)
-        return super().describe(value, levels)
+        return super().describe(value, max_depth)
 
     def _make_relative(self, text: str) -> str:
         """Return a string to hash, made relative if it is in the checkout or the home directory."""
@@ -214,21 +214,22 @@ class VariableDescription(Description):
         self.paths.append(slashed(text))  # it was probably built from ``__file__`` or ``~``
         return f"\0in the checkout{relative_path}"
 
-    def _hash_primitives(self, leaves: list[Any], kinds: set[type]) -> bytes:
+    def _hash_primitives(self, primitives: list[Any], classes: set[type]) -> bytes:
         """Hash many primitive values at once, with the paths in the checkout made relative."""
-        if str in kinds:
+        if str in classes:
             # Hot path: a column can have millions of strings, so search them in C.
-            texts = leaves if len(kinds) == 1 else filter(str.__instancecheck__, leaves)
+            texts = primitives if len(classes) == 1 else filter(str.__instancecheck__, primitives)
             if any(map(str.startswith, texts, repeat(self._portable_prefixes))):
-                leaves = [
-                    self._make_relative(leaf) if type(leaf) is str else leaf for leaf in leaves
+                primitives = [
+                    self._make_relative(primitive) if type(primitive) is str else primitive
+                    for primitive in primitives
                 ]
-        return super()._hash_primitives(leaves, kinds)
+        return super()._hash_primitives(primitives, classes)
 
     def _accept_plain_rows(self, rows: list[Any], containers: list[Any]) -> bool:
         """Return whether rows can be hashed in bulk: they must hold no path to make relative."""
         if self._portable_prefixes:
-            serialized_rows = plain_memory(rows)
+            serialized_rows = serialize_quickly(rows)
             for prefix in self._portable_prefixes:
                 if prefix.encode(errors="surrogatepass") in serialized_rows:
                     return False
@@ -238,14 +239,14 @@ class VariableDescription(Description):
 
     # --- code -----------------------------------------------------------------------------------
 
-    def _describe_code(self, value: Any, levels: int) -> list[Any] | None:
+    def _describe_code(self, value: Any, max_depth: int) -> list[Any] | None:
         """Describe code. A large package's function is described by name, without decorators."""
         if self._large_packages and not issubclass(type(value), type):
             variable = defining_global(value)
             if variable and variable.package in self._large_packages:
                 symbol = Symbol(SymbolKind.FUNCTION, variable.qualified_name)
                 return ["function", self._add_definition(value, symbol)]
-        return super()._describe_code(value, levels)
+        return super()._describe_code(value, max_depth)
 
     def _find_hash_by_class(self, value: Any) -> type | None:
         """Return the matching class in ``hash_by``, but None for code, which no rule may hide.
@@ -255,17 +256,17 @@ class VariableDescription(Description):
         is_code = issubclass(type(value), FunctionType | MethodType | type | ModuleType | StandsFor)
         return None if is_code else super()._find_hash_by_class(value)
 
-    def _class_identity(self, kind: type) -> list[str | None]:
+    def _class_identity(self, cls: type) -> list[str | None]:
         return []  # the class's code is in the key, and identifies it
 
     # --- objects --------------------------------------------------------------------------------
 
-    def _describe_object(self, value: Any, levels: int) -> Any:
+    def _describe_object(self, value: Any, max_depth: int) -> Any:
         """Describe an object for hashing, and arrange for later changes of it to be noticed."""
-        kind: Any = type(value)
+        cls: Any = type(value)
         if self._is_irrelevant_to_result(value):
             # The state of a lock or a logger does not matter, but the user's code in it may.
-            class_description = self.describe_any_class(kind) if is_user_code(kind) else False
+            class_description = self.describe_any_class(cls) if is_user_code(cls) else False
             return ["inert", class_description]
 
         # An object that exists only once in a library is identified by its name.
@@ -274,11 +275,11 @@ class VariableDescription(Description):
             return ["imported", singleton_name]
 
         can_detect_changes = self._try_to_watch_object(value)
-        description = super()._describe_object(value, levels)
+        description = super()._describe_object(value, max_depth)
 
         # An object that was only queued is described as ["number", n], and comes here again later.
         is_only_queued = description[0] == "number"
-        if not is_only_queued and (not can_detect_changes or is_proxy(kind)):
+        if not is_only_queued and (not can_detect_changes or is_proxy(cls)):
             self._handle_unwatchable_part()
         return description
 
@@ -294,13 +295,13 @@ class VariableDescription(Description):
 
     def _try_to_watch_object(self, value: Any) -> bool:
         """Add guards for an object if it can change. Return False if no guard would notice that."""
-        kind: Any = type(value)
-        is_immutable = issubclass(kind, Enum | os.PathLike | StandsFor) and not is_user_code(kind)
+        cls: Any = type(value)
+        is_immutable = issubclass(cls, Enum | os.PathLike | StandsFor) and not is_user_code(cls)
         if is_immutable or self.needs_rehashing:
             return True
         return self._watch_attributes(value)
 
-    def _describe_table(self, name: str, value: Any, levels: int) -> Any:
+    def _describe_table(self, name: str, value: Any, max_depth: int) -> Any:
         """Describe an array or a table, whose class is called ``name``, for hashing.
 
         Such data can change in place, so it is hashed again at each call. Data that is both large
@@ -319,7 +320,7 @@ class VariableDescription(Description):
             self.guards.expect(is_unchanged, value=True)
         elif not is_large_arrow_data:  # Arrow data is always read-only
             self.needs_rehashing = True
-        return super()._describe_table(name, value, levels)
+        return super()._describe_table(name, value, max_depth)
 
     def _sentinel_state(self, value: Any) -> State:
         """Describe a marker object by a label, which tells it from other markers of its class."""
@@ -333,14 +334,14 @@ class VariableDescription(Description):
 
         That is done for all objects but those of libraries, because guards can then cover them.
         """
-        return self._context.holder is not Holder.LIBRARY
+        return self._context.owned_by is not OwnedBy.LIBRARY
 
     # --- guards ---------------------------------------------------------------------------------
 
-    def _describe_by_type(self, value: Any, levels: int) -> Any:
+    def _describe_by_type(self, value: Any, max_depth: int) -> Any:
         if type(value) in CONTAINERS and not self.needs_rehashing:
             self._watch_container(value)
-        return super()._describe_by_type(value, levels)
+        return super()._describe_by_type(value, max_depth)
 
     def _describe_constant(self, value: Any, constant: Constant) -> list[Any]:
         self.has_constant = True
@@ -361,7 +362,7 @@ class VariableDescription(Description):
             self._handle_unwatchable_part()
         return state
 
-    def _defer_cache(self, name: str, role: Role, value: Any) -> None:
+    def _defer_cache(self, name: str, role: AttributeRole, value: Any) -> None:
         if type(value) in CONTAINERS:
             self._watch_container(value)
         super()._defer_cache(name, role, value)
@@ -375,15 +376,15 @@ class VariableDescription(Description):
         if self.needs_rehashing:
             return  # the variable is hashed at each call anyway
 
-        kind: type = type(group[0])
-        if kind in (list, set, dict):
+        cls: type = type(group[0])
+        if cls in (list, set, dict):
             self._watch_builtin_containers(group)
-        elif kind in CONTAINERS:
+        elif cls in CONTAINERS:
             for container in group:
                 self._watch_container(container)
-        elif library_name(kind) == "numpy.ndarray":
+        elif library_name(cls) == "numpy.ndarray":
             self._require_rehashing()
-        elif is_record(kind):
+        elif is_record(cls):
             for record in group:
                 can_be_watched = self._watch_attributes(record)
                 if not can_be_watched:
@@ -411,13 +412,13 @@ class VariableDescription(Description):
 
         Return False if the object has state that guards cannot see, in slots or native code.
         """
-        kind: type = type(value)
-        has_native_state = native_base(kind) not in _IMMUTABLE_BASES
-        if has_native_state or any(vars(base).get("__slots__") for base in kind.__mro__):
-            return kind in CONTAINERS  # the standard containers get checks of their own
+        cls: type = type(value)
+        has_native_state = native_base(cls) not in _IMMUTABLE_BASES
+        if has_native_state or any(vars(base).get("__slots__") for base in cls.__mro__):
+            return cls in CONTAINERS  # the standard containers get checks of their own
 
-        self.guards.expect(partial(type, value), kind)
-        if kind.__dictoffset__:  # its instances have a `__dict__`
+        self.guards.expect(partial(type, value), cls)
+        if cls.__dictoffset__:  # its instances have a `__dict__`
             attributes = self.guards.watch_attribute(value, "__dict__")
             self._watch_container(attributes)
         return True
@@ -427,7 +428,7 @@ class VariableDescription(Description):
 
     def _handle_unwatchable_part(self) -> None:
         """Have the value hashed again at each call, unless this part is a decorator's option."""
-        if self._context.holder is not Holder.WRAPPER:
+        if self._context.owned_by is not OwnedBy.DECORATOR:
             self.needs_rehashing = True
 
 
@@ -439,8 +440,8 @@ class UnguardedDescription(VariableDescription):
         self.needs_rehashing = True
 
 
-def _is_third_party_class(kind: type) -> bool:
-    return not is_user_code(kind) and not is_standard(kind)
+def _is_third_party_class(cls: type) -> bool:
+    return not is_user_code(cls) and not is_standard(cls)
 
 
 def _is_read_only(array: Any) -> bool:
@@ -454,7 +455,7 @@ def _cannot_affect_result(value: Any) -> bool:
     """Return whether an object only reports on or schedules work, as log files and locks do."""
     if value is sys.stdout or value is sys.stderr:
         return True
-    kind: type = type(value)
-    if kind in (io.TextIOWrapper, io.BufferedWriter):
+    cls: type = type(value)
+    if cls in (io.TextIOWrapper, io.BufferedWriter):
         return not value.closed and not value.readable()
-    return is_inert(kind) or has_base(kind, _REPORTING_CLASSES)
+    return is_inert(cls) or has_base(cls, _REPORTING_CLASSES)

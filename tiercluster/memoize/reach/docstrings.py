@@ -69,9 +69,9 @@ def find_exposed_definitions(findings: Findings) -> list[Any]:
             exposed_functions.append(function)
 
     exposed_classes = [
-        kind
-        for kind in findings.definitions.classes
-        if id(kind) in passed_ids or _base_may_read_docstring(kind)
+        cls
+        for cls in findings.definitions.classes
+        if id(cls) in passed_ids or _base_may_read_docstring(cls)
     ]
     return exposed_functions + _with_field_types(exposed_classes, findings)
 
@@ -87,8 +87,8 @@ def _ids_of_passed_values(findings: Findings, passed_names: Collection[str]) -> 
                 yield id(definition)
 
 
-def _base_may_read_docstring(kind: type) -> bool:
-    bases = [base for base in kind.__mro__ if not is_user_code(base)]
+def _base_may_read_docstring(cls: type) -> bool:
+    bases = [base for base in cls.__mro__ if not is_user_code(base)]
     return any(may_read_docstrings(package_of(base)) for base in bases)
 
 
@@ -112,8 +112,8 @@ def _with_field_types(classes: list[type], findings: Findings) -> list[type]:
             owned.extend(variable.definitions.values())
 
     all_classes = list(classes)
-    for kind in all_classes:  # this loop also visits what it appends
-        for definition in definitions_by_owner.pop(id(kind), ()):
+    for cls in all_classes:  # this loop also visits what it appends
+        for definition in definitions_by_owner.pop(id(cls), ()):
             if issubclass(type(definition), type):
                 all_classes.append(definition)
     return all_classes

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from types import FunctionType
 from typing import Any, NamedTuple
 
-from tiercluster.memoize.code.bytecode import Route
+from tiercluster.memoize.code.bytecode import LookupChain
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hidden_inputs import HiddenInput
@@ -18,7 +18,7 @@ from tiercluster.memoize.inputs.value_strings import HeldString
 from tiercluster.memoize.symbols import Symbol
 
 from .guards import GuardRange, Guards
-from .lazy_loads import LazyLoad, Outlines
+from .lazy_loads import LazyLoad, Snapshots
 from .selections import Selection
 from .summaries import Summary
 from .tracking import Context, Tracking
@@ -51,7 +51,7 @@ class VariableRef(NamedTuple):
         context: The rules for hashing the value.
         owner: The object that holds the variable, such as a dict of globals or a closure cell.
         name: The variable's name; empty for a value that has none.
-        is_log: Whether the code only appends to the file, if the value is a path.
+        is_append_only: Whether the code only appends to the file, if the value is a path.
     """
 
     symbol: Symbol
@@ -59,15 +59,17 @@ class VariableRef(NamedTuple):
     context: Context
     owner: object
     name: str = ""
-    is_log: bool = False
+    is_append_only: bool = False
 
     @property
     def id(self) -> VariableId:
         return VariableId(id(self.owner), self.name)
 
-    def select(self, routes: frozenset[Route], keys: Mapping[str, Any] | None) -> Selection:
+    def select(
+        self, lookup_chains: frozenset[LookupChain], keys: Mapping[str, Any] | None
+    ) -> Selection:
         """Follow lookup chains in the variable's current value; see `Selection`."""
-        return Selection(self.getter, routes, self.context.tracking.hash_by, keys)
+        return Selection(self.getter, lookup_chains, self.context.tracking.hash_by, keys)
 
 
 class HashedVariable(NamedTuple):
@@ -78,7 +80,7 @@ class HashedVariable(NamedTuple):
             variable that is hashed by its ``summary``.
         definitions: The user's functions, classes and modules in the value.
         summary: The cheap hash that is used if the variable belongs to a large package.
-        contents: Shallow snapshots of the value, from which lazy loading can be recognized later.
+        snapshots: Shallow snapshots of the value, from which lazy loading can be recognized later.
         omissions: The classes of the parts that the key needs but lacks, each with the reason.
         is_library_state: Whether the variable belongs to a library, as a decorator's statistics do.
     """
@@ -91,7 +93,7 @@ class HashedVariable(NamedTuple):
     has_tensors: bool = False
     is_mutable: bool = True
     summary: Summary | None = None
-    contents: Outlines = {}
+    snapshots: Snapshots = {}
     omissions: Mapping[type, str] = {}
     is_library_state: bool = False
 
@@ -100,16 +102,16 @@ class IndexedVariable(NamedTuple):
     """A variable that the function indexes by an argument, as in ``documents[number]``.
 
     Attributes:
-        routes: All lookup chains that the code applies to the variable.
-        argument_routes: Those of the chains that have an argument as a key.
+        lookup_chains: All lookup chains that the code applies to the variable.
+        argument_chains: Those of the chains that have an argument as a key.
     """
 
     ref: VariableRef
-    routes: frozenset[Route]
-    argument_routes: frozenset[Route]
+    lookup_chains: frozenset[LookupChain]
+    argument_chains: frozenset[LookupChain]
 
 
-class OwnChange(NamedTuple):
+class HarmlessChange(NamedTuple):
     """A change by a cached function that a hit may skip: a lazy load, or a library's bookkeeping.
 
     Attributes:
@@ -304,7 +306,7 @@ class Writes:
     writers: defaultdict[str, set[str]] = field(default_factory=_sets_by_name)
     assigners: defaultdict[str, set[str]] = field(default_factory=_sets_by_name)
     altered_globals: set[str] = field(default_factory=set)
-    changes: list[OwnChange] = field(default_factory=list)
+    changes: list[HarmlessChange] = field(default_factory=list)
     loads: list[LazyLoad] = field(default_factory=list)
 
 

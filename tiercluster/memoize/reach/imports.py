@@ -272,7 +272,7 @@ class _EarlyImporter:
             raise _StopImporting  # importing ahead of this use might give a different module
 
         # A function that is only put into a list or a dict may never be called.
-        is_called = always_happens and use.access is not Access.COLLECT
+        is_called = always_happens and use.access is not Access.PUT_IN_CONTAINER
         helper = _follow_attributes(value, use.path, load_lazy_modules=is_called)
         self.search_callable(helper, remaining_depth=remaining_depth, is_always_called=is_called)
 

@@ -13,16 +13,16 @@ from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.recent import Recent
-from tiercluster.memoize.code.bytecode import Route, digest_of
+from tiercluster.memoize.code.bytecode import LookupChain, digest_of
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.states import is_record
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.values.classes import attributes, native_base
 
 from .findings import IndexedVariable, SelectedDefinition
-from .own_changes import latest_own_change, variables_changed_by
+from .own_changes import latest_harmless_change, variables_changed_by
 from .reach import Reach
-from .selections import Selection, format_route, has_identity, is_safe_key, up_to_last_argument
+from .selections import Selection, format_chain, has_identity, is_safe_key, up_to_last_argument
 from .string_references import globals_named_in, imports_named_in
 from .variables import CONTAINERS, MISSING
 
@@ -68,11 +68,11 @@ class IndexedVariables:
         # both begin with ``documents[n]``, and so share one cache.
         self._lookups: list[_CachedLookup] = []
         for symbol, variable in reach.indexed_variables.items():
-            routes_by_prefix = defaultdict[Route, set[Route]](set)
-            for route in sorted(variable.argument_routes, key=format_route):
-                routes_by_prefix[up_to_last_argument(route)].add(route)
-            for prefix, routes in routes_by_prefix.items():
-                self._lookups.append(_CachedLookup(reach, symbol, prefix, frozenset(routes)))
+            chains_by_prefix = defaultdict[LookupChain, set[LookupChain]](set)
+            for lookup_chain in sorted(variable.argument_chains, key=format_chain):
+                chains_by_prefix[up_to_last_argument(lookup_chain)].add(lookup_chain)
+            for prefix, lookup_chains in chains_by_prefix.items():
+                self._lookups.append(_CachedLookup(reach, symbol, prefix, frozenset(lookup_chains)))
 
     def select(self, arguments: Mapping[str, Any]) -> SelectedInputs:
         """Hash the parts of variables that a call's arguments select, as in ``rates[country]``.
@@ -197,21 +197,27 @@ class _CachedLookup:
         reach: The function's reach.
         variable_symbol: The symbol of the variable.
         prefix: The expression's lookups, up to the last key that is an argument.
-        routes: All chains of lookups in the code that begin with the prefix.
+        lookup_chains: All chains of lookups in the code that begin with the prefix.
     """
 
     def __init__(
-        self, reach: Reach, variable_symbol: Symbol, prefix: Route, routes: frozenset[Route]
+        self,
+        reach: Reach,
+        variable_symbol: Symbol,
+        prefix: LookupChain,
+        lookup_chains: frozenset[LookupChain],
     ) -> None:
         self.variable_symbol = variable_symbol
         self._reach = reach
-        self._parameters = [selector.key for selector in prefix if selector.is_variable]
+        self._parameters = [selector.key for selector in prefix if selector.key_is_variable]
         self._parts: dict[Hashable, _Part] = {}
         self._items_share_data: bool | None = None  # not determined until a part is large
 
         ref = reach.indexed_variables[variable_symbol].ref
-        part_symbol = Symbol(ref.symbol.kind, ref.symbol.name + format_route(prefix))
-        self._variable = IndexedVariable(ref._replace(symbol=part_symbol), routes, routes)
+        part_symbol = Symbol(ref.symbol.kind, ref.symbol.name + format_chain(prefix))
+        self._variable = IndexedVariable(
+            ref._replace(symbol=part_symbol), lookup_chains, lookup_chains
+        )
         self._hash_by_classes = tuple(ref.context.tracking.hash_by)
 
     def hash_part(self, arguments: Mapping[str, Any]) -> Reach | None:
@@ -253,7 +259,7 @@ class _CachedLookup:
         return hashed_value
 
     def _select(self, keys: Mapping[str, Any]) -> Selection:
-        return self._variable.ref.select(self._variable.routes, keys)
+        return self._variable.ref.select(self._variable.lookup_chains, keys)
 
     def _is_valid(self, part: _Part) -> bool:
         return part.reach.is_current() if part.reach else self._is_still_in_variable(part)
@@ -309,7 +315,7 @@ class _CachedLookup:
         It then has to be hashed in the same way as before.
         """
         value_id = self._variable.ref.id.for_part(selection.identity)
-        if latest_own_change(value_id) is None:
+        if latest_harmless_change(value_id) is None:
             return None  # no cached function has changed it
 
         hashed_value = self._reach.hash_selected_part(self._variable, keys)
@@ -367,8 +373,8 @@ class _CachedLookup:
                     duplicates.append(value)
                 continue
 
-            kind = type(value)
-            if issubclass(kind, self._hash_by_classes) or hasattr(kind, "__cache_key__"):
+            cls = type(value)
+            if issubclass(cls, self._hash_by_classes) or hasattr(cls, "__cache_key__"):
                 continue  # the contents of this object are not hashed
 
             seen_ids.add(id(value))
@@ -379,16 +385,16 @@ class _CachedLookup:
 
 def _members_of(value: Any) -> list[Any]:
     """Return the keys, items and attribute values of a container or a plain data object."""
-    kind: type = type(value)
-    if kind in _COLLECTIONS:
+    cls: type = type(value)
+    if cls in _COLLECTIONS:
         return [*value, *value.values()] if isinstance(value, dict) else list(value)
 
-    members = list(attributes(value).values()) if is_record(kind) else []
+    members = list(attributes(value).values()) if is_record(cls) else []
     # Use the methods of the built-in base class, since a subclass may override them.
-    base: Any = native_base(kind)
+    base: Any = native_base(cls)
     if base in _COLLECTIONS:
         members += base.__iter__(value)
-    if issubclass(kind, dict):
+    if issubclass(cls, dict):
         members += dict.values(value)
     return members
 

@@ -38,7 +38,7 @@ class LazyLoad:
     loaders: Sequence[FunctionType]
 
 
-class Outline(NamedTuple):
+class Snapshot(NamedTuple):
     """A shallow snapshot of a variable or an attribute, to compare before and after a run.
 
     Attributes:
@@ -55,7 +55,7 @@ class Outline(NamedTuple):
     property_function: Any = None
     size: int = 0
 
-    def has_grown_since(self, before: Outline | None) -> bool:
+    def has_grown_since(self, before: Snapshot | None) -> bool:
         """Return whether a placeholder was replaced, or further objects were added."""
         if self.is_placeholder:
             return False
@@ -65,30 +65,30 @@ class Outline(NamedTuple):
 
 
 # The snapshot of each attribute of a variable's value, and that of the variable itself under None.
-Outlines = Mapping[str | None, Outline]
+Snapshots = Mapping[str | None, Snapshot]
 
 
-def outline_value(value: Any) -> Outlines:
+def take_snapshots(value: Any) -> Snapshots:
     """Take a shallow snapshot of a variable, to find out after a run what was loaded into it.
 
     The snapshot of the value itself is stored under None. For an object of the user's, that of
     each attribute is stored under the attribute's name.
     """
     size = len(value) if type(value) is dict else 0
-    outlines: dict[str | None, Outline] = {None: _outline_of(value)._replace(size=size)}
+    snapshots: dict[str | None, Snapshot] = {None: _snapshot_of(value)._replace(size=size)}
 
     cls: type = type(value)
     if cls is SimpleNamespace or is_user_code(cls):
         for name, attribute in attributes(value).items():
             descriptor = static_attribute(cls, (name,))
             function = descriptor.func if type(descriptor) is cached_property else None
-            outlines[name] = _outline_of(attribute, property_function=function)
-    return outlines
+            snapshots[name] = _snapshot_of(attribute, property_function=function)
+    return snapshots
 
 
-def _outline_of(value: Any, property_function: Any = None) -> Outline:
+def _snapshot_of(value: Any, property_function: Any = None) -> Snapshot:
     is_placeholder = value is None or value is False or value is MISSING or type(value) is object
-    return Outline(id(value), is_placeholder, _count_loaded_objects(value), property_function)
+    return Snapshot(id(value), is_placeholder, _count_loaded_objects(value), property_function)
 
 
 def _count_loaded_objects(value: Any) -> int:
@@ -118,7 +118,7 @@ def _count_loaded_dict_values(mapping: dict[Any, Any]) -> int:
 
 
 def find_lazy_loads(
-    variable: str, before: Outlines, after: Outlines, functions: Sequence[FunctionType]
+    variable: str, before: Snapshots, after: Snapshots, functions: Sequence[FunctionType]
 ) -> list[LazyLoad]:
     """Return what a run has loaded on first use, provided that it changed nothing else.
 
@@ -147,7 +147,7 @@ def find_lazy_loads(
     return loads
 
 
-def _changed_parts(before: Outlines, after: Outlines) -> list[str | None]:
+def _changed_parts(before: Snapshots, after: Snapshots) -> list[str | None]:
     """Return the names of the changed attributes, or only None if the variable itself changed."""
     changed = [name for name in after if after[name] != before.get(name)]
     return [None] if None in changed else changed
@@ -159,14 +159,14 @@ def may_load_attribute(method: FunctionType, name: str) -> bool:
 
 
 def _find_loaders(
-    name: str, outline: Outline, functions: Sequence[FunctionType]
+    name: str, snapshot: Snapshot, functions: Sequence[FunctionType]
 ) -> list[FunctionType]:
     """Return those of the functions that lazily load the variable or attribute called ``name``.
 
     A loader is a `cached_property`, or a function that writes the value only after a check such as
     ``if _model is None``. The list is empty if the value is not loaded lazily.
     """
-    loaders = [function for function in functions if function is outline.property_function]
+    loaders = [function for function in functions if function is snapshot.property_function]
     for function in functions:
         code = function.__code__
         mentions_name = name in code.co_names + code.co_freevars + code.co_varnames

@@ -27,12 +27,12 @@ class LocationUse:
         names_any_folder: It does either.
     """
 
-    def __init__(self, code: Findings) -> None:
-        self._checkout = code.origin.checkout
-        self._codes = [function.__code__ for function in code.definitions.functions]
+    def __init__(self, findings: Findings) -> None:
+        self._checkout = findings.origin.checkout
+        self._codes = [function.__code__ for function in findings.definitions.functions]
         self._answers: Recent[frozenset[tuple[Variable, int]], bool] = Recent(MAX_REMEMBERED)
 
-        depths = self._lowest_depths([*_paths_in_variables(code), *_source_files(code)])
+        depths = self._lowest_depths([*_paths_in_variables(findings), *_source_files(findings)])
         self.names_checkout = reads_folder_name(self._codes, depths)
         self.names_working_directory = reads_folder_name(self._codes, _WORKING_DIRECTORY)
         self.names_any_folder = self.names_checkout or self.names_working_directory
@@ -96,17 +96,17 @@ def _paths_in_arguments(
                 yield Variable(str(holder)), text
 
 
-def _paths_in_variables(code: Findings) -> Iterator[tuple[Variable, str]]:
-    for holder, text, _ in code.files.variable_strings:
+def _paths_in_variables(findings: Findings) -> Iterator[tuple[Variable, str]]:
+    for holder, text, _ in findings.files.variable_strings:
         if holder is not None:
             yield Variable(holder), text
-    for variable in code.variables.values():
+    for variable in findings.variables.values():
         for path in variable.paths:
             yield Variable(variable.id.name, is_container=True), path
 
 
-def _source_files(code: Findings) -> Iterator[tuple[Variable, str]]:
-    for function in code.definitions.functions:
+def _source_files(findings: Findings) -> Iterator[tuple[Variable, str]]:
+    for function in findings.definitions.functions:
         file = file_of(function.__globals__)
         if file and "__file__" in analyze(function.__code__).names_read:
             yield Variable("__file__"), file

@@ -49,71 +49,71 @@ def find_plain_lookup(value: Any, selector: Selector) -> PlainLookup | None:
     if id(value) in DECLARED_CONSTANTS:
         return None  # the whole has a known hash, while a part would be checked at each call
 
-    kind: type = type(value)
-    if kind in (list, tuple):
+    cls: type = type(value)
+    if cls in (list, tuple):
         is_index = selector.lookup is Lookup.SUBSCRIPT
         return PlainLookup(_get_element, is_valid_if_missing=True) if is_index else None
-    if kind in (dict, OrderedDict):
+    if cls in (dict, OrderedDict):
         is_key = selector.lookup is not Lookup.ATTRIBUTE
         return PlainLookup(dict.get, is_valid_if_missing=True) if is_key else None
-    if not _is_plain_class(kind):
+    if not _is_plain_class(cls):
         return None
 
     if selector.lookup is Lookup.ATTRIBUTE:
         return _find_attribute_lookup(value, selector.key)
-    if _inherits_from_dict(kind, _METHODS[selector.lookup]):
-        return PlainLookup(dict.get, is_valid_if_missing=not hasattr(kind, "__missing__"))
-    return _find_forwarded_lookup(kind, selector.lookup)
+    if _inherits_from_dict(cls, _METHODS[selector.lookup]):
+        return PlainLookup(dict.get, is_valid_if_missing=not hasattr(cls, "__missing__"))
+    return _find_forwarded_lookup(cls, selector.lookup)
 
 
 def _find_attribute_lookup(value: Any, name: str) -> PlainLookup | None:
     """Return how to read an object's attribute without running code; None if that is impossible."""
-    kind: type = type(value)
+    cls: type = type(value)
     if _is_stored_attribute(value, name):
-        if is_proxy(kind):
+        if is_proxy(cls):
             return None  # it may only have cached the attribute of another object
         return PlainLookup(_get_stored_attribute, is_valid_if_missing=False)
 
-    is_class_member = any(name in vars(base) for base in kind.__mro__)
+    is_class_member = any(name in vars(base) for base in cls.__mro__)
     if is_class_member:
         return None
-    return _find_forwarded_lookup(kind, Lookup.ATTRIBUTE)
+    return _find_forwarded_lookup(cls, Lookup.ATTRIBUTE)
 
 
-def is_library_object(kind: type) -> bool:
+def is_library_object(cls: type) -> bool:
     """Return whether a class, or one of its bases, comes from a library that gives it behavior."""
     return not all(
         base in _PLAIN_BASES or package_of(base) in _DATA_PACKAGES or is_user_code(base)
-        for base in kind.__mro__
+        for base in cls.__mro__
     )
 
 
-def user_defines_any(kind: type, names: Iterable[str]) -> bool:
-    return any(name in vars(base) and is_user_code(base) for base in kind.__mro__ for name in names)
+def user_defines_any(cls: type, names: Iterable[str]) -> bool:
+    return any(name in vars(base) and is_user_code(base) for base in cls.__mro__ for name in names)
 
 
-def _is_plain_class(kind: type) -> bool:
+def _is_plain_class(cls: type) -> bool:
     """Return whether a class leaves attribute access and hashing to the default rules."""
-    if native_base(kind) not in _PLAIN_BASES or user_defines_any(kind, _ATTRIBUTE_HOOKS):
+    if native_base(cls) not in _PLAIN_BASES or user_defines_any(cls, _ATTRIBUTE_HOOKS):
         return False
-    if type(_class_member(kind, "__getattribute__")) is FunctionType:
+    if type(_class_member(cls, "__getattribute__")) is FunctionType:
         return False
-    has_own_hash = hasattr(kind, "__cache_key__") or may_be_client(kind)
-    return not (has_own_hash or registered_shape(kind))
+    has_own_hash = hasattr(cls, "__cache_key__") or may_be_client(cls)
+    return not (has_own_hash or registered_shape(cls))
 
 
-def _class_member(kind: type, name: str) -> Any:
-    return next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
+def _class_member(cls: type, name: str) -> Any:
+    return next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
 
 
-def _inherits_from_dict(kind: type, method: str) -> bool:
-    return _class_member(kind, method) is vars(dict)[method]
+def _inherits_from_dict(cls: type, method: str) -> bool:
+    return _class_member(cls, method) is vars(dict)[method]
 
 
 def _is_stored_attribute(value: Any, name: str) -> bool:
     """Return whether the object itself holds the attribute, in its dict, a slot or a tuple."""
-    kind: type = type(value)
-    class_member = _class_member(kind, name)
+    cls: type = type(value)
+    class_member = _class_member(cls, name)
 
     is_slot = type(class_member) is MemberDescriptorType
     is_tuple_field = type(class_member).__name__ == "_tuplegetter"
@@ -121,7 +121,7 @@ def _is_stored_attribute(value: Any, name: str) -> bool:
         return _get_stored_attribute(value, name, default=class_member) is not class_member
 
     is_computed = hasattr(type(class_member), "__get__")
-    has_dict = kind.__dictoffset__ != 0
+    has_dict = cls.__dictoffset__ != 0
     return not is_computed and has_dict and name in vars(value)
 
 
@@ -142,9 +142,9 @@ def _get_element(sequence: Any, index: Any, default: Any) -> Any:
 # --- methods that forward a lookup ----------------------------------------------------------------
 
 
-def _find_forwarded_lookup(kind: type, lookup: Lookup) -> PlainLookup | None:
+def _find_forwarded_lookup(cls: type, lookup: Lookup) -> PlainLookup | None:
     """Return how to repeat a lookup that a library's method passes on to a dict in the object."""
-    method = _class_member(kind, _METHODS[lookup])
+    method = _class_member(cls, _METHODS[lookup])
     if type(method) is not FunctionType or is_user_code(method):
         return None  # the user's own method has to be in the key, together with its class
 

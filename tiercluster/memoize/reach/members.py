@@ -50,25 +50,25 @@ _METHOD_TYPES = (
 # --- members that libraries add -----------------------------------------------------------------
 
 
-def libraries_of_bases(kind: type) -> set[str]:
+def libraries_of_bases(cls: type) -> set[str]:
     """Return the third-party packages of a class's bases and metaclass, which may add members."""
-    bases = [*kind.__mro__, type(kind)]
+    bases = [*cls.__mro__, type(cls)]
     packages = {package_of(base) for base in bases if not is_user_code(base)}
     return packages - sys.stdlib_module_names
 
 
-def libraries_with_fields_in(kind: type) -> set[str]:
+def libraries_with_fields_in(cls: type) -> set[str]:
     """Return the libraries that have put fields into a class, its bases or its subclasses.
 
     A field is a library's descriptor, such as a column of an ORM. Fields cannot be hashed: they
     lead to all of the library's state, which is filled in lazily.
     """
-    libraries = libraries_of_bases(kind)
+    libraries = libraries_of_bases(cls)
     if not libraries:
         return set()
 
     field_packages = set()
-    for relative in [*kind.__mro__, *type.__subclasses__(kind)]:
+    for relative in [*cls.__mro__, *type.__subclasses__(cls)]:
         if not is_user_code(relative):
             continue
         for name, member in vars(relative).items():
@@ -80,13 +80,13 @@ def libraries_with_fields_in(kind: type) -> set[str]:
 
 def package_of_member(member: Any) -> str | None:
     """Return the package that defines a member's class; None for methods, arrays and models."""
-    kind: Any = type(member)
-    if _wraps_function(member) or library_name(kind) or is_model(kind):
+    cls: Any = type(member)
+    if _wraps_function(member) or library_name(cls) or is_model(cls):
         return None
-    return package_of(kind)
+    return package_of(cls)
 
 
-def is_generated_member(kind: type, name: str, member: Any) -> bool:
+def is_generated_member(cls: type, name: str, member: Any) -> bool:
     """Return whether Python or a library has generated a class member from the other members.
 
     Such members add no information, and they differ between processes or are filled in lazily.
@@ -95,12 +95,12 @@ def is_generated_member(kind: type, name: str, member: Any) -> bool:
         return True
     if type(member).__name__ in _GENERATED_DESCRIPTORS:
         return True
-    if issubclass(kind, Enum) and name in kind.__members__:
+    if issubclass(cls, Enum) and name in cls.__members__:
         return True  # `declared_fields` covers these
 
     if _is_special_name(name):
         return _is_generated_special_member(name, member)
-    return issubclass(kind, tuple) and name in ("_make", "_replace", "_asdict")
+    return issubclass(cls, tuple) and name in ("_make", "_replace", "_asdict")
 
 
 def _is_generated_special_member(name: str, member: Any) -> bool:
@@ -126,14 +126,14 @@ def is_special_data(name: str, member: Any) -> bool:
     return type(member) not in _METHOD_TYPES and not _is_decorator_object(member)
 
 
-def is_library_name_table(kind: type, name: str, member: Any) -> bool:
+def is_library_name_table(cls: type, name: str, member: Any) -> bool:
     """Return whether a member is a dict with string keys that a library's base class also has.
 
     Such a base usually builds one for each subclass, in an order that may depend on the hash seed.
     """
     if not issubclass(type(member), dict) or any(type(key) is not str for key in member):
         return False
-    return any(name in vars(base) and not is_user_code(base) for base in kind.__mro__)
+    return any(name in vars(base) and not is_user_code(base) for base in cls.__mro__)
 
 
 def _is_special_name(name: str) -> bool:
@@ -149,25 +149,25 @@ def unwrap_descriptor(member: Any) -> Any:
     For example, a static method becomes ``(staticmethod, function)``. Any other class member is
     returned unchanged.
     """
-    kind = type(member)
-    if issubclass(kind, staticmethod | classmethod):
-        return kind, unwrap_descriptor(member.__func__)
+    cls = type(member)
+    if issubclass(cls, staticmethod | classmethod):
+        return cls, unwrap_descriptor(member.__func__)
 
-    if issubclass(kind, property | DynamicClassAttribute):
+    if issubclass(cls, property | DynamicClassAttribute):
         # The user's own subclass may have further attributes. Its docstring is left out.
-        extras = (attributes(member) | {"__doc__": None}) if is_user_code(kind) else False
-        return kind, member.fget, member.fset, member.fdel, extras
+        extras = (attributes(member) | {"__doc__": None}) if is_user_code(cls) else False
+        return cls, member.fget, member.fset, member.fdel, extras
 
     # Comparing the name also finds Django's version.
-    if kind.__name__ == cached_property.__name__ and not is_user_code(kind):
-        return kind, member.func
+    if cls.__name__ == cached_property.__name__ and not is_user_code(cls):
+        return cls, member.func
 
-    if kind is partialmethod:
-        return kind, member.func, member.args, member.keywords
+    if cls is partialmethod:
+        return cls, member.func, member.args, member.keywords
 
-    if kind is singledispatchmethod:
+    if cls is singledispatchmethod:
         overloads = member.dispatcher.registry.items()
-        return kind, {for_type: unwrap_descriptor(overload) for for_type, overload in overloads}
+        return cls, {for_type: unwrap_descriptor(overload) for for_type, overload in overloads}
 
     return member
 
@@ -191,54 +191,52 @@ def annotations_of(definition: Any) -> dict[str, Any]:
         return {}
 
 
-def declared_fields(kind: type) -> list[Any]:
+def declared_fields(cls: type) -> list[Any]:
     """Describe the fields of an enum, a named tuple, or a dataclass, pydantic or attrs class."""
-    _finish_pydantic_model(kind)
+    _finish_pydantic_model(cls)
 
-    fields: list[Any] = [
-        (name, type_structure(hint)) for name, hint in annotations_of(kind).items()
-    ]
-    if issubclass(kind, Enum):
-        fields += _enum_members(kind)
+    fields: list[Any] = [(name, type_structure(hint)) for name, hint in annotations_of(cls).items()]
+    if issubclass(cls, Enum):
+        fields += _enum_members(cls)
 
-    is_named_tuple = issubclass(kind, tuple) and "_fields" in vars(kind)
+    is_named_tuple = issubclass(cls, tuple) and "_fields" in vars(cls)
     if is_named_tuple:
         # Read the defaults from ``__new__``, where older code assigns them after the definition.
-        fields.append(getattr(kind.__new__, "__defaults__", None))
+        fields.append(getattr(cls.__new__, "__defaults__", None))
 
-    is_dataclass = "__dataclass_params__" in vars(kind)
+    is_dataclass = "__dataclass_params__" in vars(cls)
     if is_dataclass:
-        fields += _dataclass_fields(kind)
+        fields += _dataclass_fields(cls)
 
     # These two add nothing for other kinds of classes.
-    fields += _pydantic_fields(kind)
-    fields += [attributes(field) for field in vars(kind).get("__attrs_attrs__", ())]
+    fields += _pydantic_fields(cls)
+    fields += [attributes(field) for field in vars(cls).get("__attrs_attrs__", ())]
     return fields
 
 
-def _finish_pydantic_model(kind: Any) -> None:
+def _finish_pydantic_model(cls: Any) -> None:
     """Resolve a model's quoted annotations now, so that its first use does not change its hash."""
-    if vars(kind).get("__pydantic_complete__") is False:
+    if vars(cls).get("__pydantic_complete__") is False:
         with suppress(Exception):  # the user's annotations raised it; the first use will report it
-            kind.model_rebuild(raise_errors=False, _parent_namespace_depth=0)
+            cls.model_rebuild(raise_errors=False, _parent_namespace_depth=0)
 
 
-def _enum_members(kind: type[Enum]) -> list[Any]:
+def _enum_members(cls: type[Enum]) -> list[Any]:
     """Describe each member of an enum by its name, its value and the user's extra attributes."""
     members = []
-    for name, member in kind.__members__.items():
+    for name, member in cls.__members__.items():
         extras = {key: value for key, value in vars(member).items() if not key.endswith("_")}
         members.append((name, member._value_, extras))
     return members
 
 
-def _dataclass_fields(kind: type) -> list[Any]:
+def _dataclass_fields(cls: type) -> list[Any]:
     """Describe the options of a dataclass and of each of its fields."""
-    descriptions: list[Any] = [repr(vars(kind)["__dataclass_params__"])]
+    descriptions: list[Any] = [repr(vars(cls)["__dataclass_params__"])]
 
     # Compare the class of the marker, because a worker has its own copy of the object.
     unset_marker_type = type(dataclasses.MISSING)
-    for field in dataclasses.fields(kind):
+    for field in dataclasses.fields(cls):
         options = {
             name: value
             for name, value in attributes(field).items()
@@ -248,9 +246,9 @@ def _dataclass_fields(kind: type) -> list[Any]:
     return descriptions
 
 
-def _pydantic_fields(kind: type) -> list[Any]:
+def _pydantic_fields(cls: type) -> list[Any]:
     """Describe the fields, private attributes and validators of a pydantic model, if it is one."""
-    members = vars(kind)
+    members = vars(cls)
     descriptions: list[Any] = []
 
     for name, field in members.get("__pydantic_fields__", {}).items():

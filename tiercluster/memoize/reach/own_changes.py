@@ -19,16 +19,16 @@ from tiercluster.memoize.hidden_inputs import HiddenInput, untracked_option
 from tiercluster.memoize.symbols import Symbol
 
 from . import messages
-from .findings import Findings, HashedVariable, OwnChange, VariableId
+from .findings import Findings, HarmlessChange, HashedVariable, VariableId
 from .lazy_loads import LazyLoad, find_lazy_loads
 from .summaries import is_cache_name
 
-MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
+MAX_HARMLESS_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
 
-_latest_changes: Recent[VariableId, OwnChange] = Recent(MAX_OWN_CHANGES)
+_latest_changes: Recent[VariableId, HarmlessChange] = Recent(MAX_HARMLESS_CHANGES)
 
 
-def latest_own_change(variable_id: VariableId) -> OwnChange | None:
+def latest_harmless_change(variable_id: VariableId) -> HarmlessChange | None:
     """Return the last change that any cached function has made to a variable."""
     return _latest_changes.get(variable_id)
 
@@ -89,32 +89,34 @@ def _changed_symbols(before: Findings, after: Findings) -> list[Symbol]:
     ]
 
 
-def _possible_writers(code: Findings, name: str, *, is_same_object: bool) -> frozenset[str]:
+def _possible_writers(findings: Findings, name: str, *, is_same_object: bool) -> frozenset[str]:
     """Return the functions in some code that can have changed the variable called ``name``."""
     # A method can mutate an object, but only an assignment can replace it.
     if is_same_object:
-        return frozenset(code.writes.writers[name])
-    return frozenset(code.writes.assigners[name])
+        return frozenset(findings.writes.writers[name])
+    return frozenset(findings.writes.assigners[name])
 
 
 def _remember_if_harmless(
-    code: Findings, old: HashedVariable, new: HashedVariable, writers: frozenset[str]
+    findings: Findings, old: HashedVariable, new: HashedVariable, writers: frozenset[str]
 ) -> bool:
     """Record a function's change of a variable if a hit may skip it, and return whether it may.
 
     A hit may skip a lazy load, the filling of a cache, and a library's own bookkeeping.
 
     Args:
-        code: The function's code and variables.
+        findings: The function's code and variables.
         old: The variable before the run.
         new: The variable after the run.
         writers: The names of the functions that may have made the change.
     """
-    earlier_change = _earlier_change(code, old.id)
+    earlier_change = _earlier_change(findings, old.id)
     if earlier_change and earlier_change.digest_after == new.fingerprint.digest:
         return True  # this run has not changed the variable any further
 
-    loads = find_lazy_loads(old.id.name, old.contents, new.contents, code.definitions.functions)
+    loads = find_lazy_loads(
+        old.id.name, old.snapshots, new.snapshots, findings.definitions.functions
+    )
     if earlier_change:
         # The new record replaces the earlier one, so it has to describe both changes.
         loads = _combine_loads(earlier_change.loads, loads)
@@ -123,7 +125,7 @@ def _remember_if_harmless(
     if not is_harmless:
         return False
 
-    change = OwnChange(
+    change = HarmlessChange(
         before=old, digest_after=new.fingerprint.digest, writers=writers, loads=loads
     )
     _latest_changes.put(old.id, change)
@@ -132,14 +134,14 @@ def _remember_if_harmless(
 
 def _has_filled_cache(old: HashedVariable, new: HashedVariable) -> bool:
     """Return whether a dict with a name such as ``_cache`` has grown."""
-    if not (is_cache_name(old.id.name) and old.contents and new.contents):
+    if not (is_cache_name(old.id.name) and old.snapshots and new.snapshots):
         return False
-    return new.contents[None].size > old.contents[None].size
+    return new.snapshots[None].size > old.snapshots[None].size
 
 
 def _advice_for(old: HashedVariable, new: HashedVariable) -> str:
     """Return how to declare that a change does not matter, without ever hiding a model."""
-    holds_objects = bool(new.fingerprint.objects or new.fingerprint.kinds) or new.has_tensors
+    holds_objects = bool(new.fingerprint.objects or new.fingerprint.classes) or new.has_tensors
     if holds_objects or not old.id.name:
         return advice_for_change(old.fingerprint, new.fingerprint)
     option = untracked_option([old.id.name])
@@ -154,7 +156,7 @@ def _combine_loads(earlier: Sequence[LazyLoad], later: Sequence[LazyLoad]) -> li
     return list(loads_by_name.values())
 
 
-def _earlier_change(reach: Findings, variable_id: VariableId) -> OwnChange | None:
+def _earlier_change(reach: Findings, variable_id: VariableId) -> HarmlessChange | None:
     """Return the change that this code had made to a variable in an earlier run, if any."""
     for change in reach.writes.changes:
         if change.before.id == variable_id and _could_have_made(reach, change):
@@ -162,7 +164,7 @@ def _earlier_change(reach: Findings, variable_id: VariableId) -> OwnChange | Non
     return None
 
 
-def _could_have_made(reach: Findings, change: OwnChange) -> bool:
+def _could_have_made(reach: Findings, change: HarmlessChange) -> bool:
     """Return whether the code in a reach contains all functions that may have made a change."""
     writers = reach.writes.writers[change.before.id.name]
     if change.writers <= writers:

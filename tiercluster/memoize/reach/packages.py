@@ -215,7 +215,7 @@ class PackageSources:
 
         # Note these before the scan, so that an import or a reload during it causes another scan.
         program_size = self._program_size()
-        reload_guards = _checks_for_reload(self._namespaces)
+        reload_guards = _guards_against_reload(self._namespaces)
 
         files = list(_source_files(locations_of(self._package)))
         self.digest = self._hash_files(files)
@@ -361,7 +361,7 @@ def _user_modules_named_by(imports: list[set[str]], modules: Mapping[str, Module
     }
 
 
-def _checks_for_reload(namespaces: Collection[dict[str, Any]]) -> Guards:
+def _guards_against_reload(namespaces: Collection[dict[str, Any]]) -> Guards:
     """Return checks that fail once any of these modules is reloaded, which replaces its spec."""
     checks = Guards()
     for namespace in namespaces:

@@ -96,7 +96,7 @@ def reach_of(
         earlier_work=earlier_work,
         index_parameters=index_parameters,
     )
-    return _build_ignoring_own_changes(origin)
+    return _build_ignoring_harmless_changes(origin)
 
 
 def _declared_parameters(function: Any) -> frozenset[str]:
@@ -199,14 +199,14 @@ class Reach(Findings):
     def hash_selected_part(self, variable: IndexedVariable, keys: Mapping[str, Any]) -> Reach:
         """Hash the part of a variable that arguments select, without following the code in it."""
         lookup = ArgumentLookup(function_reach=self, variable=variable, keys=keys)
-        return _build_ignoring_own_changes(self.origin._replace(lookup=lookup))
+        return _build_ignoring_harmless_changes(self.origin._replace(lookup=lookup))
 
     def extend(
         self, definitions: Sequence[SelectedDefinition], whole_variables: frozenset[Symbol]
     ) -> Reach:
         """Return a new reach that also covers these definitions, and all of these variables."""
         extension = Extension(self.symbols, definitions, whole_variables)
-        return _build_ignoring_own_changes(self.origin._replace(extension=extension))
+        return _build_ignoring_harmless_changes(self.origin._replace(extension=extension))
 
     def hash_globals_in_query(self, query: str) -> Iterator[tuple[Symbol, bytes]]:
         """Yield the name and the hash of each global that a string argument may refer to.
@@ -368,7 +368,7 @@ class Reach(Findings):
 # --- building a reach ---------------------------------------------------------------------------
 
 
-def _build_ignoring_own_changes(origin: Origin) -> Reach:
+def _build_ignoring_harmless_changes(origin: Origin) -> Reach:
     """Build a reach, hashing the variables that its own code has changed as they were before."""
     reach = _build(origin, reverted=frozenset())
 
@@ -440,7 +440,7 @@ def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | No
     if functions_that_change_it or has_custom_hashing:
         return None
 
-    selection = variable.select(lookup.variable.routes, lookup.keys)
+    selection = variable.select(lookup.variable.lookup_chains, lookup.keys)
     if not selection.has_only_small_primitives:
         return None
 

@@ -13,7 +13,7 @@ from operator import length_hint
 from types import FunctionType, NoneType
 from typing import Any, Final, NamedTuple
 
-from tiercluster.memoize.code.bytecode import Lookup, Route, digest_of
+from tiercluster.memoize.code.bytecode import Lookup, LookupChain, digest_of
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS, SLICE_CHARS
 from tiercluster.memoize.hashing.fingerprints import HashBy
@@ -24,7 +24,7 @@ from .guards import Guards
 from .lookups import Accessor, find_plain_lookup, is_library_object, user_defines_any
 from .variables import MISSING
 
-WHOLE: Final[frozenset[Route]] = frozenset([()])  # one empty route selects all of a variable
+WHOLE: Final[frozenset[LookupChain]] = frozenset([()])  # the empty chain selects all of it
 
 _KEY_TYPES = SCALARS | {str, int, bool, float, bytes, NoneType}
 _KEY_BASES = ("numpy:number", "numpy:str_", "uuid:UUID", "pathlib:PurePath")
@@ -45,7 +45,7 @@ class Selection:
 
     Args:
         getter: Returns the variable's value.
-        routes: The chains to follow.
+        lookup_chains: The chains to follow.
         hash_by: The function's option. A chain stops at an instance of a listed class.
         keys: The arguments of a call, with `MISSING` for those that cannot be keys. The chains must
             then have the same `up_to_last_argument`. None if there is no call yet.
@@ -53,7 +53,7 @@ class Selection:
     Attributes:
         values: The values at which the chains have ended.
         holders: The attribute that holds each of those values; None for an item.
-        argument_routes: The chains that need a call's arguments to continue.
+        argument_chains: The chains that need a call's arguments to continue.
         needs_whole_variable: Whether a chain could take no step, or ends at an object whose
             identity the code can test, as in ``models["a"] is default``.
         indexed_container: The value in which the first argument was looked up.
@@ -66,7 +66,7 @@ class Selection:
     def __init__(
         self,
         getter: Callable[[], Any],
-        routes: frozenset[Route],
+        lookup_chains: frozenset[LookupChain],
         hash_by: HashBy,
         keys: Mapping[str, Any] | None,
     ) -> None:
@@ -74,7 +74,7 @@ class Selection:
 
         ``keys`` holds the call's arguments, for lookups such as ``rates[country]``.
         """
-        self.repeat = partial(Selection, getter, routes, hash_by, keys)
+        self.repeat = partial(Selection, getter, lookup_chains, hash_by, keys)
         self._getter = getter
         self._hash_by_classes = tuple(hash_by)
         self._keys = keys
@@ -82,7 +82,7 @@ class Selection:
         # The results, which `_follow` fills in. The class's docstring describes them.
         self.values: list[Any] = []
         self.holders: list[str | None] = []
-        self.argument_routes: list[Route] = []
+        self.argument_chains: list[LookupChain] = []
         self.needs_whole_variable = False
         self.indexed_container: Any = None
         self.keys_used = 0
@@ -94,10 +94,12 @@ class Selection:
         self._key_path: tuple[Any, ...] = ()  # the arguments that have led to the last value
 
         # The order affects the hash, so it must be the same in every process.
-        ordered_routes = sorted(routes, key=format_route) if len(routes) > 1 else routes
-        for route in ordered_routes:
-            self._follow(route)
-        self.identity: Hashable = (routes, self._key_path)
+        ordered_chains = (
+            sorted(lookup_chains, key=format_chain) if len(lookup_chains) > 1 else lookup_chains
+        )
+        for lookup_chain in ordered_chains:
+            self._follow(lookup_chain)
+        self.identity: Hashable = (lookup_chains, self._key_path)
 
     @property
     def has_only_small_primitives(self) -> bool:
@@ -110,7 +112,7 @@ class Selection:
         """Return the value to hash in place of the whole variable."""
         return digest_of(self._outcomes), *self.values
 
-    def _follow(self, route: Route) -> None:
+    def _follow(self, lookup_chain: LookupChain) -> None:
         """Follow a chain of lookups such as ``.rates[country]``, and record the value it leads to.
 
         If a lookup cannot be made safely, the value reached so far is recorded instead.
@@ -120,18 +122,18 @@ class Selection:
         self.keys_used = 0
         self._key_path = ()
 
-        for selector in route:
+        for selector in lookup_chain:
             lookup = find_plain_lookup(value, selector)
             if lookup is None or self._has_hash_by_rule(value):
                 break  # custom code handles this value, so it has to be hashed whole
 
-            if not selector.is_variable:  # a literal key, as in ``rates["EU"]``
+            if not selector.key_is_variable:  # a literal key, as in ``rates["EU"]``
                 key = selector.key
             elif self._keys is not None:  # a parameter as the key, as in ``rates[country]``
                 key = self._keys[selector.key]
                 self._record_argument_lookup(value)
             else:  # the same, but there is no call yet that could supply the argument
-                self._stop_at_argument(route, steps, value)
+                self._stop_at_argument(lookup_chain, steps, value)
                 return
 
             is_invalid_index = type(value) in (list, tuple) and not hasattr(key, "__index__")
@@ -146,10 +148,10 @@ class Selection:
                 self._watch_for_property(type(value), key)
             steps.append(_Step(type(value), lookup.accessor, key))
             value = item
-            if selector.is_variable:
+            if selector.key_is_variable:
                 self._extend_key_path(key, value)
 
-        self._stop_at_value(route, steps, value)
+        self._stop_at_value(lookup_chain, steps, value)
 
     def _has_hash_by_rule(self, value: Any) -> bool:
         return type(value) not in (dict, list, tuple) and isinstance(value, self._hash_by_classes)
@@ -159,9 +161,9 @@ class Selection:
             self.indexed_container = container
         self.keys_used += 1
 
-    def _watch_for_property(self, kind: type, name: str) -> None:
+    def _watch_for_property(self, cls: type, name: str) -> None:
         """Notice if the user later gives a class a property, which would hide this attribute."""
-        for base in kind.__mro__:
+        for base in cls.__mro__:
             if is_user_code(base):
                 self.guards.expect(partial(vars(base).get, name), vars(base).get(name))
 
@@ -170,15 +172,17 @@ class Selection:
         is_user_object = type(item) not in _BUILT_IN_TYPES and is_user_code(type(item))
         self._key_path = (id(item),) if is_user_object else (*self._key_path, key)
 
-    def _stop_at_argument(self, route: Route, steps: Sequence[_Step], container: Any) -> None:
+    def _stop_at_argument(
+        self, lookup_chain: LookupChain, steps: Sequence[_Step], container: Any
+    ) -> None:
         """End a lookup chain before a key that only the arguments of a call can supply."""
-        self.argument_routes.append(route)
+        self.argument_chains.append(lookup_chain)
         self._outcomes.append(None)
 
         getter = self._getter  # the check must not keep this selection alive
         self.guards.expect(lambda: type(_repeat_steps(getter, steps)), type(container))
 
-    def _stop_at_value(self, route: Route, steps: Sequence[_Step], value: Any) -> None:
+    def _stop_at_value(self, lookup_chain: LookupChain, steps: Sequence[_Step], value: Any) -> None:
         """Record the value at which a chain of lookups has ended, after the given steps."""
         # Check at later calls that the same lookups still lead to the same object.
         self.guards.expect(partial(_repeat_steps, self._getter, steps), value)
@@ -190,11 +194,11 @@ class Selection:
 
         self._outcomes.append(len(steps))
         self.values.append(value)
-        is_attribute = bool(steps) and route[len(steps) - 1].lookup is Lookup.ATTRIBUTE
+        is_attribute = bool(steps) and lookup_chain[len(steps) - 1].lookup is Lookup.ATTRIBUTE
         self.holders.append(steps[-1].key if is_attribute else None)
 
         is_variable_itself = not steps
-        is_end_of_chain = len(steps) == len(route)
+        is_end_of_chain = len(steps) == len(lookup_chain)
         if is_variable_itself or (is_end_of_chain and _identity_matters(value, steps)):
             self.needs_whole_variable = True
 
@@ -228,38 +232,38 @@ def _repeat_steps(getter: Callable[[], Any], steps: Iterable[_Step]) -> Any:
 
 def is_safe_key(value: Any) -> bool:
     """Return whether a value is immutable, and can be looked up without running the user's code."""
-    kind: type = type(value)
-    if kind in _KEY_TYPES:
+    cls: type = type(value)
+    if cls in _KEY_TYPES:
         return True
-    if kind is tuple:
+    if cls is tuple:
         # An empty tuple is the placeholder for the items of a batch.
         return bool(value) and all(is_safe_key(item) for item in value)
 
-    is_immutable = issubclass(kind, Enum) or any(derives_from(kind, base) for base in _KEY_BASES)
-    return is_immutable and not user_defines_any(kind, _KEY_METHODS)
+    is_immutable = issubclass(cls, Enum) or any(derives_from(cls, base) for base in _KEY_BASES)
+    return is_immutable and not user_defines_any(cls, _KEY_METHODS)
 
 
 def has_identity(value: Any) -> bool:
     """Return whether code can tell the value from a copy, although their hashes are equal."""
-    kind: type = type(value)
-    return is_compared_by_identity(kind) and kind not in PRIMITIVES and not issubclass(kind, Enum)
+    cls: type = type(value)
+    return is_compared_by_identity(cls) and cls not in PRIMITIVES and not issubclass(cls, Enum)
 
 
-def up_to_last_argument(route: Route) -> Route:
+def up_to_last_argument(lookup_chain: LookupChain) -> LookupChain:
     """Cut a chain of lookups after the last one whose key is an argument of the function.
 
     For a parameter ``number``, ``[number].title`` becomes ``[number]``.
     """
-    while not route[-1].is_variable:
-        route = route[:-1]
-    return route
+    while not lookup_chain[-1].key_is_variable:
+        lookup_chain = lookup_chain[:-1]
+    return lookup_chain
 
 
-def format_route(route: Route) -> str:
+def format_chain(lookup_chain: LookupChain) -> str:
     """Return a chain of lookups as it is written in Python, such as ``.rates["EU"][year]``."""
     text = ""
-    for selector in route:
-        is_name = selector.is_variable or selector.lookup is Lookup.ATTRIBUTE
+    for selector in lookup_chain:
+        is_name = selector.key_is_variable or selector.lookup is Lookup.ATTRIBUTE
         key = selector.key if is_name else repr(selector.key)
         text += selector.lookup.value.format(key)
     return text

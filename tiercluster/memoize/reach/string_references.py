@@ -154,18 +154,18 @@ def library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
 
     For ``np.random.rand()``, the name is "numpy".
     """
-    code = analyze(function.__code__)
+    analysis = analyze(function.__code__)
 
     # A local name can refer to a library through the closure, or through an import statement.
     names_of_locals = {
         name: _library_name_of(value) for name, value in closure_of(function).items()
     }
-    for statement in code.imports:
+    for statement in analysis.imports:
         # ``import a.b`` assigns the package ``a``.
         module = statement.module if statement.is_from else statement.module.partition(".")[0]
         names_of_locals[statement.variable] = ".".join([module, *statement.path])
 
-    for use in code.uses:
+    for use in analysis.uses:
         if use.is_global:
             full_name = _library_name_of(function.__globals__.get(use.name))
         else:

@@ -57,7 +57,7 @@ from .members import annotations_of, is_generated_member, unwrap_descriptor
 from .packages import PackageSources, user_package_of
 from .variables import Global, cell_content, closure_cells, defining_global
 
-MAX_LEVELS: Final = 12  # of the containers, objects and closures that a summary looks into
+MAX_DEPTH: Final = 12  # of the containers, objects and closures that a summary looks into
 MAX_SUMMARIES: Final = 50_000  # that a process remembers
 
 # The last is NetworkX's index of all its functions, which serves only to unpickle them.
@@ -98,7 +98,8 @@ class Summary:
         has_computed_imports: Whether it may also import modules by computed names.
         imported_user_packages: The user's other packages among the imports.
         module_names: The modules that the value holds or imports, including those of libraries.
-        exact_values: What has to be hashed in full: the user's other code, and libraries' objects.
+        values_to_hash_in_full: What has to be hashed in full: the user's other code, and libraries'
+            objects.
         skipped: Caches, immutable objects and wrappers, each with the attribute that holds it.
         strings: The strings that may name files or environment variables.
         names_read: The attributes and globals that may lead to files, variables or settings.
@@ -114,7 +115,7 @@ class Summary:
     has_computed_imports: bool = False
     imported_user_packages: set[str] = field(default_factory=set)
     module_names: set[str] = field(default_factory=set)
-    exact_values: list[Any] = field(default_factory=list)
+    values_to_hash_in_full: list[Any] = field(default_factory=list)
     skipped: list[tuple[str, Any]] = field(default_factory=list)
     strings: set[str] = field(default_factory=set)
     names_read: set[str] = field(default_factory=set)
@@ -131,8 +132,8 @@ class Summary:
         return are_bindings_unchanged() and self.guards.all_pass()
 
     def is_equivalent_to(self, other: Summary) -> bool:
-        own_ids = [id(value) for value in self.exact_values]
-        other_ids = [id(value) for value in other.exact_values]
+        own_ids = [id(value) for value in self.values_to_hash_in_full]
+        other_ids = [id(value) for value in other.values_to_hash_in_full]
         return self.digest == other.digest and own_ids == other_ids
 
 
@@ -164,7 +165,7 @@ class _Summarizer:
     """Builds the summary of one global.
 
     The ``_describe`` methods return nested lists to hash. Their ``name`` is that of the nearest
-    variable or attribute that holds the value, and ``levels`` is how much deeper they may look.
+    variable or attribute that holds the value, and ``max_depth`` is how much deeper they may look.
     """
 
     def __init__(self, variable: Global) -> None:
@@ -181,7 +182,7 @@ class _Summarizer:
         value = self._watch_global(self._variable)
         if not callable(value):
             summary.strings.update(strings_in(value))  # they may name files that the code reads
-        summary.digest = digest_of(self._describe(self._variable.name, value, MAX_LEVELS))
+        summary.digest = digest_of(self._describe(self._variable.name, value, MAX_DEPTH))
 
         # A new global in any of these modules may be one that the code mentions.
         involved_globals = [self._variable, *summary.linked_globals.values()]
@@ -198,7 +199,7 @@ class _Summarizer:
         self._summary.bindings[id(namespace), name] = Binding(namespace, name, value)
         return value
 
-    def _describe(self, name: str, value: Any, levels: int) -> Any:
+    def _describe(self, name: str, value: Any, max_depth: int) -> Any:
         """Convert a value to something that can be hashed: a primitive, or else a digest.
 
         A cache, or a value that is nested too deeply, is skipped, and gives None.
@@ -206,7 +207,7 @@ class _Summarizer:
         Args:
             name: The name of the variable or attribute that holds the value.
             value: The value to describe.
-            levels: How many more levels of nested objects may be examined.
+            max_depth: How many more levels of nested objects may be examined.
         """
         if type(value) in PRIMITIVES:
             if type(value) is str and may_name_file(value):
@@ -214,7 +215,7 @@ class _Summarizer:
             return value
 
         is_cache = is_cache_name(name) and not callable(value)
-        if levels == 0 or is_cache:
+        if max_depth == 0 or is_cache:
             self._summary.skipped.append((name, value))
             return None
 
@@ -223,60 +224,60 @@ class _Summarizer:
             self._described_values.append(value)  # keeps its id from being reused
             self._descriptions[id(value)] = "itself"  # in case the value contains itself
             if type(value) in _COLLECTIONS:
-                description = self._describe_collection(name, value, levels - 1)
+                description = self._describe_collection(name, value, max_depth - 1)
             else:
-                description = self._describe_code_or_object(name, value, levels - 1)
+                description = self._describe_code_or_object(name, value, max_depth - 1)
             self._descriptions[id(value)] = digest_of(description)
         return self._descriptions[id(value)]
 
     def _describe_file_name(self, text: str) -> Any:
         self._summary.strings.add(text)
         # Only the full hash makes a path relative, so that all checkouts get the same key.
-        return self._leave_to_exact_hash(text) if os_path.isabs(text) else text
+        return self._hash_in_full_later(text) if os_path.isabs(text) else text
 
-    def _leave_to_exact_hash(self, value: Any) -> list[str]:
+    def _hash_in_full_later(self, value: Any) -> list[str]:
         """Have a value hashed in full later, and return the placeholder that stands for it."""
-        self._summary.exact_values.append(value)
+        self._summary.values_to_hash_in_full.append(value)
         return ["other"]
 
-    def _describe_code_or_object(self, name: str, value: Any, levels: int) -> Any:
+    def _describe_code_or_object(self, name: str, value: Any, max_depth: int) -> Any:
         """Convert any value but a primitive or a built-in collection to nested lists to hash.
 
         Args:
             name: The name of the variable or attribute that holds the value.
             value: The value to describe.
-            levels: How many more levels of nested objects may be examined.
+            max_depth: How many more levels of nested objects may be examined.
         """
         # Another function or class of the package is hashed separately, so its name is enough.
         other_global_name = self._link_if_other_global(value)
         if other_global_name:
             return other_global_name
 
-        kind: Any = type(value)
-        if kind in (property, classmethod, staticmethod):  # a shortcut for these common cases
-            return [kind.__name__, self._describe_state(name, value, levels)]
+        cls: Any = type(value)
+        if cls in (property, classmethod, staticmethod):  # a shortcut for these common cases
+            return [cls.__name__, self._describe_state(name, value, max_depth)]
 
-        is_definition = issubclass(kind, (FunctionType, type, ModuleType))
-        package = user_package_of(value if is_definition else kind)
+        is_definition = issubclass(cls, (FunctionType, type, ModuleType))
+        package = user_package_of(value if is_definition else cls)
         is_in_package = package == self._package
         is_from_library = package is None
         is_other_user_code = not is_in_package and not is_from_library
 
         # The user's other code, cached functions and paths need more than a cheap summary.
-        if is_other_user_code or issubclass(kind, (StandsFor, PurePath)):
-            return self._leave_to_exact_hash(value)
+        if is_other_user_code or issubclass(cls, (StandsFor, PurePath)):
+            return self._hash_in_full_later(value)
 
         if is_from_library:
             self._summary.module_names.add(_defining_module_of(value))
-        if issubclass(kind, ModuleType):
+        if issubclass(cls, ModuleType):
             return self._describe_module(value, is_in_package=is_in_package)
         if is_in_package and _rewrites_itself(value):
             # This wrapper changes at its first call, so describe the function inside it instead.
-            wrapped = self._describe(name, value.__wrapped__, levels)
-            return wrapped, self._describe(name, kind, levels)
+            wrapped = self._describe(name, value.__wrapped__, max_depth)
+            return wrapped, self._describe(name, cls, max_depth)
         if is_definition:
-            return self._describe_definition(name, value, levels, is_in_package=is_in_package)
-        return self._describe_instance(name, value, levels)
+            return self._describe_definition(name, value, max_depth, is_in_package=is_in_package)
+        return self._describe_instance(name, value, max_depth)
 
     def _link_if_other_global(self, value: Any) -> str | None:
         """Return the name of a definition that is another global of the package, and link to it.
@@ -295,84 +296,87 @@ class _Summarizer:
 
     # --- data -----------------------------------------------------------------------------------
 
-    def _describe_instance(self, name: str, value: Any, levels: int) -> Any:
-        kind: Any = type(value)
-        if library_name(kind) or is_model(kind) or _is_library_connection(kind):
-            return self._leave_to_exact_hash(value)
-        return [self._describe(name, kind, levels + 1), self._describe_state(name, value, levels)]
+    def _describe_instance(self, name: str, value: Any, max_depth: int) -> Any:
+        cls: Any = type(value)
+        if library_name(cls) or is_model(cls) or _is_library_connection(cls):
+            return self._hash_in_full_later(value)
+        return [
+            self._describe(name, cls, max_depth + 1),
+            self._describe_state(name, value, max_depth),
+        ]
 
-    def _describe_state(self, name: str, value: Any, levels: int) -> Any:
+    def _describe_state(self, name: str, value: Any, max_depth: int) -> Any:
         """Convert the contents of an object, without its class, to nested lists to hash.
 
         Args:
             name: The name of the variable or attribute that holds the object.
             value: The object.
-            levels: How many more levels of nested objects may be examined.
+            max_depth: How many more levels of nested objects may be examined.
         """
-        kind: Any = type(value)
-        if issubclass(kind, _COLLECTIONS):
-            return self._describe_collection(name, value, levels)
+        cls: Any = type(value)
+        if issubclass(cls, _COLLECTIONS):
+            return self._describe_collection(name, value, max_depth)
 
         # Objects that wrap functions.
-        if kind is MethodType:
-            return self._describe(name, (value.__func__, value.__self__), levels)
-        if kind is partial:
-            return self._describe(name, (value.func, value.args, value.keywords), levels)
-        if hasattr(kind, "__get__"):  # a descriptor, such as a property
+        if cls is MethodType:
+            return self._describe(name, (value.__func__, value.__self__), max_depth)
+        if cls is partial:
+            return self._describe(name, (value.func, value.args, value.keywords), max_depth)
+        if hasattr(cls, "__get__"):  # a descriptor, such as a property
             unwrapped = unwrap_descriptor(value)
             if unwrapped is not value:
                 _descriptor_class, *functions = unwrapped
-                return [self._describe(name, function, levels) for function in functions]
+                return [self._describe(name, function, max_depth) for function in functions]
 
         # Objects whose contents depend on the thread.
-        if kind is ContextVar:
+        if cls is ContextVar:
             return self._hash_thread_local(partial(value.get, None))
-        if issubclass(kind, local):
+        if issubclass(cls, local):
             return self._hash_thread_local(partial(vars, value))
 
         # Simple values.
-        if issubclass(kind, Enum):
-            return self._describe(name, value._value_, levels)
-        if kind is re.Pattern:
+        if issubclass(cls, Enum):
+            return self._describe(name, value._value_, max_depth)
+        if cls is re.Pattern:
             return [value.pattern, value.flags]
-        if kind in SCALARS or kind is range or issubclass(kind, (Number, str)):
+        if cls in SCALARS or cls is range or issubclass(cls, (Number, str)):
             return repr(value)
 
         # The user's own objects. The attributes of an immutable one are only caches.
-        is_user_object = user_package_of(kind) is not None
-        if is_user_object and _is_immutable(kind):
-            return self._describe_by_name(name, value, levels)
-        if is_user_object or kind.__name__ in _RECORD_CLASSES:
-            return self._describe_attributes(value, levels)
-        return self._describe_library_object(name, value, levels)
+        is_user_object = user_package_of(cls) is not None
+        if is_user_object and _is_immutable(cls):
+            return self._describe_by_name(name, value, max_depth)
+        if is_user_object or cls.__name__ in _RECORD_CLASSES:
+            return self._describe_attributes(value, max_depth)
+        return self._describe_library_object(name, value, max_depth)
 
-    def _describe_collection(self, name: str, value: Any, levels: int) -> Any:
+    def _describe_collection(self, name: str, value: Any, max_depth: int) -> Any:
         """Describe a built-in collection, or an instance of a subclass of one, for hashing."""
-        kind = type(value)
-        base: Any = next(builtin for builtin in _COLLECTIONS if issubclass(kind, builtin))
+        cls = type(value)
+        base: Any = next(builtin for builtin in _COLLECTIONS if issubclass(cls, builtin))
         entries = self._watch_entries(value, base)
 
         # A dict deep inside a private global is taken for one of the package's lookup tables.
         is_internal_table = base is dict and self._is_inside_private_global(name)
-        if is_internal_table and kind is defaultdict:
+        if is_internal_table and cls is defaultdict:
             # Merely reading a defaultdict adds empty rows, which must not change the hash.
             entries = [(key, row) for key, row in entries if type(row) not in _COLLECTIONS or row]
 
-        items = [[self._describe(name, part, levels) for part in entry] for entry in entries]
+        items = [[self._describe(name, part, max_depth) for part in entry] for entry in entries]
         if is_internal_table or base in (set, frozenset):
             # The order of a set differs between processes, as does that of a table built from one.
             items.sort(key=repr)
 
-        return [kind.__name__, items, self._describe_subclass_attributes(value, levels)]
+        return [cls.__name__, items, self._describe_subclass_attributes(value, max_depth)]
 
-    def _describe_subclass_attributes(self, collection: Any, levels: int) -> Any:
+    def _describe_subclass_attributes(self, collection: Any, max_depth: int) -> Any:
         """Describe a collection's attributes for hashing, if the user has defined its class."""
         # These two placeholders are part of existing keys, so they must stay as they are.
         if type(collection) in _COLLECTIONS:
             return False
         if user_package_of(type(collection)) is None:
             return ""
-        return self._describe_attributes(collection, levels)
+        return self._describe_attributes(collection, max_depth)
 
     def _watch_entries(self, collection: Any, base: Any) -> list[tuple[Any, ...]]:
         """Return the entries of a collection, and add checks that fail if it changes later.
@@ -414,21 +418,21 @@ class _Summarizer:
             return False
 
         # Classes from libraries, such as `int`, have no user package, and are disregarded.
-        class_packages = {user_package_of(kind) for kind in key} - {None}
+        class_packages = {user_package_of(cls) for cls in key} - {None}
         has_own_classes = class_packages == {self._package}
         has_own_function = all(user_package_of(value) == self._package for value in values)
         return has_own_classes and has_own_function
 
-    def _describe_attributes(self, value: Any, levels: int) -> Any:
+    def _describe_attributes(self, value: Any, max_depth: int) -> Any:
         """Describe an object's attributes for hashing, and watch them for changes."""
         all_attributes = attributes(value)
         instance_dict = peek_attribute(value, "__dict__", {})
         self._guards.watch_contents(instance_dict.values())
         for slot in all_attributes.keys() - instance_dict.keys():
             self._guards.watch_attribute(value, slot)
-        return self._describe_members(all_attributes, levels)
+        return self._describe_members(all_attributes, max_depth)
 
-    def _describe_members(self, members: Mapping[str, Any], levels: int) -> Any:
+    def _describe_members(self, members: Mapping[str, Any], max_depth: int) -> Any:
         """Describe named values for hashing, except for special data such as ``__doc__``."""
         descriptions = []
         for name, value in sorted(members.items()):
@@ -437,7 +441,7 @@ class _Summarizer:
             if type(value) in _NON_TEXT_PRIMITIVES:  # these stand for themselves, so save a call
                 descriptions.append((name, value))
             else:
-                descriptions.append((name, self._describe(name, value, levels)))
+                descriptions.append((name, self._describe(name, value, max_depth)))
         return descriptions
 
     def _hash_thread_local(self, getter: Callable[[], Any]) -> bytes:
@@ -456,10 +460,10 @@ class _Summarizer:
 
         # Whatever the value refers to, the variable that holds it refers to as well.
         self._summary.linked_globals |= initial.linked_globals
-        self._summary.exact_values += initial.exact_values
+        self._summary.values_to_hash_in_full += initial.values_to_hash_in_full
         return initial.digest
 
-    def _describe_library_object(self, name: str, value: Any, levels: int) -> Any:
+    def _describe_library_object(self, name: str, value: Any, max_depth: int) -> Any:
         """Describe a library's function by its name, and have its other objects hashed in full."""
         if type(value) is Random and not has_seed(value):  # Its state differs in every process.
             self._guards.expect(partial(has_seed, value), value=False)
@@ -468,16 +472,16 @@ class _Summarizer:
         is_named = callable(value) and type(peek_attribute(value, "__name__")) is str
         holds_data = type(value) is FunctionType and is_library_closure(value)
         if (is_named and not holds_data) or _has_no_state(type(value)):
-            return self._describe_by_name(name, value, levels)
-        return self._leave_to_exact_hash(value)
+            return self._describe_by_name(name, value, max_depth)
+        return self._hash_in_full_later(value)
 
-    def _describe_by_name(self, name: str, value: Any, levels: int) -> Any:
+    def _describe_by_name(self, name: str, value: Any, max_depth: int) -> Any:
         """Describe a callable by its name and by what it wraps. Skip all the rest."""
         self._summary.skipped.append((name, value))
         if not callable(value):
             return None
         parts = [peek_attribute(value, attribute) for attribute in _CALLABLE_ATTRIBUTES]
-        return [self._describe(name, part, levels) for part in parts]
+        return [self._describe(name, part, max_depth) for part in parts]
 
     # --- code -----------------------------------------------------------------------------------
 
@@ -487,25 +491,25 @@ class _Summarizer:
         return module_name(globals_in(module))
 
     def _describe_definition(
-        self, name: str, value: Any, levels: int, *, is_in_package: bool
+        self, name: str, value: Any, max_depth: int, *, is_in_package: bool
     ) -> Any:
         """Describe a function or class for hashing: the package's in full, a library's by name."""
         if type(value) is FunctionType:
             if is_in_package:
-                return self._describe_function(value, levels)
-            return self._describe_library_object(name, value, levels)
+                return self._describe_function(value, max_depth)
+            return self._describe_library_object(name, value, max_depth)
 
         if is_in_package:
-            return self._describe_class(value, levels)
+            return self._describe_class(value, max_depth)
         return [str(module_of(value)), value.__qualname__]
 
-    def _describe_class(self, kind: type, levels: int) -> Any:
+    def _describe_class(self, cls: type, max_depth: int) -> Any:
         """Describe a class for hashing by its name, metaclass, bases and members."""
-        self._guards.watch_contents(vars(kind).values())  # notice if a member is replaced later
+        self._guards.watch_contents(vars(cls).values())  # notice if a member is replaced later
 
         members = {}
-        for name, member in list(vars(kind).items()):
-            if _is_bookkeeping(kind, name, member):
+        for name, member in list(vars(cls).items()):
+            if _is_bookkeeping(cls, name, member):
                 # Counters and caches change as the program runs, so they stay out of the hash.
                 self._summary.skipped.append((name, member))
                 continue
@@ -515,16 +519,18 @@ class _Summarizer:
                 self._summary.strings.add(member)  # it may name a file that the class reads
 
         # A library may fill the fields from environment variables, with a prefix from the options.
-        self._summary.names_read.update(annotations_of(kind))
+        self._summary.names_read.update(annotations_of(cls))
         for member in members.values():
             if type(member) is dict:
                 self._summary.strings.update(strings_in(member))
 
-        metaclass_and_bases = (type(kind), *kind.__bases__)
-        bases = [self._describe(name="", value=base, levels=levels) for base in metaclass_and_bases]
-        return [kind.__qualname__, bases, self._describe_members(members, levels)]
+        metaclass_and_bases = (type(cls), *cls.__bases__)
+        bases = [
+            self._describe(name="", value=base, max_depth=max_depth) for base in metaclass_and_bases
+        ]
+        return [cls.__qualname__, bases, self._describe_members(members, max_depth)]
 
-    def _describe_function(self, function: FunctionType, levels: int) -> Any:
+    def _describe_function(self, function: FunctionType, max_depth: int) -> Any:
         """Describe a function for hashing, and record the globals and files that it may use."""
         summary = self._summary
         names = _names_in_code(function.__code__)
@@ -549,7 +555,7 @@ class _Summarizer:
             self._guards.watch_attribute(function, "__code__")
 
         values = self._watch_function_values(function, names)
-        values_description = self._describe_members(values, levels) if values else {}
+        values_description = self._describe_members(values, max_depth) if values else {}
         return [code_description, values_description]
 
     def _record_globals_and_computed_imports(self, function: FunctionType, names: set[str]) -> None:
@@ -809,50 +815,50 @@ def _defining_module_of(value: Any) -> str:
 
 def _rewrites_itself(value: Any) -> bool:
     """Return whether a value is a NetworkX wrapper, which replaces its code at its first call."""
-    kind = type(value)
-    is_argmap = kind is FunctionType and "__argmap__" in vars(value)
-    return is_argmap or kind.__name__ == "_dispatchable"
+    cls = type(value)
+    is_argmap = cls is FunctionType and "__argmap__" in vars(value)
+    return is_argmap or cls.__name__ == "_dispatchable"
 
 
-def _is_bookkeeping(kind: type, name: str, member: Any) -> bool:
+def _is_bookkeeping(cls: type, name: str, member: Any) -> bool:
     """Return whether a class member is probably a counter or a cache, rather than a setting.
 
     Such a member changes as the program runs, so it must stay out of the hash.
     """
     if name == "__hash__":
         # A generated hash method may hold a random value that differs between processes.
-        return is_generated_member(kind, name, member)
+        return is_generated_member(cls, name, member)
 
     is_plain_data = type(member) in PRIMITIVES or type(member) in _COLLECTIONS
     if is_plain_data:
         if not name.startswith("_"):
             return False
         # A class of immutable objects uses private data to cache or number its instances.
-        return _is_immutable(kind) or issubclass(kind, Enum) or bool(_COUNTER_NAME.fullmatch(name))
+        return _is_immutable(cls) or issubclass(cls, Enum) or bool(_COUNTER_NAME.fullmatch(name))
 
     # In such a class, a subclass of dict, such as an LRU dict, is most likely a cache too.
-    return issubclass(type(member), dict) and _is_immutable(kind)
+    return issubclass(type(member), dict) and _is_immutable(cls)
 
 
 def _is_method_or_descriptor(value: Any) -> bool:
     return callable(value) or hasattr(type(value), "__get__")
 
 
-def _is_library_connection(kind: type) -> bool:
+def _is_library_connection(cls: type) -> bool:
     """Return whether a class is a library's connection, even one that poses as a collection."""
-    return user_package_of(kind) is None and is_connection_class(kind)
+    return user_package_of(cls) is None and is_connection_class(cls)
 
 
-def _has_no_state(kind: type) -> bool:
+def _has_no_state(cls: type) -> bool:
     """Return whether a library's objects are only markers, locks, sort keys or parts of classes."""
-    is_machinery = kind.__name__ in ("_abc_data", "KeyWrapper") or hasattr(kind, "__get__")
-    is_from_python = is_standard(kind) and kind is not FunctionType
-    return kind is object or is_inert(kind) or (is_machinery and is_from_python)
+    is_internal_helper = cls.__name__ in ("_abc_data", "KeyWrapper") or hasattr(cls, "__get__")
+    is_from_python = is_standard(cls) and cls is not FunctionType
+    return cls is object or is_inert(cls) or (is_internal_helper and is_from_python)
 
 
-def _is_immutable(kind: type) -> bool:
+def _is_immutable(cls: type) -> bool:
     """Return whether ``__new__`` fully builds the objects, so later attributes are only caches."""
-    return hasattr(kind, "__getnewargs__")
+    return hasattr(cls, "__getnewargs__")
 
 
 @lru_cache(MAX_MODULES)

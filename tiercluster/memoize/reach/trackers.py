@@ -17,9 +17,9 @@ from itertools import pairwise
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze, loads_literal
+from tiercluster.memoize.code.bytecode import SUBSCRIPT, Access, Use, analyze, loads_literal
 from tiercluster.memoize.code.origins import is_user_code
-from tiercluster.memoize.code.writes import RECORDERS
+from tiercluster.memoize.code.writes import WRITE_ONLY_METHODS
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import is_inert
 from tiercluster.memoize.hashing.states import peek_attribute
@@ -51,7 +51,7 @@ def bookkeeping_attributes(value: Any, use: Use) -> set[str]:
     updated = {
         first_member_of(data_use)
         for data_use in data_uses
-        if data_use.access is Access.WRITE or data_use.path[-1] in RECORDERS
+        if data_use.access is Access.WRITE or data_use.path[-1] in WRITE_ONLY_METHODS
     }
     return updated.intersection(attributes(value))
 
@@ -92,14 +92,14 @@ def methods_called_by(use: Use) -> list[str]:
     return list(use.path) if len(use.path) == 1 else []
 
 
-def _is_ordinary_user_class(kind: type) -> bool:
-    is_pure_python = native_base(kind) is object
-    return is_pure_python and is_user_code(kind) and not hasattr(kind, "__cache_key__")
+def _is_ordinary_user_class(cls: type) -> bool:
+    is_pure_python = native_base(cls) is object
+    return is_pure_python and is_user_code(cls) and not hasattr(cls, "__cache_key__")
 
 
 def _is_plain_data(value: Any) -> bool:
-    kind: type = type(value)
-    return kind in PRIMITIVES or kind in CONTAINERS or is_inert(kind)
+    cls: type = type(value)
+    return cls in PRIMITIVES or cls in CONTAINERS or is_inert(cls)
 
 
 def _uses_of_self(method: Any) -> list[Use] | None:
@@ -132,7 +132,7 @@ def _is_harmless(use: Use, method: FunctionType) -> bool:
         return _is_harmless_global(method.__globals__.get(use.name, MISSING), use)
 
     # Reading an argument is harmless, but calling one of its methods may change it.
-    accessed_members = set(use.path) - {ITEM, "get"}  # ``x[key]`` and ``x.get(key)`` only read
+    accessed_members = set(use.path) - {SUBSCRIPT, "get"}  # ``x[key]`` and ``x.get(key)`` only read
     called_methods = _called_methods(method.__code__)
     return not any(member in called_methods for member in accessed_members)
 
@@ -141,10 +141,10 @@ def _is_harmless_global(value: Any, use: Use) -> bool:
     """Return whether a method's use of a global is harmless, as for a logger or for `time`."""
     if value is MISSING:
         return use.name in _HARMLESS_BUILTINS
-    kind: type = type(value)
+    cls: type = type(value)
     if _is_plain_data(value):
-        return is_inert(kind) or not may_change(value, use)
-    module = value.__name__ if kind is ModuleType else peek_attribute(value, "__module__")
+        return is_inert(cls) or not may_change(value, use)
+    module = value.__name__ if cls is ModuleType else peek_attribute(value, "__module__")
     return module in _HARMLESS_MODULES
 
 

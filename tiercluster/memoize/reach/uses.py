@@ -12,9 +12,9 @@ from functools import lru_cache, partial
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import ITEM, Access, CodeAnalysis, Use, analyze
+from tiercluster.memoize.code.bytecode import SUBSCRIPT, Access, CodeAnalysis, Use, analyze
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_code
-from tiercluster.memoize.code.writes import RECORDERS
+from tiercluster.memoize.code.writes import WRITE_ONLY_METHODS
 from tiercluster.memoize.hashing.cache_attributes import is_written
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hashing.stand_ins import StandsFor
@@ -57,7 +57,7 @@ def static_attribute(value: Any, path: Sequence[str]) -> Any:
 
 
 def first_member_of(use: Use) -> str:
-    """Return the attribute or `ITEM` that a use accesses first; empty for the variable itself."""
+    """Return the first attribute or `SUBSCRIPT` in a use; empty for the variable itself."""
     return use.path[0] if use.path else use.target
 
 
@@ -101,9 +101,9 @@ def _watch_for_patch(module: ModuleType, name: str, guards: Guards) -> None:
 
 def _is_user_patch(attribute: Any) -> bool:
     """Return whether a library's attribute is a mock, or a function or class of the user's."""
-    kind = type(attribute)
-    is_user_definition = issubclass(kind, FunctionType | type) and is_user_code(attribute)
-    return is_user_definition or derives_from(kind, "unittest.mock:NonCallableMock")
+    cls = type(attribute)
+    is_user_definition = issubclass(cls, FunctionType | type) and is_user_code(attribute)
+    return is_user_definition or derives_from(cls, "unittest.mock:NonCallableMock")
 
 
 def service_settings_of(module: Any) -> tuple[str, ...]:
@@ -147,7 +147,7 @@ def input_attributes_of(value: Any, use: Use) -> list[str]:
 def is_computed_lookup(value: Any, use: Use) -> bool:
     """Return whether a use finds code or variables by a computed name, as `eval` does."""
     if value is sys:
-        return use.path[:2] in (("modules", ITEM), ("modules", "get"))
+        return use.path[:2] in (("modules", SUBSCRIPT), ("modules", "get"))
     is_builtin = value is MISSING
     return is_builtin and use.name in _EVALUATING_BUILTINS
 
@@ -165,10 +165,10 @@ def is_computed_import(value: Any, use: Use) -> bool:
     return not _IMPORTING_NAMES.isdisjoint(names) and not is_user_code(value)
 
 
-def can_read_any_variable(code: CodeAnalysis) -> bool:
+def can_read_any_variable(analysis: CodeAnalysis) -> bool:
     """Return whether code can get to variables that it does not name, as `eval` can."""
-    evaluates = any(use.is_global and use.name in _EVALUATING_BUILTINS for use in code.uses)
-    return evaluates or not _FRAME_ATTRIBUTES.isdisjoint(code.names_read)
+    evaluates = any(use.is_global and use.name in _EVALUATING_BUILTINS for use in analysis.uses)
+    return evaluates or not _FRAME_ATTRIBUTES.isdisjoint(analysis.names_read)
 
 
 # --- writes -------------------------------------------------------------------------------------
@@ -178,12 +178,12 @@ def is_write_only(value: Any, use: Use) -> bool:
     """Return whether a use only writes to a value, like ``calls += 1`` or ``calls.append(x)``."""
     if use.access is Access.WRITE:
         return True
-    if not use.path or use.path[-1] not in RECORDERS:
+    if not use.path or use.path[-1] not in WRITE_ONLY_METHODS:
         return False
 
     # A method such as ``append`` is known to return nothing only on the built-in containers.
     path_to_receiver = use.path[:-1]
-    if path_to_receiver == (ITEM,) and type(value) in (dict, defaultdict):
+    if path_to_receiver == (SUBSCRIPT,) and type(value) in (dict, defaultdict):
         # In ``calls[name].append(x)``, any value of the dict may be the receiver.
         return CONTAINERS.issuperset(map(type, list(value.values())))
     return type(static_attribute(value, path_to_receiver)) in CONTAINERS
@@ -200,20 +200,20 @@ def may_change(value: Any, use: Use) -> bool:
 
     # On a built-in container, indexing and methods such as ``get`` are known to only read.
     last_member = use.path[-1]
-    if type(value) in CONTAINERS and last_member in (ITEM, *_READ_ONLY_METHODS):
+    if type(value) in CONTAINERS and last_member in (SUBSCRIPT, *_READ_ONLY_METHODS):
         return False
 
     # In ``models[name].fit``, the class of the item is unknown, so ``fit`` may be a method.
-    uses_member_of_item = ITEM in use.path and last_member != ITEM
+    uses_member_of_item = SUBSCRIPT in use.path and last_member != SUBSCRIPT
     return uses_member_of_item or _passes_through_method(value, use.path)
 
 
 def _may_change_when_called_or_passed(value: Any) -> bool:
     """Return whether a value is like a model or a data frame, which a call often changes."""
-    kind = type(value)
-    if issubclass(kind, FunctionType | type):
+    cls = type(value)
+    if issubclass(cls, FunctionType | type):
         return False
-    is_library_object = module_of(kind) not in _PLAIN_DATA_MODULES and not is_user_code(kind)
+    is_library_object = module_of(cls) not in _PLAIN_DATA_MODULES and not is_user_code(cls)
     return is_library_object or callable(value)
 
 
@@ -233,7 +233,7 @@ def log_parameters(function: Any) -> frozenset[str]:
     if not isinstance(function, FunctionType):
         return frozenset()
     local_uses = [use for use in analyze(function.__code__).uses if not use.is_global]
-    used_otherwise = {use.name for use in local_uses if use.access is not Access.LOG}
+    used_otherwise = {use.name for use in local_uses if use.access is not Access.APPEND_TO_FILE}
     return frozenset(use.name for use in local_uses) - used_otherwise
 
 
@@ -254,22 +254,22 @@ class WrittenParts:
 
 
 def written_closure_parts(
-    code: CodeAnalysis, closure: Mapping[str, Any]
+    analysis: CodeAnalysis, closure: Mapping[str, Any]
 ) -> dict[str, WrittenParts]:
     """Return which parts of its closure variables a library's function may change, by variable.
 
     For example, ``stats.calls += 1`` changes the attribute "calls" of the variable "stats".
     """
     # A variable that is assigned through ``nonlocal`` changes as a whole.
-    written = {name: WrittenParts(is_whole=True) for name in code.rebound}
+    written = {name: WrittenParts(is_whole=True) for name in analysis.assigned_closure_variables}
 
-    for use in code.uses:
+    for use in analysis.uses:
         if use.is_global or not _may_change_closure_value(use, closure.get(use.name)):
             continue
 
         parts = written.setdefault(use.name, WrittenParts())
         member = first_member_of(use)
-        is_attribute = bool(member) and member != ITEM
+        is_attribute = bool(member) and member != SUBSCRIPT
         if is_attribute:
             parts.attributes.add(member)
         else:
@@ -293,11 +293,11 @@ def _may_change_closure_value(use: Use, value: Any) -> bool:
 
 def fixed_attributes_of(value: Any, written: WrittenParts) -> list[str]:
     """Return the attributes of a decorator's object that the library never changes."""
-    kind = type(value)
-    if written.is_whole or issubclass(kind, Collection):
+    cls = type(value)
+    if written.is_whole or issubclass(cls, Collection):
         return []  # a memo or a counter changes as a whole
     return [
         name
         for name in attributes(value)
-        if name not in written.attributes and not is_written(kind, name)
+        if name not in written.attributes and not is_written(cls, name)
     ]

@@ -24,8 +24,8 @@ class HashOptions(NamedTuple):
     large_packages: Collection[str]
     scope: Scope
 
-    def factory_for(self, kind: type[VariableDescription]) -> Callable[[], VariableDescription]:
-        return partial(kind, **self._asdict())
+    def factory_for(self, cls: type[VariableDescription]) -> Callable[[], VariableDescription]:
+        return partial(cls, **self._asdict())
 
 
 class HashedValue(NamedTuple):
@@ -34,19 +34,19 @@ class HashedValue(NamedTuple):
     Attributes:
         getter: Returns the value as it is at a later time.
         selection: The lookups that led to the value, if it is only a part of the variable.
-        description: The object that has hashed the value.
+        hasher: The object that has hashed the value.
     """
 
     value: Any
     digest: bytes
     getter: Callable[[], Any]
     selection: Selection | None
-    description: VariableDescription
+    hasher: VariableDescription
 
 
-def add_change_checks(guards: Guards, hashed: HashedValue, options: HashOptions) -> None:
+def add_guards(guards: Guards, hashed: HashedValue, options: HashOptions) -> None:
     """Add the cheapest checks to ``guards`` that will detect a later change of a variable."""
-    hasher = hashed.description
+    hasher = hashed.hasher
     getter = hashed.getter
 
     constant = hasher.find_constant(hashed.value)
@@ -56,25 +56,25 @@ def add_change_checks(guards: Guards, hashed: HashedValue, options: HashOptions)
         guards.expect(lambda: DECLARED_CONSTANTS.get(id(getter())), constant)
     elif hasher.needs_rehashing:
         # Some values, such as arrays, change in place. Only hashing them again detects that.
-        new_description = options.factory_for(UnguardedDescription)
-        is_unchanged = partial(_has_digest, new_description, getter, hashed.digest)
+        new_hasher = options.factory_for(UnguardedDescription)
+        is_unchanged = partial(_has_digest, new_hasher, getter, hashed.digest)
         guards.expect(is_unchanged, value=True)
     elif hasher.has_constant:
         # A part of the value is declared constant, so it is probably large. Use checks that do not
         # keep it in memory after the program has dropped it.
-        _add_discardable_checks(guards, hashed, options)
+        _add_discardable_guards(guards, hashed, options)
     else:
-        _add_identity_checks(guards, hashed)
+        _add_identity_guards(guards, hashed)
 
 
-def _add_discardable_checks(guards: Guards, hashed: HashedValue, options: HashOptions) -> None:
+def _add_discardable_guards(guards: Guards, hashed: HashedValue, options: HashOptions) -> None:
     """Add checks for changes that the garbage collector may drop, and that are then recreated."""
     reselect = hashed.selection.repeat if hashed.selection else None
     renew = partial(_renew_guards, options, hashed.getter, reselect, hashed.digest)
     guards.expect(WeakGuards(renew).all_pass, value=True)
 
 
-def _add_identity_checks(guards: Guards, hashed: HashedValue) -> None:
+def _add_identity_guards(guards: Guards, hashed: HashedValue) -> None:
     """Add checks that a variable, and the containers in it, still hold the very same objects."""
     if hashed.selection:
         # Only a part such as ``config.rate`` was hashed, so only that part has to stay the same.
@@ -82,20 +82,20 @@ def _add_identity_checks(guards: Guards, hashed: HashedValue) -> None:
     else:
         guards.expect(hashed.getter, hashed.value)
 
-    content_checks = hashed.description.guards
-    if not content_checks.is_empty:
+    content_guards = hashed.hasher.guards
+    if not content_guards.is_empty:
         # The user may pass the value to `constant` later, to avoid the cost of checking its
         # contents. Treat that as a change, so that these checks are dropped.
         get_declaration = partial(DECLARED_CONSTANTS.get, id(hashed.value))
         guards.expect(get_declaration, get_declaration())
-        guards.extend(content_checks)
+        guards.extend(content_guards)
 
 
 def _has_digest(
-    new_description: Callable[[], VariableDescription], getter: Callable[[], Any], digest: bytes
+    new_hasher: Callable[[], VariableDescription], getter: Callable[[], Any], digest: bytes
 ) -> bool:
     try:
-        return new_description().digest(getter()) == digest
+        return new_hasher().digest(getter()) == digest
     except TypeError:
         return False
 
@@ -128,5 +128,5 @@ def _renew_guards(
         return None
 
     guards = Guards()
-    _add_identity_checks(guards, HashedValue(value, digest, getter, selection, hasher))
+    _add_identity_guards(guards, HashedValue(value, digest, getter, selection, hasher))
     return guards

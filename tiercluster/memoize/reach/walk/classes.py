@@ -27,14 +27,14 @@ from tiercluster.values.classes import attributes, module_defining
 
 from .introspection import Introspection
 from .state import WalkState
-from .variables import VariableHasher
+from .variables import VariableCollector
 
 
 class ClassAnalyzer:
     """Adds the parts of classes to the findings of a walk."""
 
     def __init__(
-        self, state: WalkState, variables: VariableHasher, introspection: Introspection
+        self, state: WalkState, variables: VariableCollector, introspection: Introspection
     ) -> None:
         self._state = state
         self._findings = state.findings
@@ -42,73 +42,73 @@ class ClassAnalyzer:
         self._variables = variables
         self._introspection = introspection
 
-    def analyze(self, symbol: Symbol, kind: type, context: Context) -> str:
+    def analyze(self, symbol: Symbol, cls: type, context: Context) -> str:
         """Add a class to the cache key, and return the label of its bases and fields in that key.
 
         All members are included, whether or not the user's code names them, since a library may
         call any of them.
         """
-        self._findings.definitions.classes.append(kind)
-        self._findings.definitions.class_labels[id(kind)] = str(symbol)
+        self._findings.definitions.classes.append(cls)
+        self._findings.definitions.class_labels[id(cls)] = str(symbol)
 
-        bases = self._guards.watch_attribute(kind, "__bases__")  # notices a later replacement
-        metaclass = type(kind)
-        definition = (metaclass, bases, declared_fields(kind))
+        bases = self._guards.watch_attribute(cls, "__bases__")  # notices a later replacement
+        metaclass = type(cls)
+        definition = (metaclass, bases, declared_fields(cls))
 
         # Notice if the program later adds a member, or changes the defaults of a named tuple.
-        self._guards.watch_contents(vars(kind))
-        if issubclass(kind, tuple):
-            self._guards.watch_attribute(kind.__new__, "__defaults__")
+        self._guards.watch_contents(vars(cls))
+        if issubclass(cls, tuple):
+            self._guards.watch_attribute(cls.__new__, "__defaults__")
 
-        self._introspection.add_metadata_if_read(symbol, kind, context)
-        self._add_subclasses_if_read(symbol, kind, context)
-        self._add_annotations(kind, context)
-        self._add_members(symbol, kind, context)
+        self._introspection.add_metadata_if_read(symbol, cls, context)
+        self._add_subclasses_if_read(symbol, cls, context)
+        self._add_annotations(cls, context)
+        self._add_members(symbol, cls, context)
 
         lenient = context.ignoring_unhashable()
         label = f"the definition of {symbol}"
-        return self._variables.add_value(label, definition, lenient, owner=kind)
+        return self._variables.add_value(label, definition, lenient, owner=cls)
 
-    def _add_subclasses_if_read(self, symbol: Symbol, kind: type, context: Context) -> None:
+    def _add_subclasses_if_read(self, symbol: Symbol, cls: type, context: Context) -> None:
         subclasses = VariableRef(
             symbol=Symbol(SymbolKind.OTHER, f"subclasses of {symbol}"),
-            getter=partial(type.__subclasses__, kind),
+            getter=partial(type.__subclasses__, cls),
             context=context,
-            owner=kind,
+            owner=cls,
         )
         self._state.defer_until_read("__subclasses__", partial(self._variables.add, subclasses))
 
-    def _add_annotations(self, kind: type, context: Context) -> None:
-        annotations = annotations_of(kind)
-        namespace = globals_in(module_defining(kind))
+    def _add_annotations(self, cls: type, context: Context) -> None:
+        annotations = annotations_of(cls)
+        namespace = globals_in(module_defining(cls))
         self._introspection.add_quoted_types(namespace, annotations.values(), context)
 
         # A library may fill these fields from environment variables of the same names.
         self._findings.names.read.update(annotations)
 
-    def _add_members(self, class_symbol: Symbol, kind: type, context: Context) -> None:
+    def _add_members(self, class_symbol: Symbol, cls: type, context: Context) -> None:
         """Add the methods and class attributes that the user has written to the key."""
-        base_libraries = libraries_of_bases(kind)
-        field_libraries = libraries_with_fields_in(kind)
+        base_libraries = libraries_of_bases(cls)
+        field_libraries = libraries_with_fields_in(cls)
 
-        for name, member in sorted(vars(kind).items()):
+        for name, member in sorted(vars(cls).items()):
             qualified_name = f"{class_symbol.name}.{name}"
-            if is_generated_member(kind, name, member):
+            if is_generated_member(cls, name, member):
                 continue
             if context.tracking.is_variable_untracked(qualified_name):
                 continue
 
             # Notice if the program later replaces the member.
-            self._guards.expect(partial(vars(kind).get, name), member)
+            self._guards.expect(partial(vars(cls).get, name), member)
 
             content = unwrap_descriptor(member)
-            if base_libraries and is_library_name_table(kind, name, member):
+            if base_libraries and is_library_name_table(cls, name, member):
                 # A library has built this dict, in an order that may differ between processes.
                 content = self._sorted_copy_of(member)
 
             symbol = Symbol(SymbolKind.ATTRIBUTE, qualified_name)
             get_content = partial(_identity, content)
-            variable = VariableRef(symbol, get_content, context, owner=kind, name=name)
+            variable = VariableRef(symbol, get_content, context, owner=cls, name=name)
             self._add_member(variable, member, base_libraries, field_libraries)
 
     def _sorted_copy_of(self, table: dict[str, Any]) -> dict[str, Any]:

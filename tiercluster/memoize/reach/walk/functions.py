@@ -9,7 +9,7 @@ from types import CodeType, FunctionType
 from typing import Any
 
 from tiercluster.memoize.code.bytecode import Access, CodeAnalysis, Use, analyze, statements_of
-from tiercluster.memoize.code.flows import self_contained_variables
+from tiercluster.memoize.code.flows import bookkeeping_globals
 from tiercluster.memoize.code.origins import (
     file_of,
     innermost,
@@ -19,7 +19,7 @@ from tiercluster.memoize.code.origins import (
     portable_path,
 )
 from tiercluster.memoize.code.pythons import resolve_lazy_imports
-from tiercluster.memoize.code.writes import FILLERS
+from tiercluster.memoize.code.writes import MUTATING_METHODS
 from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.memoize.reach.findings import VariableRef
 from tiercluster.memoize.reach.string_references import imports_named_in
@@ -42,7 +42,7 @@ from .partial_reads import PartialReads
 from .queries import QueryStrings
 from .references import ReferenceResolver
 from .state import WalkState
-from .variables import VariableHasher
+from .variables import VariableCollector
 
 
 @dataclass(kw_only=True)
@@ -54,7 +54,7 @@ class FunctionAnalyzer:
     """
 
     state: WalkState
-    variables: VariableHasher
+    variables: VariableCollector
     partial_reads: PartialReads
     references: ReferenceResolver
     introspection: Introspection
@@ -64,47 +64,47 @@ class FunctionAnalyzer:
     def analyze(self, label: str, function: FunctionType, context: Context) -> list[Any]:
         """Add everything that a function refers to, and return a description of the function."""
         guards = self.state.guards
-        code = analyze(guards.watch_attribute(function, "__code__"))
+        analysis = analyze(guards.watch_attribute(function, "__code__"))
         if function.__closure__:
             # The attribute is read-only, but IPython's ``%autoreload`` replaces it all the same.
             guards.watch_attribute(function, "__closure__")
 
         if not is_user_code(function):
-            return self._analyze_library_function(label, function, code, context)
+            return self._analyze_library_function(label, function, analysis, context)
 
         if context.if_unhashable is IfUnhashable.IGNORE:
             # We got here through a library's object, where unhashable values are skipped silently.
             # This function's variables are the user's, so they deserve a warning again.
             context = context.reporting_if_unhashable()
-        return self._analyze_user_function(label, function, code, context)
+        return self._analyze_user_function(label, function, analysis, context)
 
     # --- the user's functions -------------------------------------------------------------------
 
     def _analyze_user_function(
-        self, label: str, function: FunctionType, code: CodeAnalysis, context: Context
+        self, label: str, function: FunctionType, analysis: CodeAnalysis, context: Context
     ) -> list[Any]:
         """Add the variables and imports of a user's function to the cache key.
 
         Args:
             label: The function's unique name within the key.
             function: The function.
-            code: What its bytecode reads, writes and imports.
+            analysis: What its bytecode reads, writes and imports.
             context: The options for hashing its variables.
 
         Returns:
             A description to hash: the function's code and name, and the labels of its inputs.
         """
-        self.state.budget.spend(self.state.current_package, code.size)
+        self.state.budget.spend(self.state.current_package, analysis.size)
         self.state.findings.definitions.functions.append(function)
 
         # Note which names the function reads and writes, for the decisions about other variables.
-        code = self._drop_lookups_with_unknown_keys(function, code)
-        global_names = [use.name for use in code.uses if use.is_global]
+        analysis = self._drop_lookups_with_unknown_keys(function, analysis)
+        global_names = [use.name for use in analysis.uses if use.is_global]
         resolve_lazy_imports(function.__globals__, global_names)
-        names = code.mentioned.union(global_names)
-        self._record_names(code, names)
-        self._record_assignments(label, code)
-        self._record_mutations(label, code)
+        names = analysis.possible_attribute_names.union(global_names)
+        self._record_names(analysis, names)
+        self._record_assignments(label, analysis)
+        self._record_mutations(label, analysis)
         strings = self.queries.collect(function, names, context)
 
         # Add the values that the function object itself holds.
@@ -117,11 +117,11 @@ class FunctionAnalyzer:
         script_path = self._script_path(function)
 
         # Add the variables that its code refers to.
-        closure_labels = self._add_closure(label, function, code.uses, context)
-        global_labels = self._add_globals(function, code, context)
-        import_labels = self._add_imports(function, code, strings, context)
+        closure_labels = self._add_closure(label, function, analysis.uses, context)
+        global_labels = self._add_globals(function, analysis, context)
+        import_labels = self._add_imports(function, analysis, strings, context)
         return [
-            code.digest,
+            analysis.digest,
             function_name,
             script_path,
             closure_labels,
@@ -130,26 +130,26 @@ class FunctionAnalyzer:
         ]
 
     def _add_globals(
-        self, function: FunctionType, code: CodeAnalysis, context: Context
+        self, function: FunctionType, analysis: CodeAnalysis, context: Context
     ) -> list[str | None]:
         """Add the globals that a function uses to the cache key, and return their labels."""
-        bookkeeping = self_contained_variables(function.__code__)
+        bookkeeping = bookkeeping_globals(function.__code__)
         return [
             self.references.add_global(function.__globals__, use, context)
-            for use in code.uses
+            for use in analysis.uses
             if use.is_global and use.name not in bookkeeping
         ]
 
     def _add_imports(
-        self, function: FunctionType, code: CodeAnalysis, strings: set[str], context: Context
+        self, function: FunctionType, analysis: CodeAnalysis, strings: set[str], context: Context
     ) -> list[list[str | None]]:
         """Add what a function imports to the cache key, and return the labels for each import."""
         # A string such as "jobs.daily:run" may be imported by a library, so treat it as an import.
-        statements = [*code.imports, *imports_named_in(strings)]
-        return [self.local_imports.add(function, code, each, context) for each in statements]
+        statements = [*analysis.imports, *imports_named_in(strings)]
+        return [self.local_imports.add(function, analysis, each, context) for each in statements]
 
     def _drop_lookups_with_unknown_keys(
-        self, function: FunctionType, code: CodeAnalysis
+        self, function: FunctionType, analysis: CodeAnalysis
     ) -> CodeAnalysis:
         """Treat ``rates[country]`` as a use of all of ``rates``, unless ``country`` will be known.
 
@@ -157,7 +157,9 @@ class FunctionAnalyzer:
         """
         is_cached_function = function is self.state.origin.root
         known_keys = self.state.index_parameters if is_cached_function else ()
-        return code._replace(uses=tuple(use.with_known_keys(known_keys) for use in code.uses))
+        return analysis._replace(
+            uses=tuple(use.with_known_keys(known_keys) for use in analysis.uses)
+        )
 
     def _script_path(self, function: FunctionType) -> str | None:
         """Return the file of a function in the script, since all scripts have one module name."""
@@ -169,40 +171,40 @@ class FunctionAnalyzer:
         path = file_of(function.__globals__)
         return portable_path(path, self.state.origin.checkout) if path else None
 
-    def _record_names(self, code: CodeAnalysis, names: frozenset[str]) -> None:
+    def _record_names(self, analysis: CodeAnalysis, names: frozenset[str]) -> None:
         """Record the names and strings in a function, which decide what else goes into the key."""
         findings = self.state.findings
-        findings.names.possible_attributes |= code.mentioned
-        findings.names.read |= code.names_read
-        findings.files.strings |= code.strings
+        findings.names.possible_attributes |= analysis.possible_attribute_names
+        findings.names.read |= analysis.names_read
+        findings.files.strings |= analysis.strings
 
         # Some attributes are read indirectly. For example, `inspect.getdoc` reads ``__doc__``.
         for attribute, accessor_names in INTROSPECTED.items():
             if any(accessor in names for accessor in accessor_names):
                 findings.names.possible_attributes.add(attribute)
 
-        if can_read_any_variable(code):
+        if can_read_any_variable(analysis):
             self.partial_reads.code_reads_frames = True
 
-    def _record_assignments(self, label: str, code: CodeAnalysis) -> None:
+    def _record_assignments(self, label: str, analysis: CodeAnalysis) -> None:
         """Record the names of the variables and attributes that the function ``label`` assigns."""
         writes = self.state.findings.writes
-        for name in code.assigned:
+        for name in analysis.assigned:
             writes.writers[name].add(label)
             writes.assigners[name].add(label)
-        self.state.incremented_attributes |= code.incremented
+        self.state.incremented_attributes |= analysis.incremented
 
         # Of the assigned names, keep those that are neither closure variables nor attributes.
-        closure_variables = code.rebound
-        assigned_attributes = {use.target for use in code.uses} - code.incremented
-        assigned_globals = code.assigned - closure_variables - assigned_attributes
+        closure_variables = analysis.assigned_closure_variables
+        assigned_attributes = {use.target for use in analysis.uses} - analysis.incremented
+        assigned_globals = analysis.assigned - closure_variables - assigned_attributes
         writes.altered_globals |= assigned_globals
 
-    def _record_mutations(self, label: str, code: CodeAnalysis) -> None:
+    def _record_mutations(self, label: str, analysis: CodeAnalysis) -> None:
         """Record what a function changes in place, as in ``memo[key] = 1`` or ``seen.add(key)``."""
         writes = self.state.findings.writes
-        for use in code.uses:
-            calls_mutating_method = bool(use.path) and use.path[-1] in FILLERS
+        for use in analysis.uses:
+            calls_mutating_method = bool(use.path) and use.path[-1] in MUTATING_METHODS
             is_mutation = use.access is Access.WRITE or calls_mutating_method
             if not is_mutation:
                 continue
@@ -216,7 +218,7 @@ class FunctionAnalyzer:
     # --- functions that a library has made ------------------------------------------------------
 
     def _analyze_library_function(
-        self, label: str, function: FunctionType, code: CodeAnalysis, context: Context
+        self, label: str, function: FunctionType, analysis: CodeAnalysis, context: Context
     ) -> list[Any]:
         """Add a function that a library has created to the cache key, and describe it for hashing.
 
@@ -229,24 +231,26 @@ class FunctionAnalyzer:
         is_argument = self.state.origin.is_argument and context.if_unhashable is IfUnhashable.RAISE
 
         if is_wrapper:
-            closure_labels = self._add_wrapper_contents(label, function, code, context)
+            closure_labels = self._add_wrapper_contents(label, function, analysis, context)
         elif is_argument:
             # Two closures of one factory differ only in their defaults and variables.
             self._add_defaults(label, function, context)
-            closure_labels = self._add_whole_closure_variables(label, function, code.uses, context)
+            closure_labels = self._add_whole_closure_variables(
+                label, function, analysis.uses, context
+            )
         else:
             # After ``predict = load_model(name)``, the closure holds the user's model, so an
             # unhashable value must be reported. In a library's own state, it is still ignored.
             if context.if_unhashable is not IfUnhashable.IGNORE:
                 context = context.reporting_if_unhashable()
-            closure_labels = self._add_closure_without_state(label, function, code, context)
+            closure_labels = self._add_closure_without_state(label, function, analysis, context)
 
         # An argument also needs its code, since a factory may define several functions of one name.
-        code_digest = code.digest if is_argument else False
+        code_digest = analysis.digest if is_argument else False
         return [code_digest, *closure_labels]
 
     def _add_wrapper_contents(
-        self, label: str, wrapper: FunctionType, code: CodeAnalysis, context: Context
+        self, label: str, wrapper: FunctionType, analysis: CodeAnalysis, context: Context
     ) -> list[str | None]:
         """Add a decorated function and the options of its decorator to the cache key.
 
@@ -259,10 +263,10 @@ class FunctionAnalyzer:
         # The rest is mostly the library's own data, so skip whatever cannot be hashed.
         lenient = context.ignoring_unhashable()
         self.introspection.add_wrapped_annotations(label, wrapper, innermost(wrapped), lenient)
-        return self._add_closure_without_state(label, wrapper, code, lenient)
+        return self._add_closure_without_state(label, wrapper, analysis, lenient)
 
     def _add_closure_without_state(
-        self, label: str, function: FunctionType, code: CodeAnalysis, context: Context
+        self, label: str, function: FunctionType, analysis: CodeAnalysis, context: Context
     ) -> list[str | None]:
         """Add the defaults and closure of a library's function to the cache key.
 
@@ -272,19 +276,19 @@ class FunctionAnalyzer:
             The labels of the closure variables.
         """
         lenient = context.ignoring_unhashable()
-        written_parts = written_closure_parts(code, closure_of(function))
+        written_parts = written_closure_parts(analysis, closure_of(function))
         self._add_defaults(label, function, lenient)
 
         # Of the variables that it changes, hash only the fixed attributes. Hash the others whole.
         self._add_decorator_options(label, function, written_parts, lenient)
-        read_only_uses = [use for use in code.uses if use.name not in written_parts]
+        read_only_uses = [use for use in analysis.uses if use.name not in written_parts]
         return self._add_whole_closure_variables(label, function, read_only_uses, context)
 
     def _add_whole_closure_variables(
         self, label: str, function: FunctionType, uses: Sequence[Use], context: Context
     ) -> list[str | None]:
         """Add the closure variables in ``uses`` whole, even if the code reads only parts."""
-        uses_without_lookups = [use._replace(route=()) for use in uses]
+        uses_without_lookups = [use._replace(lookup_chain=()) for use in uses]
         return self._add_closure(label, function, uses_without_lookups, context)
 
     def _add_decorator_options(
@@ -415,7 +419,7 @@ class FunctionAnalyzer:
                 context=default_context,
                 owner=function,
                 name=name,
-                is_log=name in log_parameters(function),
+                is_append_only=name in log_parameters(function),
             )
             self.variables.add(variable)
 

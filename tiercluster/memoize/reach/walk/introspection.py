@@ -18,14 +18,14 @@ from tiercluster.memoize.symbols import Symbol, SymbolKind
 
 from .references import ReferenceResolver
 from .state import QueuedDefinition, WalkState
-from .variables import VariableHasher
+from .variables import VariableCollector
 
 
 class Introspection:
     """Adds the docstrings and annotations of functions and classes to the findings of a walk."""
 
     def __init__(
-        self, state: WalkState, variables: VariableHasher, references: ReferenceResolver
+        self, state: WalkState, variables: VariableCollector, references: ReferenceResolver
     ) -> None:
         self._state = state
         self._variables = variables
@@ -85,9 +85,9 @@ class Introspection:
             elif get_args(named_type):  # an alias, such as ``Orders = list[Order]``
                 self._references.add_global(namespace, use, context)
 
-    def _queue_class(self, kind: type, context: Context) -> None:
+    def _queue_class(self, cls: type, context: Context) -> None:
         """Have a class analyzed later, unless it belongs to a library."""
-        description = Description(self._state.labels, hash_by={})
-        description.describe_any_class(kind)
-        for symbol, definition in description.definitions.items():
+        hasher = Description(self._state.labels, hash_by={})
+        hasher.describe_any_class(cls)
+        for symbol, definition in hasher.definitions.items():
             self._state.queue.append(QueuedDefinition(symbol, definition, context))

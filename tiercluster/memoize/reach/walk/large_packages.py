@@ -30,14 +30,14 @@ from tiercluster.platforms.paths import os_path
 
 from .references import ReferenceResolver
 from .state import WalkState
-from .variables import VariableHasher
+from .variables import VariableCollector
 
 
 class LargePackages:
     """Adds the source files and variables of large packages to the findings of a walk."""
 
     def __init__(
-        self, state: WalkState, variables: VariableHasher, references: ReferenceResolver
+        self, state: WalkState, variables: VariableCollector, references: ReferenceResolver
     ) -> None:
         self._state = state
         self._findings = state.findings
@@ -149,7 +149,7 @@ class LargePackages:
         # A summary skips attributes that look like caches. But if code outside the package assigns
         # such an attribute, it is really a setting.
         settings = [value for name, value in summary.skipped if name in sources.assigned_names]
-        values_to_hash_in_full = (*summary.exact_values, *settings)
+        values_to_hash_in_full = (*summary.values_to_hash_in_full, *settings)
         if not values_to_hash_in_full:
             fingerprint = Fingerprint(summary.digest, summary.digest)
             return HashedVariable(

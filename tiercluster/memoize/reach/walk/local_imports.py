@@ -26,7 +26,7 @@ class LocalImports:
         self._references = references
 
     def add(
-        self, function: FunctionType, code: CodeAnalysis, statement: Import, context: Context
+        self, function: FunctionType, analysis: CodeAnalysis, statement: Import, context: Context
     ) -> list[str | None]:
         """Add what a function gets from one of its import statements to the cache key.
 
@@ -46,20 +46,20 @@ class LocalImports:
         self._state.labels.modules.add(package)
 
         if is_user_module:
-            return self._add_user_import(function, code, statement, name, context)
+            return self._add_user_import(function, analysis, statement, name, context)
 
         # A library's code is not hashed, but its settings and inputs such as `sys.argv` are.
         self._watch_module(package)
         module = _module_bound_by(statement, name)
         self._add_settings_if_imported_by_script(package, module, context)
 
-        uses = _uses_of_imported_name(code, statement)
+        uses = _uses_of_imported_name(analysis, statement)
         return self._add_library_inputs(function, name, module, uses, context)
 
     def _add_user_import(
         self,
         function: FunctionType,
-        code: CodeAnalysis,
+        analysis: CodeAnalysis,
         statement: Import,
         name: str,
         context: Context,
@@ -72,7 +72,7 @@ class LocalImports:
         # The variables of a module that is not loaded yet cannot be hashed.
         pending_module = first_unimported_module(name, statement)
         if pending_module:
-            is_in_own_body = self._is_in_cached_function(function, code, statement)
+            is_in_own_body = self._is_in_cached_function(function, analysis, statement)
             self._record_pending_import(pending_module, may_run_in_worker=not is_in_own_body)
             return []
 
@@ -83,7 +83,7 @@ class LocalImports:
         module = _module_bound_by(statement, name)
         self._add_settings_if_imported_by_script(package, module, context)
 
-        uses = _uses_of_imported_name(code, statement)
+        uses = _uses_of_imported_name(analysis, statement)
         return [self._references.add_module_attribute(module, use, context) for use in uses]
 
     def _add_library_inputs(
@@ -104,12 +104,12 @@ class LocalImports:
         return labels
 
     def _is_in_cached_function(
-        self, function: FunctionType, code: CodeAnalysis, statement: Import
+        self, function: FunctionType, analysis: CodeAnalysis, statement: Import
     ) -> bool:
         """Return whether an import is in the cached function itself, and not in nested code."""
         if function is not self._state.cached_function:
             return False
-        return any(event is statement for event, _ in code.events)
+        return any(event is statement for event, _ in analysis.events)
 
     def _record_pending_import(self, module: str, *, may_run_in_worker: bool) -> None:
         """Record that the current function may import a user's module that is not loaded yet.
@@ -149,12 +149,14 @@ def _module_bound_by(statement: Import, name: str) -> Any:
     return sys.modules.get(name if statement.is_from else name.partition(".")[0])
 
 
-def _uses_of_imported_name(code: CodeAnalysis, statement: Import) -> list[Use]:
+def _uses_of_imported_name(analysis: CodeAnalysis, statement: Import) -> list[Use]:
     """Return the uses of an imported name, with paths that start at the module.
 
     After ``from config import limits``, the use ``limits.rows`` has the path ("limits", "rows").
     """
-    uses = [use.with_prefix(statement.path) for use in code.uses if use.name == statement.variable]
+    uses = [
+        use.with_prefix(statement.path) for use in analysis.uses if use.name == statement.variable
+    ]
     if uses:
         return uses
 

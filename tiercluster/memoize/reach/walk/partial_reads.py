@@ -10,14 +10,14 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import Route, Use
+from tiercluster.memoize.code.bytecode import LookupChain, Use
 from tiercluster.memoize.reach.findings import IndexedVariable, VariableRef
 from tiercluster.memoize.reach.selections import WHOLE
 from tiercluster.memoize.reach.string_references import globals_named_in
 from tiercluster.memoize.symbols import Symbol
 
 from .state import WalkState
-from .variables import VariableHasher
+from .variables import VariableCollector
 
 
 @dataclass
@@ -25,13 +25,13 @@ class _PartialRead:
     """One use of a variable that reads only some of it.
 
     Attributes:
-        route: The chain of lookups in this use.
-        hashed_routes: The chains by which the variable was last hashed for this use.
+        lookup_chain: The chain of lookups in this use.
+        hashed_chains: The chains by which the variable was last hashed for this use.
     """
 
     variable: VariableRef
-    route: Route
-    hashed_routes: frozenset[Route] | None = None
+    lookup_chain: LookupChain
+    hashed_chains: frozenset[LookupChain] | None = None
 
 
 class PartialReads:
@@ -41,7 +41,7 @@ class PartialReads:
         code_reads_frames: Whether some code can read any variable, as `eval` can.
     """
 
-    def __init__(self, state: WalkState, variables: VariableHasher) -> None:
+    def __init__(self, state: WalkState, variables: VariableCollector) -> None:
         self.code_reads_frames = False
         self._state = state
         self._variables = variables
@@ -62,9 +62,9 @@ class PartialReads:
         """Have a variable hashed as if the arguments could select any item of it."""
         self._with_unknown_keys.add(symbol)
 
-    def defer(self, variable: VariableRef, route: Route) -> str:
+    def defer(self, variable: VariableRef, lookup_chain: LookupChain) -> str:
         """Postpone hashing a variable until `hash_deferred`, and return its label."""
-        self._reads.append(_PartialRead(variable, route))
+        self._reads.append(_PartialRead(variable, lookup_chain))
         symbol = self._state.unique_symbol(variable.owner, variable.symbol, variable.context)
         return self._state.labels.text_to_hash(symbol)
 
@@ -91,20 +91,20 @@ class PartialReads:
     def _hash_read(self, read: _PartialRead, symbol: Symbol, lookups: IndexedVariable) -> None:
         """Hash the variable in one read, given all ``lookups`` that any code makes in it."""
         # A part such as ``rates[country]`` can only be hashed once the arguments are known.
-        depends_on_argument = read.route in lookups.argument_routes
+        depends_on_argument = read.lookup_chain in lookups.argument_chains
         if depends_on_argument:
             self._record_indexed_variable(symbol, lookups._replace(ref=read.variable))
 
-        has_new_lookups = read.hashed_routes != lookups.routes
+        has_new_lookups = read.hashed_chains != lookups.lookup_chains
         if has_new_lookups:
-            read.hashed_routes = lookups.routes
-            self._variables.add(read.variable, lookups.routes)
+            read.hashed_chains = lookups.lookup_chains
+            self._variables.add(read.variable, lookups.lookup_chains)
 
     def _record_indexed_variable(self, symbol: Symbol, variable: IndexedVariable) -> None:
         indexed_variables = self._state.findings.indexed_variables
         earlier = indexed_variables.get(symbol)
         # If one use only appends to a file and another reads it, the file is an input.
-        if earlier is None or earlier.ref.is_log:
+        if earlier is None or earlier.ref.is_append_only:
             indexed_variables[symbol] = variable
 
     def _collect_lookups(
@@ -119,12 +119,14 @@ class PartialReads:
             index_parameters = frozenset()
 
         uses = self._uses[variable.symbol]
-        routes = frozenset(use.with_known_keys(index_parameters).route for use in uses)
-        selection = variable.select(routes, keys=None)
+        lookup_chains = frozenset(
+            use.with_known_keys(index_parameters).lookup_chain for use in uses
+        )
+        selection = variable.select(lookup_chains, keys=None)
 
         if selection.needs_whole_variable or self._may_be_accessed_otherwise(variable):
-            return IndexedVariable(variable, routes=WHOLE, argument_routes=frozenset())
-        return IndexedVariable(variable, routes, frozenset(selection.argument_routes))
+            return IndexedVariable(variable, lookup_chains=WHOLE, argument_chains=frozenset())
+        return IndexedVariable(variable, lookup_chains, frozenset(selection.argument_chains))
 
     def _may_be_accessed_otherwise(self, variable: VariableRef) -> bool:
         """Return whether code may change a variable, or read it other than by visible lookups."""

@@ -42,7 +42,7 @@ from tiercluster.values.classes import attributes
 
 from .partial_reads import PartialReads
 from .state import WalkState
-from .variables import VariableHasher
+from .variables import VariableCollector
 
 _MODULE_METADATA = ("__name__", "__file__", "__package__", "__spec__", "__builtins__")
 
@@ -58,7 +58,7 @@ class ReferenceResolver:
     """
 
     def __init__(
-        self, state: WalkState, variables: VariableHasher, partial_reads: PartialReads
+        self, state: WalkState, variables: VariableCollector, partial_reads: PartialReads
     ) -> None:
         self.script_namespaces = set[int]()
         self._state = state
@@ -139,7 +139,7 @@ class ReferenceResolver:
         if not is_module_analyzed:
             # The module's own code may read any part of the variable without our knowledge. So
             # forget which part this use reads, and hash the whole variable.
-            use = use._replace(route=())
+            use = use._replace(lookup_chain=())
         return self.add_global(namespace, use.inside_module(), context)
 
     def _record_lazy_attribute(self, namespace: dict[str, Any], attribute: str) -> None:
@@ -222,24 +222,26 @@ class ReferenceResolver:
         self.add_service_settings(value, variable.context)
         self._add_input_attributes(variable, value, use)
 
-        if use.access is Access.LOG:
+        if use.access is Access.APPEND_TO_FILE:
             # The variable names a file that the code only appends to, so the file is not an input.
-            variable = variable._replace(is_log=True)
-        elif use.joined:  # as in ``DATA_DIR / "sales.csv"``
+            variable = variable._replace(is_append_only=True)
+        elif use.joined_segments:  # as in ``DATA_DIR / "sales.csv"``
             self._add_joined_path(value, use)
 
         self._partial_reads.record_use(variable.symbol, use)
-        reads_only_a_part = use.route and find_plain_lookup(value, use.route[0]) is not None
+        reads_only_a_part = (
+            use.lookup_chain and find_plain_lookup(value, use.lookup_chain[0]) is not None
+        )
         if reads_only_a_part:
             # For ``config.rate``, wait until it is known what else the code reads of ``config``.
-            return self._partial_reads.defer(variable, use.route)
+            return self._partial_reads.defer(variable, use.lookup_chain)
         return self._variables.add(variable)
 
     def _add_joined_path(self, value: Any, use: Use) -> None:
         """Add the file that an expression such as ``DATA_DIR / "sales.csv"`` names to the key."""
         directory = static_attribute(value, use.path)
         if issubclass(type(directory), Path):
-            self._findings.files.paths.add(os_path.join(directory, *use.joined))
+            self._findings.files.paths.add(os_path.join(directory, *use.joined_segments))
 
     def _add_input_attributes(self, variable: VariableRef, value: Any, use: Use) -> None:
         """Add the attributes of a progress bar or a pool that can affect a result.

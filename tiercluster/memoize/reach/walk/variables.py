@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from tiercluster.memoize.code.bytecode import Route
+from tiercluster.memoize.code.bytecode import LookupChain
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import Scope
@@ -14,15 +14,15 @@ from tiercluster.memoize.inputs.value_strings import held_strings
 from tiercluster.memoize.reach.descriptions import VariableDescription
 from tiercluster.memoize.reach.findings import HashedVariable, VariableId, VariableRef
 from tiercluster.memoize.reach.guards import GuardRange
-from tiercluster.memoize.reach.lazy_loads import outline_value
-from tiercluster.memoize.reach.own_changes import latest_own_change
+from tiercluster.memoize.reach.lazy_loads import take_snapshots
+from tiercluster.memoize.reach.own_changes import latest_harmless_change
 from tiercluster.memoize.reach.packages import WORK_OF_VARIABLE
 from tiercluster.memoize.reach.selections import WHOLE, Selection
 from tiercluster.memoize.reach.tracking import Context, IfUnhashable, UnhashableVariable
 from tiercluster.memoize.reach.variables import MISSING
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 
-from .change_checks import HashedValue, HashOptions, add_change_checks
+from .change_checks import HashedValue, HashOptions, add_guards
 from .state import QueuedDefinition, WalkState
 
 ROOT_LABEL: Final = "the callable"
@@ -30,20 +30,20 @@ ROOT_LABEL: Final = "the callable"
 _UNASSIGNED: Final = Fingerprint(b"", b"")  # the hash of a variable that has no value
 
 
-class _CollectingDescription(VariableDescription):
+class _ObjectCollectingHasher(VariableDescription):
     """A description that also collects the objects that it visits, by their ids."""
 
     def __init__(self, options: HashOptions) -> None:
         super().__init__(**options._asdict())
         self.visited: dict[int, object] = {}
 
-    def describe(self, value: Any, levels: int) -> Any:
+    def describe(self, value: Any, max_depth: int) -> Any:
         if type(value) not in PRIMITIVES:
             self.visited[id(value)] = value
-        return super().describe(value, levels)
+        return super().describe(value, max_depth)
 
 
-class VariableHasher:
+class VariableCollector:
     """Adds variables to the findings of a walk.
 
     Args:
@@ -54,29 +54,29 @@ class VariableHasher:
         self._state = state
         self._findings = state.findings
         self._reverted = reverted
-        self._hashed_routes: dict[Symbol, frozenset[Route]] = {}
+        self._hashed_chains: dict[Symbol, frozenset[LookupChain]] = {}
         self._hashed_objects: dict[int, object] = {}  # holding the objects keeps their ids valid
 
-    def add(self, variable: VariableRef, routes: frozenset[Route] = WHOLE) -> str:
+    def add(self, variable: VariableRef, lookup_chains: frozenset[LookupChain] = WHOLE) -> str:
         """Add a variable to the cache key, and return its label, which is its unique name there.
 
         Any functions and classes in its value are queued, to be analyzed later.
 
         Args:
             variable: The variable.
-            routes: The lookup chains, such as ``.model.name``, that lead to the parts to hash.
-                By default, the whole value is hashed.
+            lookup_chains: The lookup chains, such as ``.model.name``, that lead to the parts to
+                hash. By default, the whole value is hashed.
         """
         symbol = self._state.unique_symbol(variable.owner, variable.symbol, variable.context)
 
-        earlier_routes = self._hashed_routes.get(symbol)
-        is_already_covered = earlier_routes in (routes, WHOLE)
+        earlier_chains = self._hashed_chains.get(symbol)
+        is_already_covered = earlier_chains in (lookup_chains, WHOLE)
         if not is_already_covered:
-            self._hashed_routes[symbol] = routes
-            hash_variable = partial(self._hash_parts, symbol, variable, routes)
+            self._hashed_chains[symbol] = lookup_chains
+            hash_variable = partial(self._hash_parts, symbol, variable, lookup_chains)
             self.record(symbol, hash_variable, variable.context)
 
-        self.follow(symbol, variable.context, is_log=variable.is_log)
+        self.follow(symbol, variable.context, is_append_only=variable.is_append_only)
         return self._state.labels.text_to_hash(symbol)
 
     def add_value(self, label: str, value: Any, context: Context, *, owner: object) -> str:
@@ -97,21 +97,21 @@ class VariableHasher:
 
         if context.if_unhashable is IfUnhashable.IGNORE:
             variable = variable._replace(is_library_state=True)
-        variable = self._revert_own_change(variable)
+        variable = self._revert_harmless_change(variable)
 
         findings.variables[symbol] = variable
         findings.symbols[symbol] = variable.fingerprint.digest
         findings.has_tensors |= variable.has_tensors
         return variable
 
-    def follow(self, symbol: Symbol, context: Context, *, is_log: bool = False) -> None:
+    def follow(self, symbol: Symbol, context: Context, *, is_append_only: bool = False) -> None:
         """Queue the functions and classes in a hashed variable, and add its files to the key.
 
-        With ``is_log``, the code only appends to those files, so they are not inputs.
+        With ``is_append_only``, the code only appends to those files, so they are not inputs.
         """
         state = self._state
         variable = self._findings.variables[symbol]
-        if not is_log:
+        if not is_append_only:
             self._findings.files.paths.update(variable.paths)
 
         for definition_symbol, definition in sorted(variable.definitions.items()):
@@ -130,19 +130,19 @@ class VariableHasher:
     # --- hashing --------------------------------------------------------------------------------
 
     def _hash_parts(
-        self, symbol: Symbol, variable: VariableRef, routes: frozenset[Route]
+        self, symbol: Symbol, variable: VariableRef, lookup_chains: frozenset[LookupChain]
     ) -> HashedVariable:
         """Hash the parts of a variable that lookup chains such as ``.model.name`` lead to.
 
         The parts are hashed together, so that the hash shows which objects they share.
         """
-        if routes == WHOLE:
+        if lookup_chains == WHOLE:
             return self.hash_value(variable.id, symbol, variable.getter, variable.context)
 
         # A lookup such as ``rates[country]`` needs the arguments of the call, if there is one.
         lookup = self._state.origin.lookup
         arguments = lookup.keys if lookup else None
-        parts = variable.select(routes, keys=arguments)
+        parts = variable.select(lookup_chains, keys=arguments)
 
         select_again = parts.repeat  # unlike ``parts``, this does not keep the values alive
         hashed_parts = self.hash_value(
@@ -177,7 +177,7 @@ class VariableHasher:
             UnhashableVariable: The value cannot be hashed, and the context does not allow that.
         """
         options = self._options_for(context)
-        hasher = _CollectingDescription(options)
+        hasher = _ObjectCollectingHasher(options)
         value = selection.value_to_hash() if selection else getter()
         try:
             fingerprint = _UNASSIGNED if value is MISSING else hasher.fingerprint(value)
@@ -186,7 +186,7 @@ class VariableHasher:
         self._charge_work(hasher)
 
         hashed = HashedValue(value, fingerprint.digest, getter, selection, hasher)
-        add_change_checks(self._findings.guards, hashed, options)
+        add_guards(self._findings.guards, hashed, options)
         self._collect_file_hints(variable_id.name, hashed)
         self._findings.secrets |= hasher.secrets
         self._findings.has_client |= hasher.has_client
@@ -202,7 +202,7 @@ class VariableHasher:
             paths=hasher.paths,
             has_tensors=hasher.has_tensors,
             is_mutable=has_mutable_contents,
-            contents={} if selection else outline_value(value),
+            snapshots={} if selection else take_snapshots(value),
             omissions=omissions,
         )
 
@@ -217,19 +217,19 @@ class VariableHasher:
             scope=Scope(origin.tracking.function_name, context.tracking.untracked),
         )
 
-    def _charge_work(self, description: _CollectingDescription) -> None:
+    def _charge_work(self, hasher: _ObjectCollectingHasher) -> None:
         """Count the effort of hashing one variable towards the limit for the current package.
 
         The user's data has to be hashed once in any case, so only repeated work counts: the objects
         that were already hashed as part of an earlier variable.
         """
-        repeated_objects = self._hashed_objects.keys() & description.visited.keys()
+        repeated_objects = self._hashed_objects.keys() & hasher.visited.keys()
         self._state.budget.spend(
             self._state.current_package,
             work=WORK_OF_VARIABLE + len(repeated_objects),
-            definitions=len(description.definitions),
+            definitions=len(hasher.definitions),
         )
-        self._hashed_objects |= description.visited
+        self._hashed_objects |= hasher.visited
 
     def _collect_file_hints(self, name: str, hashed: HashedValue) -> None:
         """Keep a variable's strings, and a way to read it again, since it may name input files."""
@@ -244,7 +244,7 @@ class VariableHasher:
         hints.variable_strings.update(strings)
         hints.strings.update(string.text for string in strings)
 
-        may_be_large = hashed.description.needs_rehashing or hashed.description.has_constant
+        may_be_large = hashed.hasher.needs_rehashing or hashed.hasher.has_constant
         if selection is None:
             hints.getters.append(hashed.getter)
         elif may_be_large:
@@ -255,10 +255,10 @@ class VariableHasher:
             hints.getters.append(selection.values.copy)  # small values can simply be kept
 
     def _omissions_that_matter(
-        self, variable_id: VariableId, description: VariableDescription, context: Context
+        self, variable_id: VariableId, hasher: VariableDescription, context: Context
     ) -> dict[type, str]:
         """Return the unhashable parts of a variable, if they keep all calls from being cached."""
-        if not description.omissions or context.if_unhashable is IfUnhashable.IGNORE:
+        if not hasher.omissions or context.if_unhashable is IfUnhashable.IGNORE:
             return {}
 
         # An unhashable default matters only to the calls that do not pass that argument.
@@ -266,16 +266,16 @@ class VariableHasher:
         if is_default_argument:
             self._findings.unhashed.defaults.add(variable_id.name)
             return {}
-        return description.omissions
+        return hasher.omissions
 
     # --- variables that the cached function has changed -----------------------------------------
 
-    def _revert_own_change(self, variable: HashedVariable) -> HashedVariable:
+    def _revert_harmless_change(self, variable: HashedVariable) -> HashedVariable:
         """Return a variable's hash from before the cached function changed it, if it has done so.
 
         Otherwise a function that loads a model on first use would change its own key.
         """
-        change = latest_own_change(variable.id)
+        change = latest_harmless_change(variable.id)
         if change is None:
             return variable
         if change.digest_after != variable.fingerprint.digest:
@@ -287,4 +287,4 @@ class VariableHasher:
             return variable  # the change may be another cached function's, and so a real input
 
         self._findings.writes.loads += change.loads
-        return change.before._replace(value_id=variable.value_id, contents=variable.contents)
+        return change.before._replace(value_id=variable.value_id, snapshots=variable.snapshots)

@@ -26,7 +26,7 @@ from .partial_reads import PartialReads
 from .queries import QueryStrings
 from .references import ReferenceResolver
 from .state import WalkState
-from .variables import ROOT_LABEL, VariableHasher
+from .variables import ROOT_LABEL, VariableCollector
 
 
 class Walk:
@@ -48,7 +48,7 @@ class Walk:
         self._visited: set[tuple[Symbol, Hashable]] = set()
 
         # These add variables to the key.
-        self._variables = VariableHasher(state, reverted)
+        self._variables = VariableCollector(state, reverted)
         self._partial_reads = PartialReads(state, self._variables)
         self._references = ReferenceResolver(state, self._variables, self._partial_reads)
         self._queries = QueryStrings(state, self._references)
@@ -105,7 +105,7 @@ class Walk:
         function_writes = lookup.function_reach.writes
         self._findings.writes.writers = function_writes.writers
         self._findings.writes.assigners = function_writes.assigners
-        self._variables.add(lookup.variable.ref, lookup.variable.routes)
+        self._variables.add(lookup.variable.ref, lookup.variable.lookup_chains)
 
     def _walk_from_root(self) -> None:
         """Hash the function at which the search starts, and everything that it refers to."""
