@@ -81,7 +81,7 @@ SECTIONS = {
     ),
     "Operator Commands": (
         ("keygen", "run.keygen:keygen", "Create credentials for nodes, clients and the operator."),
-        ("config", "run.config:config", "Check a configuration file."),
+        ("config", "run.config_command:config", "Check a configuration file."),
         ("start", "run.start:start", "Run a node in the foreground."),
         ("stop", "admin.stop:stop", "Shut down the whole cluster and keep its values."),
         ("node", "admin.node:node", "List, drain, restore and remove nodes."),

@@ -40,7 +40,8 @@ from tiercluster.tiermap.raft import JournalError, groups
 
 from . import disk_size
 from .children import Children, Ended, Lifeline, Ready, StopRequested, describe_exit
-from .config import DEFAULT_ORIGIN, ConfigError, Effective, load, load_or_stop, read_path
+from .config import DEFAULT_ORIGIN, ConfigError, Effective, load, load_or_stop
+from .setting_values import read_path
 
 MAX_NODES = 100  # with more, client ports would overlap the Raft ports
 FEW_VOTERS = 3
