@@ -8,7 +8,7 @@ import pytest
 
 from tests import ROOT
 from tests.harness.process import python_output
-from tiercluster.cli.run.dev import port_offsets
+from tiercluster.cli.run.dev_plans import port_offsets
 from tiercluster.common.ports import reserved_ports
 
 

@@ -19,7 +19,8 @@ from tests.harness.machines import Machines
 from tests.harness.ports import free_block
 from tests.harness.process import NodeProcess, environment
 from tiercluster import Client
-from tiercluster.cli.run.dev import Nodes, describe_saved_data, plans
+from tiercluster.cli.run.dev_nodes import Nodes, describe_saved_data
+from tiercluster.cli.run.dev_plans import plans
 from tiercluster.errors import Unavailable
 
 pytestmark = pytest.mark.slow
@@ -162,7 +163,7 @@ def test_dev_does_not_cut_short_a_node_that_has_had_a_signal_too(
     try:
         nodes.start(*cluster)
         assert nodes.wait_until_ready(cluster, STOP_S)
-        nodes.running["n1"].terminate()
+        nodes.processes["n1"].send(signal.SIGTERM)
         wait_until(lambda: "asked_to_stop" in cluster[0].log.read_text(), "its stop has begun")
     finally:
         nodes.stop_all()

@@ -15,8 +15,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from tiercluster.common.launcher import WAIT_TIMEOUT_S, Process, spawn
 from tiercluster.testing import processes
-from tiercluster.testing.processes import WAIT_TIMEOUT_S, Process, spawn
 
 from .forked import Forked, can_be_forked
 

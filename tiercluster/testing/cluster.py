@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING, Any, Self
 
 import tiercluster
 from tiercluster.common.clock import monotonic
+from tiercluster.common.launcher import POLL_S, WAIT_TIMEOUT_S
 from tiercluster.platforms.processes import NO_NODES, RUNS_NODES
 
 from .nodes import Nodes
-from .processes import POLL_S, WAIT_TIMEOUT_S, ClusterError, doomed_group, failure
+from .processes import ClusterError, doomed_group, failure
 
 if TYPE_CHECKING:
     from tiercluster import AsyncClient, Client

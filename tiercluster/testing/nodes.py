@@ -10,10 +10,11 @@ from functools import partial
 from pathlib import Path
 
 from tiercluster.common.interpreter import python_command, python_environment
+from tiercluster.common.launcher import Process, spawn
 from tiercluster.common.ports import HOST, reserved_ports
 from tiercluster.node.settings import DIRECT_PORT_OFFSET
 
-from .processes import Process, environment, spawn, wait_ready
+from .processes import environment, wait_ready
 
 PROGRAM = python_command("-m", "tiercluster")
 PORTS_EACH = 3

@@ -1,26 +1,18 @@
-"""Processes that write their output to files, and that do not outlive the tests."""
+"""Keeps the processes of tests from outliving them, and reports those that fail to start."""
 
 from __future__ import annotations
 
 import os
-import re
-import signal
 import subprocess
-import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
-from typing import IO, Any, Protocol
+from typing import IO
 
-from tiercluster.common.clock import monotonic
+from tiercluster.common.launcher import WAIT_TIMEOUT_S, Process, wait_for_startup
 from tiercluster.platforms.portable import system
-
-POLL_S = 0.02
-WAIT_TIMEOUT_S = 120.0  # for steps that take a second or two on a quiet machine
-TAIL_LINES = 30
-READY = re.compile("^ready.*\n", re.MULTILINE)
 
 # A process that was just killed may still complete the creation of a file, which makes `rm` fail.
 SWEEP = """
@@ -41,90 +33,19 @@ class ClusterError(RuntimeError):
     """
 
 
-class Child(Protocol):
-    """What `Process` needs of `subprocess.Popen`."""
-
-    pid: int
-
-    def poll(self) -> int | None: ...
-    def send_signal(self, sig: int, /) -> None: ...
-    def wait(self, timeout: float, /) -> int: ...
-
-
-class Process:
-    """One run of a program, whose stdout and stderr are appended to files.
-
-    Args:
-        log: The path of those files, which get the suffixes ``.out`` and ``.err``.
-        start: Starts the program, given the paths of the two files.
-    """
-
-    def __init__(self, log: Path, start: Callable[[Path, Path], Child]) -> None:
-        self.out = log.with_suffix(".out")
-        self.err = log.with_suffix(".err")
-        self.out.touch()
-        self.err.touch()
-        self._offset = self.out.stat().st_size
-        self._child = start(self.out, self.err)
-
-    @property
-    def pid(self) -> int:
-        return self._child.pid
-
-    @property
-    def code(self) -> int | None:
-        return self._child.poll()
-
-    @property
-    def is_alive(self) -> bool:
-        return self.code is None
-
-    def said(self) -> str:
-        """Return what this run has printed to stdout so far."""
-        with self.out.open("rb") as file:
-            file.seek(self._offset)
-            return file.read().decode(errors="replace")
-
-    def tail(self, lines: int = TAIL_LINES) -> str:
-        logged = self.err.read_text(errors="replace").splitlines()[-lines:]
-        return "\n".join([*self.said().splitlines()[-lines:], *logged])
-
-    def send(self, number: signal.Signals) -> None:
-        if self.is_alive:
-            self._child.send_signal(number)
-
-    def wait(self, timeout_s: float = WAIT_TIMEOUT_S) -> int:
-        return self._child.wait(timeout_s)
-
-    def kill(self) -> None:
-        """Send SIGKILL, and wait until the process has ended."""
-        self.send(signal.SIGKILL)
-        self.wait()
-
-
 def wait_ready(processes: Sequence[Process], timeout_s: float = WAIT_TIMEOUT_S) -> None:
     """Wait until each process has printed a line that starts with `ready`.
-
-    All processes are watched at once, because a node may be waiting for another that has exited.
 
     Raises:
         ClusterError: A process has exited first, or the time has run out.
     """
-    deadline = monotonic() + timeout_s
-    while True:
-        starting = [process for process in processes if not READY.search(process.said())]
-        if not starting:
-            return
-
-        for process in starting:
-            # Read the output again: the process may have printed the line just before it exited.
-            if not process.is_alive and not READY.search(process.said()):
-                message = f"{process.out.stem} exited with code {process.code} during startup"
-                raise failure(message, [process])
-
-        if monotonic() > deadline:
-            raise failure(f"not ready after {timeout_s:g} s", starting)
-        time.sleep(POLL_S)
+    starting = wait_for_startup(processes, timeout_s)
+    for process in starting:
+        if not process.is_alive:
+            message = f"{process.out.stem} exited with code {process.code} during startup"
+            raise failure(message, [process])
+    if starting:
+        raise failure(f"not ready after {timeout_s:g} s", starting)
 
 
 def failure(problem: str, processes: Sequence[Process]) -> ClusterError:
@@ -133,16 +54,6 @@ def failure(problem: str, processes: Sequence[Process]) -> ClusterError:
         f"--- end of the log of {process.out.stem} ---\n{process.tail()}" for process in processes
     )
     return ClusterError("\n".join([problem, *logs]))
-
-
-def spawn(
-    command: Sequence[str], env: Mapping[str, str], out: Path, err: Path, **options: Any
-) -> subprocess.Popen[bytes]:
-    """Start a command that appends its output to two files. ``options`` go to `Popen`."""
-    with out.open("ab") as stdout, err.open("ab") as stderr:
-        return subprocess.Popen(
-            command, stdin=DEVNULL, stdout=stdout, stderr=stderr, env=env, **options
-        )
 
 
 def environment(**extra: str) -> dict[str, str]:

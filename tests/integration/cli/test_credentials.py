@@ -9,6 +9,7 @@ import pytest
 from tiercluster import Client
 from tiercluster.cli.run import dev, start
 from tiercluster.cli.run.config import load
+from tiercluster.cli.run.dev_plans import NodePlan
 from tiercluster.client.setup import connection_of
 from tiercluster.cluster.net.curve_keys import load_client_keys, make_keys
 from tiercluster.contrib.settings import client_arguments
@@ -60,7 +61,7 @@ def test_an_option_that_is_none_does_not_drop_the_credentials_of_a_url() -> None
 def test_dev_gives_its_nodes_the_credentials_of_the_flag_or_else_of_the_file(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, flags: tuple[str, ...]
 ) -> None:
-    made: list[dev.NodePlan] = []
+    made: list[NodePlan] = []
     monkeypatch.setattr(dev, "run", lambda cluster, is_kept: made.extend(cluster) or 0)
     (file := tmp_path / "node.toml").write_text('credentials = "/filed"\nlisten = "0.0.0.0:1"')
     monkeypatch.setenv("TIERCLUSTER_CONFIG", str(file))

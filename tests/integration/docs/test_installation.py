@@ -13,8 +13,9 @@ import pytest
 from tests import ROOT
 from tests.harness.pages import left_to
 from tests.harness.process import environment, output_of
+from tiercluster.common.launcher import Process, spawn
 from tiercluster.common.ports import HOST, reserved_ports
-from tiercluster.testing.processes import Process, spawn, wait_ready
+from tiercluster.testing.processes import wait_ready
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 

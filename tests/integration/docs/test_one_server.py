@@ -18,8 +18,9 @@ from tests.harness.pages import left_to
 from tests.harness.process import WAIT_TIMEOUT_S, environment, output_of
 from tests.harness.samples import noise
 from tiercluster import Client
+from tiercluster.common.launcher import Process, spawn
 from tiercluster.common.ports import HOST, reserved_ports
-from tiercluster.testing.processes import Process, spawn, wait_ready
+from tiercluster.testing.processes import wait_ready
 
 pytestmark = pytest.mark.slow
 

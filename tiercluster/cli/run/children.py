@@ -1,4 +1,4 @@
-"""Starts the node processes of `dev` and `start --shards`, and turns their output into events.
+"""Starts the node processes of `start --shards`, and turns their output into events.
 
 Each child stops when its stdin, a pipe from the parent, is closed. So no child outlives the parent,
 even if the parent is killed.
@@ -6,15 +6,11 @@ even if the parent is killed.
 
 from __future__ import annotations
 
-import os
-import shutil
 import subprocess
-import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from tiercluster.node.workers.inbox import Inbox
@@ -98,45 +94,6 @@ class Children:
                     self.report(Said(node, first_word, rest))
 
         self.report(Ended(node, process.wait()))
-
-
-class Lifeline:
-    """A named pipe that ties a node which the user starts by hand to this process.
-
-    The node reads the pipe as its stdin, and stops when this process closes the pipe or dies. The
-    constructor raises OSError if the pipe cannot be created.
-    """
-
-    def __init__(self) -> None:
-        self.path = Path(tempfile.mkdtemp(prefix="tiercluster-")) / "dev"
-        os.mkfifo(self.path)
-
-        # Opening a pipe for writing blocks until the pipe has a reader.
-        reader = os.open(self.path, os.O_RDONLY | os.O_NONBLOCK)
-        self._writer = os.open(self.path, os.O_WRONLY)
-        os.close(reader)
-
-    @property
-    def is_held(self) -> bool:
-        """Whether some process has the pipe open for reading."""
-        try:
-            os.close(os.open(self.path, os.O_WRONLY | os.O_NONBLOCK))
-        except OSError:
-            return False
-        return True
-
-    def cut(self) -> None:
-        os.close(self._writer)
-
-    def remove(self, is_over: Callable[[], bool]) -> None:
-        """Wait until the node that reads the pipe has exited, and then delete the pipe.
-
-        The wait also ends when ``is_over()`` is true. Call `cut` first, which closes the pipe and
-        so tells the node to stop.
-        """
-        while self.is_held and not is_over():
-            time.sleep(POLL_INTERVAL_S)
-        shutil.rmtree(self.path.parent, ignore_errors=True)
 
 
 def describe_exit(code: int) -> str:

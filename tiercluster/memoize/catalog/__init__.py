@@ -13,7 +13,6 @@ entries      parses, reads and writes entries of any function
 clearing     deletes the results of one function
 stored       checks which results still exist
 result_lists lists the results of one function
-counters     stores the numbers of hits, and the times of last use
 exported     the records in archives
 entry_keys   the keys of those entries
 call_tags    the tags by which an invalidation reaches the callers of a function

@@ -15,9 +15,10 @@ import pytest
 from tests.harness.cluster import wait_until
 from tests.integration.cli.conftest import Run
 from tiercluster.cli.exit_codes import Stop
-from tiercluster.cli.run import dev
-from tiercluster.cli.run.children import MAX_EVENTS
-from tiercluster.cli.run.dev import Ended, Nodes, Ready, StopRequested, plans
+from tiercluster.cli.run import dev, dev_nodes
+from tiercluster.cli.run.children import MAX_EVENTS, Children, Ended, StopRequested
+from tiercluster.cli.run.dev_nodes import Nodes, describe_saved_data
+from tiercluster.cli.run.dev_plans import NodePlan, plans
 from tiercluster.common.ports import HIGHEST
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import END_OF_INPUT
@@ -55,9 +56,9 @@ def test_h19_default_ports_are_below_the_range_of_outgoing_connections() -> None
 def test_a_data_directory_keeps_its_sizes_until_others_are_given(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    made: list[dev.NodePlan] = []
+    made: list[NodePlan] = []
     monkeypatch.setattr(dev, "port_problem", lambda _: "")
-    monkeypatch.setattr(dev, "COMMAND", (sys.executable, "-c", NODE))
+    monkeypatch.setattr(dev_nodes, "COMMAND", (sys.executable, "-c", NODE))
     monkeypatch.setattr(dev, "_watch", lambda _, cluster: made.extend(cluster))
 
     def sizes_with(*flags: str) -> dict[str, str]:
@@ -67,7 +68,7 @@ def test_a_data_directory_keeps_its_sizes_until_others_are_given(
     assert sizes_with() == {}
     assert sizes_with("--cold", "1GiB") == sizes_with() == {"cold": "1GiB"}
     with monkeypatch.context() as refused:
-        refused.setattr(dev, "COMMAND", (sys.executable, "-c", SICK))
+        refused.setattr(dev_nodes, "COMMAND", (sys.executable, "-c", SICK))
         assert run("dev", "--data", str(tmp_path / "new"), "--cold", "4MiB").code == 1
     assert sizes_with("--hot", "8MiB") == {"hot": "8MiB", "cold": "1GiB"}
     monkeypatch.setenv("TIERCLUSTER_COLD", "2GiB")
@@ -96,7 +97,7 @@ def test_only_the_first_five_nodes_vote() -> None:
 def test_nodes_and_votes_are_spread_over_the_pretended_domains(
     run: Run, monkeypatch: pytest.MonkeyPatch, flags: str, places: str, voters: int
 ) -> None:
-    made: list[dev.NodePlan] = []
+    made: list[NodePlan] = []
     monkeypatch.setattr(dev, "run", lambda cluster, is_kept: made.extend(cluster) or 0)
     assert run("dev", *flags.split()).code == 0
     assert " ".join(re.sub(r"\w+=| ", "", plan.domains) for plan in made) == places
@@ -126,26 +127,21 @@ def nodes(monkeypatch: pytest.MonkeyPatch) -> Nodes:
     return Nodes(command=(sys.executable, "-c", NODE))
 
 
-def next_event(nodes: Nodes) -> object:
-    return nodes.events.receive(20)
-
-
 def test_a_node_is_ready_and_stops_when_asked(nodes: Nodes, tmp_path: Path) -> None:
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
-    assert next_event(nodes) == Ready("n1", "id=x")
+    assert nodes.wait_until_ready([plan], 20)
     assert nodes.stop_all() == []
-    assert next_event(nodes) == Ended("n1", 0)
+    assert os.listdir(tmp_path) == ["n1"]
+    assert nodes.processes["n1"].wait() == 0
 
 
 def test_a_node_ends_when_our_end_of_its_input_is_closed(nodes: Nodes, tmp_path: Path) -> None:
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
-    assert next_event(nodes) == Ready("n1", "id=x")
-    stdin = nodes.running["n1"].stdin
-    assert stdin is not None
-    stdin.close()  # the kernel does this for us when we are killed
-    assert next_event(nodes) == Ended("n1", 0)
+    assert nodes.wait_until_ready([plan], 20)
+    nodes.inputs["n1"].close()  # the kernel does this for us when we are killed
+    assert nodes.processes["n1"].wait() == 0
 
 
 @pytest.mark.parametrize(
@@ -159,9 +155,9 @@ def test_dev_says_that_data_is_kept_only_if_it_is(
     nodes = Nodes(command=("sh", "-c", f"echo '{line}' >&2; exit {code}"))
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
-    assert next_event(nodes) == Ended("n1", code)
+    assert nodes.processes["n1"].wait() == code
     nodes.stop_all(has_no_deadline=True)
-    assert said in dev.describe_saved_data([plan], nodes)[0]
+    assert said in describe_saved_data([plan], nodes)[0]
 
 
 @pytest.mark.parametrize(
@@ -181,12 +177,12 @@ def test_dev_counts_what_each_shard_has_saved(
     nodes = Nodes(command=("sh", "-c", "exit 0"))
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
-    assert next_event(nodes) == Ended("n1", 0)
+    assert nodes.processes["n1"].wait() == 0
     nodes.stop_all(has_no_deadline=True)
     lines = [*(("n1.1", *one) for one in events), ("n1", "saved", 0)]
     facts = ({"shard": s, "event": event, "entries": 7, "lost": lost} for s, event, lost in lines)
     plan.log.write_text("\n".join(map(json.dumps, facts)))
-    assert said in dev.describe_saved_data([plan], nodes)[0]
+    assert said in describe_saved_data([plan], nodes)[0]
 
 
 def test_a_node_that_is_stopped_before_it_opens_its_disk_has_lost_nothing(tmp_path: Path) -> None:
@@ -194,16 +190,16 @@ def test_a_node_that_is_stopped_before_it_opens_its_disk_has_lost_nothing(tmp_pa
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
     nodes.stop_all(has_no_deadline=True)
-    assert dev.describe_saved_data([plan], nodes) == [f"data is kept in {tmp_path}"]
+    assert describe_saved_data([plan], nodes) == [f"data is kept in {tmp_path}"]
 
 
 def said_after(tmp_path: Path, script: str) -> str:
     nodes = Nodes(command=("sh", "-c", script))
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
-    assert next_event(nodes) == Ended("n1", 0)
+    assert nodes.processes["n1"].wait() == 0
     nodes.stop_all(has_no_deadline=True)
-    return dev.describe_saved_data([plan], nodes)[0]
+    return describe_saved_data([plan], nodes)[0]
 
 
 def test_dev_tells_of_a_loss_however_much_was_logged_after_it(tmp_path: Path) -> None:
@@ -219,37 +215,36 @@ def test_what_an_earlier_run_has_saved_does_not_count(tmp_path: Path) -> None:
     assert "saved nothing" in said_after(tmp_path, "true")
 
 
-def test_neither_the_end_of_a_node_nor_a_signal_is_lost_among_too_many_lines(
-    tmp_path: Path,
-) -> None:
+def test_neither_the_end_of_a_node_nor_a_signal_is_lost_among_too_many_lines() -> None:
     lines = 3 * MAX_EVENTS
-    nodes = Nodes(command=("sh", "-c", f"yes | head -n {lines}"))
-    nodes.start(*plans(1, 7701, tmp_path))
-    nodes.running["n1"].wait()
-    wait_until(lambda: len(nodes.events) >= MAX_EVENTS, "the lines fill the inbox")
-    assert nodes.events.tell(StopRequested())
-    assert Ended("n1", 0) in [next_event(nodes) for _ in range(lines + 2)]
-    nodes.stop_all()
+    children = Children()
+    children.spawn("n1", ("sh", "-c", f"yes | head -n {lines}"))
+    children.running["n1"].wait()
+    wait_until(lambda: len(children.events) >= MAX_EVENTS, "the lines fill the inbox")
+    assert children.events.tell(StopRequested())
+    assert Ended("n1", 0) in [children.events.receive(20) for _ in range(lines + 2)]
+    with children.running["n1"]:
+        pass  # this closes its pipes
 
 
 def test_a_node_that_does_not_stop_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dev, "STOP_S", 0.2)
+    monkeypatch.setattr(dev_nodes, "STOP_S", 0.2)
     deaf = f"{NODE}; import signal; signal.pause()"
     nodes = Nodes(command=(sys.executable, "-c", deaf))
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
-    assert next_event(nodes) == Ready("n1", "id=x")
+    assert nodes.wait_until_ready([plan], 20)
     assert nodes.stop_all() == ["n1"]
-    assert next_event(nodes) == Ended("n1", -signal.SIGKILL)
+    assert nodes.processes["n1"].wait() == -signal.SIGKILL
 
 
 def test_a_node_that_ends_before_it_is_ready_ends_dev_with_its_last_log_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(dev, "port_problem", lambda _: "")
-    monkeypatch.setattr(dev, "COMMAND", (sys.executable, "-c", SICK))
+    monkeypatch.setattr(dev_nodes, "COMMAND", (sys.executable, "-c", SICK))
     with pytest.raises(Stop) as caught:
         dev.run(plans(1, 7701, tmp_path), is_kept=True)
     assert caught.value.message == "n1 exited with code 3: no such disk"
@@ -260,7 +255,7 @@ def test_dev_says_ready_reports_a_death_and_stops_on_sigterm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(dev, "port_problem", lambda _: "")
-    monkeypatch.setattr(dev, "COMMAND", (sys.executable, "-c", NODE))
+    monkeypatch.setattr(dev_nodes, "COMMAND", (sys.executable, "-c", NODE))
     told: list[str] = []
     words = dev.print_note
 
@@ -286,10 +281,23 @@ def test_dev_says_ready_reports_a_death_and_stops_on_sigterm(
     ]
 
 
-def test_a_stop_before_ready_is_no_error() -> None:
-    nodes = Nodes(command=("true",))
-    nodes.events.tell(StopRequested())
-    assert nodes.wait_until_ready(plans(1, 7701, Path("/d")), 20.0) is False
+def test_a_stop_before_ready_is_no_error(tmp_path: Path) -> None:
+    nodes = Nodes(command=("sh", "-c", "exec cat"))
+    [plan] = plans(1, 7701, tmp_path)
+    nodes.start(plan)
+    nodes.request_stop()
+    assert nodes.wait_until_ready([plan], 20.0) is False
+    nodes.stop_all()
+
+
+def test_a_node_that_is_not_ready_in_time_is_named_with_its_log(tmp_path: Path) -> None:
+    nodes = Nodes(command=("sh", "-c", "exec cat"))
+    [plan] = plans(1, 7701, tmp_path)
+    nodes.start(plan)
+    with pytest.raises(Stop) as caught:
+        nodes.wait_until_ready([plan], 0.01)
+    nodes.stop_all()
+    assert caught.value.message == f"not ready after 0.01 s: n1 (see {plan.log})"
 
 
 def test_a_port_in_use_is_reported_before_any_node_starts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -329,7 +337,7 @@ def test_kept_data_keeps_its_voters_on_other_hosts(
 def test_port_zero_chooses_ports_that_are_free(
     run: Run, monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...]
 ) -> None:
-    made: list[dev.NodePlan] = []
+    made: list[NodePlan] = []
     tried: list[int] = []
     monkeypatch.setattr(dev, "run", lambda cluster, is_kept: made.extend(cluster) or 0)
     monkeypatch.setattr("tiercluster.common.ports.is_free", lambda port: not tried.append(port))
@@ -352,7 +360,7 @@ def test_a_node_that_was_started_again_by_hand_stops_with_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dev, "port_problem", lambda _: "")
-    monkeypatch.setattr(dev, "COMMAND", ("sh", "-c", "echo ready; exec cat"))
+    monkeypatch.setattr(dev_nodes, "COMMAND", ("sh", "-c", "echo ready; exec cat"))
     # As a node does, it runs until it is told to watch its input, and that ends.
     shim = 'tiercluster() { echo; case "$*" in *--until-eof*) cat; touch saved;; esac; }; '
     told: list[str] = []
@@ -386,13 +394,13 @@ def test_a_node_that_was_started_again_by_hand_stops_with_the_others(
 def test_a_node_that_ran_again_is_said_neither_to_have_kept_nor_to_have_lost_its_data(
     tmp_path: Path,
 ) -> None:
-    nodes, [plan] = dev.Nodes(), plans(1, 7701, tmp_path)
+    nodes, [plan] = Nodes(), plans(1, 7701, tmp_path)
     nodes.restart_command(plan)
     with nodes.lifelines["n1"].path.open("rb"):
         assert nodes.running_again == ["n1"]
         nodes.note_restarted()
     nodes.stop_all()
-    assert dev.describe_saved_data([plan], nodes) == [
+    assert describe_saved_data([plan], nodes) == [
         "n1 was started again by hand; see its own log for what it saved",
         f"what the nodes have saved is in {tmp_path}",
     ]
@@ -402,7 +410,7 @@ def test_the_last_node_to_die_gets_no_restart_command_that_cannot_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(dev, "port_problem", lambda _: "")
-    monkeypatch.setattr(dev, "COMMAND", ("sh", "-c", "echo ready; exit 1"))
+    monkeypatch.setattr(dev_nodes, "COMMAND", ("sh", "-c", "echo ready; exit 1"))
     with pytest.raises(Stop, match="run `tiercluster dev` again"):
         dev.run(plans(1, 7701, tmp_path), is_kept=False)
     assert "to restart it" not in capsys.readouterr().err

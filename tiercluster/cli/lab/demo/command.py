@@ -14,8 +14,8 @@ from tiercluster.cli.exit_codes import Code
 from tiercluster.cli.lab.measuring import Narrator
 from tiercluster.cli.options import json_flag
 from tiercluster.cli.rendering import print_json
-from tiercluster.cli.run import dev
-from tiercluster.cli.run.dev import NodePlan, Nodes
+from tiercluster.cli.run.dev_nodes import Nodes
+from tiercluster.cli.run.dev_plans import NodePlan, plans, port_offsets
 from tiercluster.common.ports import reserved_ports
 
 from .disk import real_disk
@@ -84,8 +84,8 @@ def staged(narrator: Narrator, *, inject: bool = False) -> Iterator[Show]:
             stack.callback(disk.close)
 
         _warn_if_busy(narrator)
-        port = stack.enter_context(reserved_ports(dev.port_offsets(3)))
-        cluster = dev.plans(3, port, directory, SIZES)
+        port = stack.enter_context(reserved_ports(port_offsets(3)))
+        cluster = plans(3, port, directory, SIZES)
         _start_nodes(cluster, stack, narrator)
         yield Show(cluster, disk, narrator)
 

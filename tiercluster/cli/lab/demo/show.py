@@ -12,7 +12,7 @@ from typing import NamedTuple
 from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.cli.lab.load import total
 from tiercluster.cli.lab.measuring import Narrator
-from tiercluster.cli.run.dev import NodePlan
+from tiercluster.cli.run.dev_plans import NodePlan
 from tiercluster.client.admin import Admin
 from tiercluster.client.client import Client
 from tiercluster.common.clock import monotonic
