@@ -68,7 +68,7 @@ if TYPE_CHECKING:
     from tiercluster.memoize.switches import cached_off, cached_refresh
     from tiercluster.tiermap import Event
     from tiercluster.values.serialization import DEFAULT, Serializer
-    from tiercluster.values.shapes import register_type
+    from tiercluster.values.shape_registry import register_type
 
 __version__ = "0.2.0"
 """The version of the package."""
@@ -134,7 +134,7 @@ _HOMES = {
     "export_archive": "client.archives.exports",
     "import_archive": "client.archives.imports",
     "local": "client.local",
-    "register_type": "values.shapes",
+    "register_type": "values.shape_registry",
 }
 
 

@@ -22,9 +22,9 @@ from tiercluster.client.client import Client
 from tiercluster.memoize.catalog.reports import escape_unprintable
 from tiercluster.values.allowed import is_scalar
 from tiercluster.values.keys import encode_text
+from tiercluster.values.library_shapes import library_name
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import ValueCodec
-from tiercluster.values.shapes import library_name
 
 from .clients import open_client
 from .exit_codes import Code, Stop, print_note

@@ -3,7 +3,7 @@
     [(1, "a"), (2, "b"), ...]  <-->  [1, 2, ...], ["a", "b", ...]
 
 This avoids a Python call for each item, which is also why the loops here use `map` and `itertools`.
-A column is an ordinary value: the rules of `shapes` hold for it, and it may be split in turn.
+A column is an ordinary value: the rules of `converter` hold for it, and it may be split in turn.
 """
 
 from __future__ import annotations

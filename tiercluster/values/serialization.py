@@ -49,7 +49,7 @@ from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.common.units import Duration, duration_argument
 from tiercluster.errors import CannotWrite, SerializationError
 
-from . import sections, shapes
+from . import converter, sections
 from .allowed import BIG_INT_TOO_LONG, MAX_BIG_INT_BYTES, checked_keys, checked_text, require_type
 from .headroom import MIN_CHECKED_BYTES, ShortOfMemory, require_memory
 from .keys import Key, encode_key
@@ -189,7 +189,7 @@ _ALL_BUT_BRACKETS_AND_QUOTES = bytes(set(range(256)) - set(b'[]{}"'))
 
 class _JsonSerializer:
     def dumps(self, value: Any) -> bytes:
-        shapes.check_json(value)
+        converter.check_json(value)
         return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
 
     def loads(self, data: bytes) -> Any:
@@ -202,17 +202,17 @@ def _check_json_depth(data: bytes) -> None:
 
     The parser recurses, and would overflow the stack in a program that has raised Python's limit.
     """
-    if len(data) <= shapes.MAX_DEPTH:
+    if len(data) <= converter.MAX_DEPTH:
         return
 
     # Each pass removes the innermost level of nesting, so "[[][]]" becomes "[]", and then "".
     brackets = _structural_brackets(data)
-    for _ in range(shapes.MAX_DEPTH):
+    for _ in range(converter.MAX_DEPTH):
         brackets = brackets.replace(b"[]", b"")
         if not brackets:
             return
 
-    raise ValueError(f"the JSON is cut off, or nested more than {shapes.MAX_DEPTH} levels deep")
+    raise ValueError(f"the JSON is cut off, or nested more than {converter.MAX_DEPTH} levels deep")
 
 
 def _structural_brackets(json_data: bytes) -> bytes:
@@ -297,7 +297,7 @@ _DECODERS = _TagDecoders().extended_with(
         0: _decode_datetime,
         2: _decode_big_int,
         3: _decode_negative_big_int,
-        shapes.NAMED: shapes.decode_named_object,
+        converter.NAMED: converter.decode_named_object,
         30: _decode_fraction,
         37: _decode_uuid,
         258: _decode_set,
@@ -315,7 +315,7 @@ def _load_cbor(data: Buffer, decoders: _TagDecoders = _DECODERS) -> Any:
     return cbor2.loads(
         data,
         semantic_decoders=decoders,
-        max_depth=shapes.MAX_CONTAINERS,
+        max_depth=converter.MAX_CONTAINERS,
         allow_indefinite=False,
         strict_hashable_types=True,  # The keys of a map must be strings or bytes.
     )
@@ -334,7 +334,7 @@ def _load_cbor_buffer(data: Buffer, decoders: _TagDecoders) -> Any:
     return cbor2.load(
         cast(IO[bytes], reader),
         semantic_decoders=decoders,
-        max_depth=shapes.MAX_CONTAINERS,
+        max_depth=converter.MAX_CONTAINERS,
         allow_indefinite=False,
         strict_hashable_types=True,
     )
@@ -345,14 +345,14 @@ def _load_cbor_sections(data: Buffer) -> Any:
     remaining_sections = sections.split(data)
     cbor = next(remaining_sections)
 
-    decode_object = partial(shapes.decode_named_object_or_section, remaining_sections)
-    return _load_cbor_buffer(cbor, _DECODERS.extended_with({shapes.NAMED: decode_object}))
+    decode_object = partial(converter.decode_named_object_or_section, remaining_sections)
+    return _load_cbor_buffer(cbor, _DECODERS.extended_with({converter.NAMED: decode_object}))
 
 
 class _CborSerializer:
     def dumps(self, value: Any) -> bytes | _InPieces:
         """Encode a value as CBOR. Its arrays, if it has any, follow the CBOR as `sections`."""
-        cbor, arrays = shapes.dumps(value)
+        cbor, arrays = converter.dumps(value)
         if not arrays:
             return cbor if isinstance(cbor, bytes) else _InPieces(cbor, int(Encoding.CBOR))
 

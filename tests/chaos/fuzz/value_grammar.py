@@ -41,8 +41,8 @@ from tests.harness.tables import all_values, arrow_values, pandas_values, polars
 from tiercluster.errors import SerializationError
 from tiercluster.values import sections
 from tiercluster.values.arrays import of_numpy
+from tiercluster.values.converter import BLOCK_CELLS, MIN_COMPONENTS, MIN_NUMBERS, MIN_ROWS
 from tiercluster.values.serialization import Encoding, ValueCodec
-from tiercluster.values.shapes import BLOCK_CELLS, MIN_COMPONENTS, MIN_NUMBERS, MIN_ROWS
 
 from . import value_classes as app
 

@@ -25,9 +25,9 @@ from hypothesis import strategies as st
 
 from tiercluster.errors import CannotWrite
 from tiercluster.memoize.keys.function_keys import FunctionKeys
+from tiercluster.values.converter import MIN_ROWS
 from tiercluster.values.keys import encode_key
 from tiercluster.values.serialization import ValueCodec
-from tiercluster.values.shapes import MIN_ROWS
 
 T = TypeVar("T")
 

@@ -26,10 +26,10 @@ import pytest
 from tests.chaos.fuzz import value_classes as app
 from tests.chaos.fuzz.value_grammar import CBOR, HOLE, Map, Tag, named, rewritten, stored, tree_of
 from tiercluster.errors import CannotWrite, SerializationError
-from tiercluster.values import allowed, shapes
+from tiercluster.values import allowed, derived_shapes
 from tiercluster.values.allowed import MAX_EQUAL_HASHES, MAX_NAME_CHARS, MAX_TEXT_CHARS
+from tiercluster.values.converter import NAMED
 from tiercluster.values.serialization import Encoding
-from tiercluster.values.shapes import NAMED
 
 MODULUS = sys.hash_info.modulus
 
@@ -158,7 +158,7 @@ def test_integer_flags_do_not_stay_in_the_memory_of_their_reader() -> None:
 def test_only_so_many_combinations_of_a_plain_flag_are_made(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(shapes, "MAX_FLAG_VALUES", 4)
+    monkeypatch.setattr(derived_shapes, "MAX_FLAG_VALUES", 4)
     assert CBOR.decode(*stored(named(f"{__name__}:Options", 3))) is Options(3)
     assert_unread(named(f"{__name__}:Options", 5), "combinations")
     assert there_and_back(Options(3)) is Options(3)

@@ -9,8 +9,8 @@ from tests.harness.library_values import GRID, SAMPLES, image_file
 from tests.harness.process import python_output
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.reach.reach import fingerprint
+from tiercluster.values.library_shapes import library_shape
 from tiercluster.values.serialization import ValueCodec
-from tiercluster.values.shapes import library_shape
 
 CBOR = ValueCodec("cbor")
 slow = pytest.mark.slow

@@ -22,11 +22,11 @@ import pytz
 
 from tests.harness.seeds import seeds
 from tiercluster.errors import CannotWrite, SerializationError
-from tiercluster.values import shapes
+from tiercluster.values import converter
 from tiercluster.values.arrays import of_numpy
+from tiercluster.values.converter import NAMED
 from tiercluster.values.pieces import joined
 from tiercluster.values.serialization import Encoding, ValueCodec
-from tiercluster.values.shapes import NAMED
 
 CODEC = ValueCodec("cbor")
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -101,7 +101,7 @@ def random_maker(random: Random, depth: int) -> Callable[[], Any]:
 
 @pytest.fixture
 def short_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shapes, "BLOCK_CELLS", 256)
+    monkeypatch.setattr(converter, "BLOCK_CELLS", 256)
     monkeypatch.setattr(of_numpy, "MIN_CODED_CELLS", 64)
     monkeypatch.setattr(of_numpy, "CODED_BLOCK_CELLS", 256)
 
@@ -201,7 +201,7 @@ def coded_array(distinct: Any, stored_codes: Any) -> cbor2.CBORTag:
 
 
 ENDLESS = named("range", 0, 2**60, 1)
-ONE_ROW = bytes(shapes.ROW_BYTES)
+ONE_ROW = bytes(converter.ROW_BYTES)
 
 
 def test_the_forms_are_read_as_the_next_test_forges_them() -> None:

@@ -14,7 +14,7 @@ import pytest
 from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.memoize.pickles import pickling
 from tiercluster.platforms.cgroups import MemoryLimit
-from tiercluster.values import headroom, long_cbor, shapes
+from tiercluster.values import converter, headroom, long_cbor
 from tiercluster.values.pieces import Deferred, joined, view_of
 from tiercluster.values.serialization import ValueCodec
 
@@ -58,7 +58,7 @@ def test_pieces_add_up_to_the_same_bytes(value: Any, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(long_cbor._LimitedFile, "room_bytes", 200)  # noqa: SLF001 - a copy of that
     monkeypatch.setattr(long_cbor, "MAX_BATCH_BYTES", 200)
     monkeypatch.setattr(long_cbor, "PIECE_BYTES", 100)
-    monkeypatch.setattr(shapes, "MAX_KEPT_CHARS", 100)
+    monkeypatch.setattr(converter, "MAX_KEPT_CHARS", 100)
 
     pieces, flags = CODEC.with_limit(0).encode_buffers(value)
     assert any(isinstance(piece, Deferred) for piece in pieces)
@@ -135,7 +135,7 @@ def test_a_pickle_stops_growing_at_the_limit() -> None:
 
 
 def test_a_long_list_of_numbers_is_stored_as_it_was_when_the_call_began() -> None:
-    numbers = [1.5] * (2**20 + shapes.BLOCK_CELLS)
+    numbers = [1.5] * (2**20 + converter.BLOCK_CELLS)
     pieces, flags = CODEC.encode_buffers(numbers)
     numbers[-1] = 2.5
     assert CODEC.decode(joined(pieces), flags)[-1] == 1.5

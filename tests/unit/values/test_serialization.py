@@ -15,6 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tiercluster.errors import SerializationError
+from tiercluster.values.converter import MAX_DEPTH
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import (
     INT,
@@ -26,7 +27,6 @@ from tiercluster.values.serialization import (
     ValueCodec,
     seconds,
 )
-from tiercluster.values.shapes import MAX_DEPTH
 from tiercluster.values.signed import VARIABLE, find_secret
 
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text()

@@ -23,8 +23,8 @@ from pydantic import create_model
 from tiercluster import register_type
 from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.values.columns import MAX_JOINED_CHARS
+from tiercluster.values.converter import MAX_DEPTH, MIN_NUMBERS, MIN_ROWS, NAMED
 from tiercluster.values.serialization import Encoding, ValueCodec
-from tiercluster.values.shapes import MAX_DEPTH, MIN_NUMBERS, MIN_ROWS, NAMED
 
 Point = namedtuple("Point", "x y")
 columns: dict[str, Any] = {"first name": (str, ...)}
@@ -209,7 +209,7 @@ def test_a_long_list_of_like_items_is_not_walked_in_python(row: Callable[[int], 
     with cProfile.Profile(builtins=False) as profile:
         found = there_and_back(rows)
     in_python = [one for one in profile.getstats() if not isinstance(one.code, str)]
-    walks = [one for one in in_python if "shapes" in one.code.co_filename]
+    walks = [one for one in in_python if re.search("converter|shape", one.code.co_filename)]
     assert found == rows
     assert sum(one.callcount for one in walks) < 100
 

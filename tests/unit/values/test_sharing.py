@@ -13,7 +13,7 @@ from tiercluster.errors import CannotWrite
 from tiercluster.values import sharing
 from tiercluster.values.pieces import joined
 from tiercluster.values.serialization import ValueCodec
-from tiercluster.values.shapes import register_type
+from tiercluster.values.shape_registry import register_type
 
 CODEC = ValueCodec("cbor")
 

@@ -20,7 +20,7 @@ from tiercluster.memoize.keys.arguments import Argument, ClassOf
 from tiercluster.memoize.keys.call import Call
 from tiercluster.values.classes import attributes, derives_from, module_of
 from tiercluster.values.keys import decode_text, encode_key
-from tiercluster.values.shapes import LIBRARIES
+from tiercluster.values.library_shapes import LIBRARIES
 
 MAX_PREVIEW_CHARS: Final = 120
 MAX_VALUE_CHARS: Final = 32

@@ -29,7 +29,7 @@ from tiercluster.memoize.code.bytecode import (
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.code.writes import Write, checks_before_writing, writes_in
 from tiercluster.values.classes import MAX_CLASSES, package_of
-from tiercluster.values.shapes import library_name
+from tiercluster.values.library_shapes import library_name
 
 from .bookkeeping import is_bookkeeping
 

@@ -22,7 +22,7 @@ from weakref import finalize
 
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.values.digests import checksum, digest, remembered
-from tiercluster.values.shapes import library_name
+from tiercluster.values.library_shapes import library_name
 
 PRIMITIVES: Final = frozenset((NoneType, bool, int, float, complex, str, bytes, EllipsisType))
 BUILT_IN_TYPES: Final = PRIMITIVES | {tuple, list, dict, set, frozenset}

@@ -64,7 +64,8 @@ from tiercluster.values.classes import (
     register_if_copied,
 )
 from tiercluster.values.digests import remembered
-from tiercluster.values.shapes import library_name, library_shape, registered_shape
+from tiercluster.values.library_shapes import library_name, library_shape
+from tiercluster.values.shape_registry import registered_shape
 
 from . import callables, columns
 from .cache_attributes import AttributeRole, cache_roles, is_written, refine_role

@@ -38,7 +38,8 @@ from tiercluster.values.classes import (
     native_base,
     package_of,
 )
-from tiercluster.values.shapes import library_name, registered_shape
+from tiercluster.values.library_shapes import library_name
+from tiercluster.values.shape_registry import registered_shape
 
 from .cache_attributes import AttributeRole, cache_roles, names_in_library
 

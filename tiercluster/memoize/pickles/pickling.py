@@ -39,7 +39,7 @@ from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.states import is_standard, reducer_of
 from tiercluster.memoize.reach.descriptions import UnguardedDescription
-from tiercluster.values import shapes
+from tiercluster.values import library_shapes, shape_registry
 from tiercluster.values.allowed import code_objects_of
 from tiercluster.values.classes import (
     MAX_CLASSES,
@@ -284,7 +284,7 @@ class _LossCheckingPickler(_Pickler):
         if generated_name is not None:
             self._generated_classes[cls] = generated_name
 
-        if shapes.registered_shape(cls) is not None:
+        if shape_registry.registered_shape(cls) is not None:
             return  # the user has registered how to serialize this class
 
         _refuse_if_owns_resource(cls)
@@ -312,7 +312,7 @@ class _LossCheckingPickler(_Pickler):
             self._anonymous_object_ids.add(id(item))  # `check_result` may refuse it
 
         # The user may have registered functions that take this type apart and rebuild it.
-        registration = shapes.registered_shape(cls)
+        registration = shape_registry.registered_shape(cls)
         if registration is not None:
             return _of_parts, (cls, *registration.components(item))
 
@@ -327,16 +327,16 @@ class _LossCheckingPickler(_Pickler):
         Raises:
             WouldBeLost: The pickle that its library would write is known to lose data.
         """
-        our_reduction = shapes.reduce_for_pickle(item)
+        our_reduction = library_shapes.reduce_for_pickle(item)
         if our_reduction is not NotImplemented:  # we know a more faithful way than the library's
             return our_reduction
 
         # A data frame inside a library's object, such as a fitted model, is left to that library.
         cls: type = type(item)
-        if id(item) in self._restored_by_library and shapes.library_name(cls):
+        if id(item) in self._restored_by_library and library_shapes.library_name(cls):
             return _USE_DEFAULT
 
-        shapes.check_no_known_loss(item)
+        library_shapes.check_no_known_loss(item)
         return None
 
     def _reduce_unusual_instance(self, item: Any) -> Any:
@@ -773,7 +773,7 @@ def _of_made_class(module: str, path: str, attrs: dict[str, Any]) -> Any:
 
 def _of_parts(cls: type, *parts: Any) -> Any:
     """Recreate an instance of a registered type from its parts."""
-    shape = shapes.registered_shape(cls)
+    shape = shape_registry.registered_shape(cls)
     if shape is None:
         raise LookupError(
             f"{cls.__qualname__} is not registered in this process (with register_type())"

@@ -41,7 +41,7 @@ from tiercluster.memoize.hashing.states import State, has_base, is_proxy, is_rec
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import slashed, spellings_of
 from tiercluster.values.classes import native_base
-from tiercluster.values.shapes import library_name
+from tiercluster.values.library_shapes import library_name
 
 from .guards import Guards
 from .variables import CONTAINERS, defining_global

@@ -20,7 +20,7 @@ from tiercluster.memoize.hashing.clients import may_be_client
 from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS
 from tiercluster.memoize.hashing.states import is_proxy
 from tiercluster.values.classes import native_base, package_of
-from tiercluster.values.shapes import registered_shape
+from tiercluster.values.shape_registry import registered_shape
 
 Accessor = Callable[[Any, Any, Any], Any]  # takes a value, a key and a default, as `getattr` does
 

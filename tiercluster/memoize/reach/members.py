@@ -16,7 +16,7 @@ from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.memoize.hashing.type_hints import type_structure
 from tiercluster.values.classes import attributes, package_of
-from tiercluster.values.shapes import library_name
+from tiercluster.values.library_shapes import library_name
 
 # Members that Python derives from the others, or that say nothing about the class's behavior.
 _CLASS_METADATA = frozenset(

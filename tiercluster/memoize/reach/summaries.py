@@ -49,7 +49,7 @@ from tiercluster.memoize.inputs.seeds import has_seed
 from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import attributes, module_of
-from tiercluster.values.shapes import library_name
+from tiercluster.values.library_shapes import library_name
 
 from . import global_settings
 from .guards import Guards
