@@ -39,7 +39,7 @@ TOKEN_ROW_BYTES = 200  # the assumed size of a token on disk
 # function is cached, too. Beyond that it evicts nothing that is worth WORTH_FACTOR times as much.
 HUGE_SHARE = 8
 WORTH_FACTOR = 8
-PRECIOUS_S = 0.5  # a valuable value that took so long is *precious*: no extra copy displaces it
+VERY_COSTLY_S = 0.5  # a valuable value that took so long is *precious*: no extra copy displaces it
 BANDS_AN_OCTAVE = 2  # a band is a step on the logarithmic scale of worth; two steps double it
 MUCH_LESS = 2 * BANDS_AN_OCTAVE  # bands: about a quarter of the worth
 
@@ -144,12 +144,12 @@ class Tally:
     Attributes:
         total: The sum over all bands. It is kept current, because disk writes need it often.
         valuable: The same sum for the values that are slow to compute or often read.
-        precious: How many of those values in each band took at least PRECIOUS_S to compute.
+        very_costly: How many of those values in each band took at least VERY_COSTLY_S to compute.
     """
 
     def __init__(self) -> None:
         self._by_band = Counter[int]()
-        self.precious = Counter[int]()
+        self.very_costly = Counter[int]()
         self.total = 0
         self.valuable = 0
 

@@ -17,7 +17,7 @@ from tiercluster.node.control.replica_health import QUIET_PERIOD_S
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries import change_log
 from tiercluster.node.store.entries.entry_store import EntryStore, Found
-from tiercluster.node.store.ledger.ledger_table import address_of, id_at
+from tiercluster.node.store.ledger.ledger_table import address_of, row_id_at
 from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES
 from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.operations.parts import Part
@@ -116,7 +116,7 @@ def ledger_work(node: SimNode) -> list[str]:
         for row in table.rows(slot, ALL_KEY_HASHES, with_copied=True)
     )
     on_disk = {put.id for put in ledger.rows()} if ledger else set()
-    work["other rows"] = on_disk ^ {id_at(address) for _, address, _ in rows}
+    work["other rows"] = on_disk ^ {row_id_at(address) for _, address, _ in rows}
     stored = {part.name for part, held in store.parts.held_parts.items() if held.is_stored}
     work["other files"] = stored.symmetric_difference(ledger.synced_files() if ledger else ())
     work["void"] = dict(engine.ledger_writer.counters())["persistence_at_risk"]
@@ -125,7 +125,7 @@ def ledger_work(node: SimNode) -> list[str]:
 
 def has_let_go(node: SimNode) -> bool:
     """Return whether it stops, and takes no more changes."""
-    return bool(_engine(node).store.is_sealed)
+    return bool(_engine(node).store.is_frozen_for_shutdown)
 
 
 def is_checking(node: SimNode) -> bool:
@@ -163,9 +163,9 @@ def visible(node: SimNode, key: bytes) -> Found | None:
     store: EntryStore = _engine(node).store
     slot = slot_of(key)
     now = node.clock()
-    if store.is_sealed:  # this process will never own it
+    if store.is_frozen_for_shutdown:  # this process will never own it
         return None
-    entry = store.directory.get(key, slot)
+    entry = store.hot_index.get(key, slot)
     if entry is not None and store.is_visible(entry.key, slot, now):
         return Found(entry.version, entry.flags, entry.expires, entry.value, HOT)
     row = store.packed.index.find(key, slot) if entry is None else None
@@ -188,7 +188,11 @@ def _visible_at(node: SimNode, key: bytes, address: int, expires: float) -> Foun
     if expires <= now or place == GONE or store.tier_health.live[place] == NOT_LIVE:
         return None
     record = _record(node, store, address, place, serial)
-    if record is None or record.key != key or store.is_cleared(key, slot, record.version):
+    if (
+        record is None
+        or record.key != key
+        or store.is_hidden_by_tombstone(key, slot, record.version)
+    ):
         return None
     return Found(record.version, record.flags, expires, record.value, place, address)
 

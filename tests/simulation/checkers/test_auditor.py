@@ -39,7 +39,7 @@ def test_the_audit_finds_a_node_that_keeps_old_entries(monkeypatch: pytest.Monke
     put_in_hot = Tiering.put_in_hot
 
     def forgets(self: Tiering, batch: Batch) -> bool:
-        directory = self.store.directory
+        directory = self.store.hot_index
         owned = self.store.owned
         pairs = enumerate(zip(batch.keys, batch.slots, strict=True))
         taken = [at for at, (k, slot) in pairs if owned[slot] or not directory.get(k, slot)]

@@ -16,7 +16,7 @@ from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.requests import PASS, RequestGate
 from tiercluster.node.store.entries import verbs
 from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT, EntryStore
-from tiercluster.node.store.entries.verbs import Gathering, Verbs
+from tiercluster.node.store.entries.verbs import PartialAnswer, Verbs
 from tiercluster.tiermap import apply, decode_command
 
 from .copies import NO_WAIT, OWNERS_GO
@@ -28,7 +28,7 @@ def _no_min_epochs(original: Any) -> Any:
 
     def set_min_epochs(self: EntryStore, min_epochs: Any, epoch: int) -> None:
         original(self, [0] * len(min_epochs), epoch)
-        if not self.is_sealed:
+        if not self.is_frozen_for_shutdown:
             self.kept_slots = [
                 slot for slot, min_epoch in enumerate(min_epochs) if min_epoch != EPOCH_NOT_KEPT
             ]
@@ -118,7 +118,7 @@ def _cut_short(original: Any) -> Any:
 def _in_another_order(original: Any) -> Any:
     """Reverse the values of a batch."""
 
-    def answer(self: Gathering, *args: Any) -> Any:
+    def answer(self: PartialAnswer, *args: Any) -> Any:
         self.sizes.reverse()
         self.values.reverse()
         return original(self, *args)
@@ -166,7 +166,7 @@ CHECK_BUGS: dict[str, Bug] = {
         changes={"has_claims": True},
     ),
     "a batch in another order": Bug(
-        wrapped(Gathering, "answer", _in_another_order), 6, only("another key's value")
+        wrapped(PartialAnswer, "answer", _in_another_order), 6, only("another key's value")
     ),
     "flags are not copied": Bug(
         wrapped(ReplicationSender, "put_all", _without_flags),

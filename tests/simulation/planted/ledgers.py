@@ -132,7 +132,7 @@ LEDGER_BUGS = {
         replicas=1,  # a change would wait for the ledger of a node that stays a replica
     ),
     "an outage does not void the ledger": _bug(
-        wrapped(LedgerWriter, "_is_void", _void_at_once), 0, CURRENT, 1, "cold_dies"
+        wrapped(LedgerWriter, "_is_invalid", _void_at_once), 0, CURRENT, 1, "cold_dies"
     ),
     "new entries wait for another commit": _bug(
         set_to(writer, "COMMIT_INTERVAL_S", inf), 0, LOST, 1, call_every_s=2.0, user_every_s=2.0

@@ -26,7 +26,7 @@ def _in_another_order(original: Any) -> Any:
 
 def _only_in_hot(original: Any) -> Any:
     def retime(self: EntryStore, key: bytes, slot: int, expires: float) -> None:
-        if self.directory.get(key, slot) is not None:
+        if self.hot_index.get(key, slot) is not None:
             original(self, key, slot, expires)
 
     return retime
@@ -34,7 +34,7 @@ def _only_in_hot(original: Any) -> Any:
 
 def _empties_slots(original: Any) -> Any:
     def clear(self: Purge, prefix: bytes, slots: Any, *rest: Any) -> Any:
-        if self._store.clears.count:
+        if self._store.tombstones.count:
             self._store.forget_packed(slots)
         return original(self, prefix, slots, *rest)
 
@@ -113,7 +113,7 @@ LOSS_BUGS: dict[str, Bug] = {
         *COPIES,
     )._replace(changes={"work": ("sicken",)}),
     "a touch below hot is forgotten": _of_users(
-        wrapped(EntryStore, "retime", _only_in_hot), 0, EXPIRED
+        wrapped(EntryStore, "set_expiry", _only_in_hot), 0, EXPIRED
     ),
     "one prefix too many empties warm and cold": _of_users(
         wrapped(Purge, "clear", _empties_slots), 2, LOST, COMPLETE

@@ -80,7 +80,7 @@ RETURN_BUGS: dict[str, Bug] = {
         changes={"keys": numbered_keys(MANY), "call_every_s": 0.02}
     ),
     "a touch makes an unchecked entry visible": _returning(
-        wrapped(EntryStore, "retime", _also_if_unchecked), 3, OLDER
+        wrapped(EntryStore, "set_expiry", _also_if_unchecked), 3, OLDER
     ),
     "unchecked entries stay for ever": _returning(
         wrapped(PackedIndex, "prune", _spares_all), 0, LEFT_OVER

@@ -311,7 +311,7 @@ class Story:
         self._cluster.wait(1.0)
         running = [node for node in self._cluster.nodes if node.core]
         for node, key in product(running, map(self._encoded, self._keys)):
-            node.core.engine.store.directory.remove(key, slot_of(key))
+            node.core.engine.store.hot_index.remove(key, slot_of(key))
 
     def _demote(self) -> None:
         """Write other values, until they have pushed the story's values out of every hot tier."""

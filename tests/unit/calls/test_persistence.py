@@ -13,7 +13,7 @@ from tiercluster.calls.failures import Swallowed
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import Unavailable
 from tiercluster.memoize.calls.get_or_set import get_or_set
-from tiercluster.node.store.entries.retention import pinned_for
+from tiercluster.node.store.entries.retention import pin_queue_for
 from tiercluster.operations.operations import GetOp, OnceStoreOp
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, PERSISTENT, tag_ids
@@ -118,4 +118,4 @@ def test_a_counter_that_is_persistent_stays_so(memory: Memory) -> None:
 
 
 def test_a_persistent_manifest_is_pinned() -> None:
-    assert pinned_for(KEY, ENVELOPE | PERSISTENT, bytes((MANIFEST,)))
+    assert pin_queue_for(KEY, ENVELOPE | PERSISTENT, bytes((MANIFEST,)))

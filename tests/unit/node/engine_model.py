@@ -253,16 +253,16 @@ class ShardAgainstHistories(KeyHistories):
     def books_balance(self) -> None:
         store = self.world.shard.store
         hot, packed = store.hot, store.packed
-        entries = [entry for slot in range(SLOTS) for entry in store.directory.entries(slot)]
+        entries = [entry for slot in range(SLOTS) for entry in store.hot_index.entries(slot)]
         assert sum(entry.cost for entry in entries) == hot.size_bytes <= hot.capacity
-        assert len(entries) == store.directory.count
+        assert len(entries) == store.hot_index.count
         lent = MAX_DISK_QUEUE_BYTES if self.world.shard.tiering.was_full else 0
         if COLD not in store.tier_health.writable and store.count(COLD):
             lent = max(lent, LENT_WHILE_OUT_BYTES)
         assert packed.warm.size_bytes <= packed.warm.capacity + lent
         for entry in entries:
             assert packed.index.find(entry.key, slot_of(entry.key)) is None, entry
-        if packed.leaves_to_release or any(mark.cut for mark in store.clears):
+        if packed.leaves_to_release or any(mark.cut for mark in store.tombstones):
             return
         rows = [
             row

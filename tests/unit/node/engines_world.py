@@ -169,7 +169,7 @@ class Cluster:
         for _ in range(times):
             self.now += seconds
             for node in self.nodes.values():
-                node.shard.cold_queue.held_up(seconds)
+                node.shard.cold_queue.extend_timeouts(seconds)
                 fully_synced_version = self.map.version * node.shard.is_fully_synced
                 for other in self.nodes.values():
                     other.shard.sender.contact.pong_received(node.name, self.now)

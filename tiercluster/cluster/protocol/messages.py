@@ -96,7 +96,7 @@ class Pressure:
     BUSY = 2  # a backfill must wait for its disk
     BEHIND = 4  # the answers to writes must wait for its disk
     FULL = 8  # writes must be refused
-    MARKS = 16  # prefix deletes must be refused
+    TOMBSTONES = 16  # prefix deletes must be refused
 
 
 class Status(IntEnum):

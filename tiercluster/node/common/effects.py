@@ -44,10 +44,10 @@ class Origin:
         rid: The request's id.
         deadline: In monotonic seconds; 0 for none.
         client: Set only for writes, whose answers are remembered under this id for retries.
-        under: The map version under which the request was admitted.
-        prior: For the retry of a SET, the id of the first request.
-        done: For the retry of a SET, the versions that earlier attempts have already stored
-            (`Retries.earlier_versions`).
+        admitted_version: The map version under which the request was admitted.
+        first_attempt_rid: For the retry of a SET, the id of the first request.
+        earlier_versions: For the retry of a SET, the versions that earlier attempts have already
+            stored (`Retries.earlier_versions`).
     """
 
     identity: bytes
@@ -56,16 +56,16 @@ class Origin:
     deadline: float = 0.0
     client: bytes | None = None
     keys: Sequence[bytes] = ()
-    under: int = 0
-    prior: int = 0
-    done: Sequence[int] = ()
+    admitted_version: int = 0
+    first_attempt_rid: int = 0
+    earlier_versions: Sequence[int] = ()
     # The write is not idempotent, and an earlier owner of its keys may have applied it.
     is_in_doubt: bool = False
     # The answer has already waited for a disk commit, and does not wait for another.
     has_awaited_ledger: bool = False
-    kept_until: float = 0.0  # of a write: until when it is remembered for its retries
+    remembered_until: float = 0.0  # of a write: until when it is remembered for its retries
     # The result that was not sent, because its disk commit did not finish in time.
-    withheld: Result | None = None
+    withheld_result: Result | None = None
     claims: Sequence[int] = ()  # the ``claims`` field of the request, if it is a `Get`
     sender: Sender = UNBOUND  # of a `Get`
     # The manifests in the answer that are to be replaced by their values, each with its index.

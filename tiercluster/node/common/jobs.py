@@ -36,7 +36,7 @@ class Job:
         """Return whether the next step can follow at once, so that the shard must not sleep."""
         return False
 
-    def held_up(self, seconds: float) -> None:
+    def extend_timeouts(self, seconds: float) -> None:
         """Extend the job's timeouts by a time in which the process did not run."""
 
     def counters(self) -> Counters:
@@ -121,9 +121,9 @@ class Schedule(Job):
     def is_ready(self, now: float) -> bool:
         return any(job.is_ready(now) for job in self._may_be_ready)
 
-    def held_up(self, seconds: float) -> None:
+    def extend_timeouts(self, seconds: float) -> None:
         for scheduled in self._scheduled_jobs:
-            scheduled.job.held_up(seconds)
+            scheduled.job.extend_timeouts(seconds)
 
     def counters(self) -> Counters:
         return tuple(

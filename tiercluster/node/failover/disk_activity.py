@@ -63,7 +63,7 @@ class DiskActivity:
         self.heard_at = now
         self.forget()
 
-    def held_up(self, seconds: float) -> None:
+    def extend_timeouts(self, seconds: float) -> None:
         """Do not count as silence a time in which this process did not run."""
         self.heard_at += seconds
 

@@ -36,7 +36,7 @@ from tiercluster.node.common.tier_index import COLD, HOT, TIER_INDEXES, WARM, Ti
 from tiercluster.node.peers.replication.backfill import OUTAGE_S
 from tiercluster.node.peers.replication.reconciler import Reconciler
 from tiercluster.node.peers.replication.sender import ReplicationSender
-from tiercluster.node.store.background import BackgroundBudget, work_of
+from tiercluster.node.store.background import BackgroundBudget, estimate_work_s
 from tiercluster.node.store.entries.block_writer import BlockWriter
 from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
@@ -137,7 +137,7 @@ class Drains(Job):
         """
         me = self.view.me
         awaits_handover = me is not None and me.is_draining_all_tiers
-        is_stopping = self.view.map.is_stopped or self.store.is_sealed
+        is_stopping = self.view.map.is_stopped or self.store.is_frozen_for_shutdown
         return self.view.is_of_predecessor or awaits_handover or is_stopping
 
     def _begin_drain(self, tier_index: TierIndex, generation: int, now: float) -> None:
@@ -182,7 +182,7 @@ class Drains(Job):
             return WarmEvacuation(self.store, self.block_writer)
         return None
 
-    def held_up(self, seconds: float) -> None:
+    def extend_timeouts(self, seconds: float) -> None:
         """Extend the wait for an unreadable tier by a time in which the shard did not run.
 
         Otherwise a suspended machine could give up the tier's entries as soon as it woke.
@@ -243,15 +243,15 @@ class Drains(Job):
 
         if drain.tier_index == WARM:
             # Blocks leave the warm tier only when the disk answers, so charge for them now.
-            step_bytes = self._throttle.step(now).size_bytes
+            step_bytes = self._throttle.batch_limits(now).size_bytes
             evacuation.step(step_bytes, now)
-            self._throttle.spend(work_of(step_bytes), now)
+            self._throttle.spend(estimate_work_s(step_bytes), now)
         else:
             self._move_from_hot(evacuation, now)
 
     def _move_from_hot(self, evacuation: Evacuation, now: float) -> None:
         """Move as many entries out of the hot tier as the throttle allows, and charge for them."""
-        step_limit = self._throttle.step(now)
+        step_limit = self._throttle.batch_limits(now)
         hot = self.store.hot.policy
         bytes_before = hot.size_bytes
         count_before = hot.count
@@ -262,7 +262,7 @@ class Drains(Job):
 
         moved_bytes = bytes_before - hot.size_bytes
         moved_count = count_before - hot.count
-        self._throttle.spend(work_of(moved_bytes, checks=moved_count), now)
+        self._throttle.spend(estimate_work_s(moved_bytes, checks=moved_count), now)
         self._is_moving = moved_count > 0
 
     def _has_finished_moving(self, drain: _Drain) -> bool:
@@ -441,7 +441,7 @@ class Drains(Job):
         self._entries_in_closed_tiers += self.store.count(tier_index)
         self.store.abandon(tier_index)
         self._tier_health.close(tier_index)
-        self.store.watch_tiers()
+        self.store.note_tier_changes()
         if tier_index == COLD:
             self._close_store(on_closed, now)
         else:
@@ -507,7 +507,7 @@ class Drains(Job):
             if hot_entries.count == 0:
                 return True
             key = hot_entries.keys[hot_entries.victim()]
-            self.store.directory.remove(key, slot_of(key))
+            self.store.hot_index.remove(key, slot_of(key))
 
         return False
 
@@ -542,7 +542,7 @@ class HotEvacuation:
                 break
 
             slot = slot_of(key)
-            entry = self._store.directory.get(key, slot)
+            entry = self._store.hot_index.get(key, slot)
             if not entry:
                 continue  # It has left the hot tier since the snapshot was taken.
 

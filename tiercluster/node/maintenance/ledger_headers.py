@@ -82,5 +82,5 @@ class LedgerHeaders:
         header = Header.of(self._store, self._encoded_snapshot, stamp, keys_in_flight)
 
         # Unless the node is stopping, those changes will soon arrive, and call for a new header.
-        is_provisional = bool(keys_in_flight) and not self._store.is_sealed
+        is_provisional = bool(keys_in_flight) and not self._store.is_frozen_for_shutdown
         return NewHeader(header.encode(), self._ownership.tier_map, is_provisional)

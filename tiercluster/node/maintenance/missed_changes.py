@@ -71,7 +71,7 @@ class MissedChanges(NamedTuple):
         unsaved_count = _count_unsaved(store, owned_slots, now)
 
         # Finish the prefix deletes in progress, so that the saved index includes their effect.
-        for tombstone in store.clears:
+        for tombstone in store.tombstones:
             while tombstone.ledger_cut:
                 ledger_index.release(tombstone.ledger_cut.pop(), now)
 

@@ -235,7 +235,7 @@ class Startup(Job):
         """
         is_disk_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
         has_joined = bool(self.view.incarnation)
-        return is_disk_closed and not has_joined and not self.store.is_sealed
+        return is_disk_closed and not has_joined and not self.store.is_frozen_for_shutdown
 
     @property
     def is_late(self) -> bool:
@@ -308,7 +308,7 @@ class Startup(Job):
         self._opening_deadline = now + OPEN_S + size_bytes / SLOWEST_BYTES_PER_S
         self.outbox.control(ColdAwaited(self._opening_deadline))
 
-    def held_up(self, seconds: float) -> None:
+    def extend_timeouts(self, seconds: float) -> None:
         """Extend the timeout for reading the saved index by the length of a process pause."""
         self._opening_deadline += seconds
 
@@ -511,7 +511,7 @@ class Startup(Job):
         me = self.view.me
         if me is None or not me.incarnation or me.incarnation != ownership.incarnation:
             return
-        if self.view.map.is_stopped or self.store.is_sealed:
+        if self.view.map.is_stopped or self.store.is_frozen_for_shutdown:
             return
 
         is_disk_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
@@ -607,7 +607,7 @@ class Startup(Job):
 
         # If the disk opened late, the store may hold keys already. The saved index cannot be loaded
         # then, because a key must not be both in memory and in that index.
-        can_load_index = tier_health.tiers[COLD].is_usable and self.store.held == 0
+        can_load_index = tier_health.tiers[COLD].is_usable and self.store.entry_count == 0
         if can_load_index and self._can_be_checked(disk):
             return Standing.OUTDATED
 
@@ -924,7 +924,7 @@ class Startup(Job):
         # Hide the entries that may be stale.
         store.set_min_epochs(replica_state.min_epochs, replica_state.epoch)
         if not store.is_disk_readable:
-            store.completeness.lose(store.kept_slots, COLD)
+            store.completeness.mark_incomplete(store.kept_slots, COLD)
         self.receiver.use_min_epochs()
 
         self._resend_changes(unreplicated, new_incarnations)
@@ -1072,7 +1072,7 @@ class Startup(Job):
 
         self._forget_disk()
         self.store.parts.restore(parts)
-        self.store.budget.restored()
+        self.store.budget.cover_adopted_content()
         self._empty_log(now)
 
     def _empty_log(self, now: float) -> None:

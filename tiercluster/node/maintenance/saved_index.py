@@ -147,7 +147,7 @@ class Header(NamedTuple):
         ledger_index = store.ledger_index
         tombstones = [
             (tombstone.selector, bytes(tombstone.slots), tombstone.version)
-            for tombstone in store.clears
+            for tombstone in store.tombstones
         ]
         suspended = {
             slot: (rows.baseline, rows.changed.plain)
@@ -250,7 +250,7 @@ def encode_index(store: EntryStore, header: Header, unreplicated: Unreplicated) 
     """Serialize the index of the entries on disk at a clean stop, for the next process to load."""
     live_leaves = store.packed.index.leaves
     dead_leaves = list(store.packed.leaves_to_release)
-    for tombstone in store.clears:
+    for tombstone in store.tombstones:
         dead_leaves.extend(tombstone.cut)
 
     # The table gives the sizes of the arrays, which follow it as raw bytes.
@@ -427,11 +427,11 @@ def restore(
         store.packed.index.adopt(log.leaves, log.table.shift_s + shift_s)
 
     store.parts.restore(index.parts)
-    store.budget.restored()
+    store.budget.cover_adopted_content()
     for selector, slot_mask, version in index.header.tombstones:
-        store.clears.add(Tombstone(selector, bytearray(slot_mask), version))
+        store.tombstones.add(Tombstone(selector, bytearray(slot_mask), version))
 
     other_slots = [slot for slot in range(SLOTS) if slot not in slots]
     store.forget_packed(other_slots)
-    store.clears.forget_slots(other_slots)
+    store.tombstones.forget_slots(other_slots)
     return True

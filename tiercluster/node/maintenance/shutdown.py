@@ -91,7 +91,7 @@ class Shutdown(Job):
     """Saves a stopping node's entries: moves them from memory to cold, and closes the store.
 
     Attributes:
-        snapshot: The slots that the node stored, and its tier map, when `seal` froze the store.
+        snapshot: The slots that the node stored, and its tier map, when `freeze` froze the store.
         closed: How many entries were saved and lost; None until the store is closed.
     """
 
@@ -119,7 +119,7 @@ class Shutdown(Job):
         self._moved_count = 0
         self._written_count = 0
 
-        # These are recorded by `seal`.
+        # These are recorded by `freeze`.
         self.snapshot = SlotSnapshot(
             map=TierMap(),
             incarnation="",
@@ -142,7 +142,7 @@ class Shutdown(Job):
     def is_over(self) -> bool:
         return self._phase is _OVER
 
-    def seal(
+    def freeze(
         self,
         tier_map: TierMap,
         incarnation: str,
@@ -180,29 +180,29 @@ class Shutdown(Job):
         self._changes_in_flight = changes_in_flight
         self._removed_before_seal = store.removed_counts.total()
 
-        store.seal()
+        store.freeze()
 
     def _incomplete_slots(self) -> frozenset[int]:
         """Return the slots in which this node may be missing entries."""
         completeness = self.store.completeness
         return frozenset(slot for slot in range(SLOTS) if completeness.may_be_missing_entries(slot))
 
-    def unseal(self) -> None:
+    def unfreeze(self) -> None:
         """Unfreeze the store, because the cluster resumes while this process is still running.
 
         `Startup` then resumes from the entries in memory.
         """
-        self.store.unseal()
+        self.store.unfreeze()
         self.startup.in_memory = Sealed(self.snapshot, self._unreplicated)
 
     def begin(self, now: float, grace_s: float) -> None:
-        """Start saving; call `seal` first. Saving ends after ``grace_s`` without progress."""
+        """Start saving; call `freeze` first. Saving ends after ``grace_s`` without progress."""
         if self._phase is _Phase.SERVING:
             self._deadline = now + grace_s
             self._grace_s = grace_s
             self._phase = _Phase.SWEEPING
 
-    def held_up(self, seconds: float) -> None:
+    def extend_timeouts(self, seconds: float) -> None:
         """Extend the deadline by a time in which the shard did not run.
 
         Otherwise a pause of the process would look like a stuck disk, and end the save.
@@ -345,7 +345,7 @@ class Shutdown(Job):
     def _count_entries_to_save(self) -> int:
         """Return how many entries a stop without any loss would save."""
         removed_since_seal = self.store.removed_counts.total() - self._removed_before_seal
-        return self.store.held + removed_since_seal + self.startup.saved_entry_count
+        return self.store.entry_count + removed_since_seal + self.startup.saved_entry_count
 
     def _report_closed(
         self,
@@ -468,7 +468,7 @@ class Shutdown(Job):
         """
         store = self.store
         entries_on_disk = store.log.count + self._committed_rows
-        if store.held > entries_on_disk:
+        if store.entry_count > entries_on_disk:
             # Some entries have not reached the disk, and they could be in any slot.
             incomplete_slots = self.snapshot.slots
         else:

@@ -80,7 +80,7 @@ from tiercluster.node.peers.membership.heartbeats import Heartbeats
 from tiercluster.node.peers.membership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.store.background import work_of
+from tiercluster.node.store.background import estimate_work_s
 from tiercluster.node.store.slot_states import status_of_slot
 
 from . import events
@@ -246,7 +246,7 @@ class ShardCore:
     def _extend_timeouts_after_pause(self, pause_s: float, now: float) -> None:
         """Extend timeouts after a pause of this process, so as not to blame the disk or peers."""
         self._sender.stalled(now)
-        self._jobs.held_up(pause_s - self._longest_normal_gap_s)
+        self._jobs.extend_timeouts(pause_s - self._longest_normal_gap_s)
 
     def _end_turn(self, turn: events.TurnEnded, now: float) -> None:
         """End an iteration of the event loop: run due timers, flush writes, and plan the next."""
@@ -394,7 +394,9 @@ class ShardCore:
                 self._heartbeat_schedule.note_request(now)
             # Background work gives way to clients, so its budget must know how busy they keep us.
             if now >= self._background.waits_until and kind not in _BACKGROUND_KINDS:
-                self._background.note_request(now, work_of(len(request.body), checks=len(keys)))
+                self._background.note_request(
+                    now, estimate_work_s(len(request.body), checks=len(keys))
+                )
                 origin.counted_at = now
             self._requests.serve(origin, request, now, has_room)
         else:
@@ -605,7 +607,7 @@ class ShardCore:
     def _stop(self, grace_s: float, now: float) -> None:
         """Stop serving, begin to save the entries, and tell the peers."""
         self._heartbeats.leave()
-        self.engine.seal()
+        self.engine.freeze()
         self._update_gate()
         self.engine.begin_stop(now, grace_s)
         self._heartbeats.ping_all(now, self._is_fully_synced(now))
@@ -615,7 +617,7 @@ class ShardCore:
     def _update_gate(self) -> None:
         """Start or stop admitting data requests, according to whether this node may serve."""
         has_joined = self._heartbeats.may_grant and bool(self._ownership.incarnation)
-        is_stopping = self.engine.store.is_sealed or self.view.map.is_stopped
+        is_stopping = self.engine.store.is_frozen_for_shutdown or self.view.map.is_stopped
         self._gate.open = has_joined and not is_stopping and not self._heartbeats.is_control_hung
 
     def _is_fully_synced(self, now: float) -> bool:
@@ -663,7 +665,9 @@ class ShardCore:
         if self._heartbeats.is_control_hung:
             return "its control thread hangs"
         if not self._gate.open:
-            return "stopping" if self.engine.store.is_sealed else self._why_not_joined()
+            return (
+                "stopping" if self.engine.store.is_frozen_for_shutdown else self._why_not_joined()
+            )
 
         me = self.view.me
         if me is not None and not me.serves:
@@ -732,7 +736,7 @@ class ShardCore:
         self._heartbeats.report(report, has_suspended=has_suspended)
 
         # Only the control worker needs these two fields.
-        if engine.store.is_sealed:
+        if engine.store.is_frozen_for_shutdown:
             report = replace(report, complete_version=engine.shutdown.snapshot.complete_version)
         losses_by_cause = engine.store.missing.lost
         if losses_by_cause:

@@ -457,7 +457,7 @@ class ShardEngine:
     @property
     def is_fully_synced(self) -> bool:
         """Whether this node has all entries of its slots, and no drain may soon drop any."""
-        self.store.watch_tiers()
+        self.store.note_tier_changes()
         return self.replica_state.is_fully_synced and not self.drains.may_drop_entries
 
     # --- events -----------------------------------------------------------------------------------
@@ -472,7 +472,9 @@ class ShardEngine:
         map_version = request.map_version
         match fields:
             case Replicate():
-                return self.receiver.replicate(request, origin, now, self.store.is_sealed)
+                return self.receiver.replicate(
+                    request, origin, now, self.store.is_frozen_for_shutdown
+                )
             case ReplicaGet():
                 return self._replica_answers.get(fields, map_version, origin, now)
             case ReplicaKeys():
@@ -561,13 +563,13 @@ class ShardEngine:
             return True
         return self.sender.is_busy and self.view.is_spreading(now)
 
-    def seal(self) -> None:
+    def freeze(self) -> None:
         """Freeze the store for a stop: accept no more changes, and keep all entries for later."""
-        if self.store.is_sealed:
+        if self.store.is_frozen_for_shutdown:
             return
 
-        unsettled_changes = self.peering.seal()
-        self.shutdown.seal(
+        unsettled_changes = self.peering.freeze()
+        self.shutdown.freeze(
             tier_map=self.view.map,
             incarnation=self.replica_state.incarnation,
             unreplicated=self.sender.unreplicated(),
@@ -580,7 +582,7 @@ class ShardEngine:
 
         No requests may follow. See `StopServing`.
         """
-        self.seal()
+        self.freeze()
         self.reconciler.share_reads(now)
         self._second_chance.stop()
         self._routine_probes.stop()
@@ -653,14 +655,14 @@ class ShardEngine:
         if self.jobs.is_busy:
             return -inf
         if self.ledger_writer.is_busy:
-            return self.ledger_writer.rests_until
+            return self.ledger_writer.collects_until
         return inf
 
     # --- figures ----------------------------------------------------------------------------------
 
     def stats(self, now: float) -> ShardStats:
         """Return the figures of all tiers and jobs, for the node's status and its metrics."""
-        self.store.watch_tiers()
+        self.store.note_tier_changes()
 
         tier_stats = tuple(self._tier_stats(tier_index, now) for tier_index in (HOT, WARM, COLD))
         counters = (

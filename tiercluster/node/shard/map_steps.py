@@ -82,8 +82,8 @@ class MapSteps:
         return (
             # These two come before the view advances, because freezing the store records the slots
             # of the old map. Many later steps ask whether the store is frozen.
-            self.unseal_if_resumed,
-            self.seal_if_stopping,
+            self.unfreeze_if_resumed,
+            self.freeze_if_stopping,
             # Effects are carried out in order, so links to new members precede messages to them.
             self.link_peers,
             # All later steps read the new map from the view.
@@ -150,22 +150,28 @@ class MapSteps:
         The saved entries stay valid only while no other node serves their slots. No other node can
         do so until this node has applied a newer map, or has been voted out.
         """
-        stays_sealed = self.engine.store.is_sealed and not self._should_unseal(change)
+        stays_frozen = self.engine.store.is_frozen_for_shutdown and not self._should_unfreeze(
+            change
+        )
         me = change.new.member(self.engine.view.node)
         is_meant_to_serve = me is not None and me.serves and not change.new.is_stopped
-        return stays_sealed and is_meant_to_serve
+        return stays_frozen and is_meant_to_serve
 
-    def _should_unseal(self, change: MapChange) -> bool:
+    def _should_unfreeze(self, change: MapChange) -> bool:
         """Return whether a stopped cluster resumes before this node has begun to shut down."""
         is_resumed = change.old.is_stopped and not change.new.is_stopped
-        return is_resumed and self.engine.store.is_sealed and not self.engine.shutdown.is_begun
+        return (
+            is_resumed
+            and self.engine.store.is_frozen_for_shutdown
+            and not self.engine.shutdown.is_begun
+        )
 
-    def unseal_if_resumed(self, change: MapChange) -> None:
+    def unfreeze_if_resumed(self, change: MapChange) -> None:
         """Let the store accept changes again if the cluster resumes while this process runs."""
-        if self._should_unseal(change):
-            self.engine.shutdown.unseal()
+        if self._should_unfreeze(change):
+            self.engine.shutdown.unfreeze()
 
-    def seal_if_stopping(self, change: MapChange) -> None:
+    def freeze_if_stopping(self, change: MapChange) -> None:
         """Freeze the store if the map takes this node's slots away because the node is stopping.
 
         The entries are then saved for the node's next process, instead of being hidden like those
@@ -190,7 +196,7 @@ class MapSteps:
         stops_with_cluster = change.new.is_stopped and (me.stopping or is_disk_awaited)
 
         if has_handed_over or is_out_during_handover or stops_with_cluster:
-            self.engine.seal()
+            self.engine.freeze()
 
     # --- the view and the tiers -------------------------------------------------------------------
 
@@ -231,13 +237,13 @@ class MapSteps:
         # After the voters were replaced by force, a version may stand for another value than the
         # one on the disk. So the entries are kept only if the cluster's history is the same.
         history = change.new.cluster_id, change.new.recovery
-        if history == self._history_at_last_join and not self.engine.store.is_sealed:
+        if history == self._history_at_last_join and not self.engine.store.is_frozen_for_shutdown:
             self.engine.store.keep_disk()
         self._history_at_last_join = history
 
     def note_tier_outages(self, change: MapChange) -> None:
         """Work out which slots lack entries, now that tiers may have failed or returned."""
-        self.engine.store.watch_tiers()
+        self.engine.store.note_tier_changes()
 
     def update_second_copies(self, change: MapChange) -> None:
         """Work out where this node keeps extra copies, and then plan their eviction anew."""
@@ -275,7 +281,7 @@ class MapSteps:
     def update_holders(self, change: MapChange) -> None:
         """Work out each slot's owner and replicas, and in which slots this node may miss writes."""
         replica_state = self.engine.replica_state
-        holds_no_slots = self.engine.store.is_sealed or change.new.is_stopped
+        holds_no_slots = self.engine.store.is_frozen_for_shutdown or change.new.is_stopped
         tier_map = TierMap() if holds_no_slots else change.new
 
         change.has_new_holders = replica_state.use_map(tier_map)

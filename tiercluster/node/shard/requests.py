@@ -155,7 +155,7 @@ class Requests:
             if not origin.deadline:
                 origin.deadline = now + MAX_CALL_S
             # The write's id is remembered for as long as a retry may arrive.
-            origin.kept_until = origin.deadline
+            origin.remembered_until = origin.deadline
 
             if request.slow or request.retry:
                 prepared_write = self._prepare_slow_or_retried_write(origin, request, now)
@@ -194,7 +194,7 @@ class Requests:
             The write with its complete body, or None if it has been refused.
         """
         if write.slow:
-            origin.kept_until += write.slow.kept_ms / 1000
+            origin.remembered_until += write.slow.kept_ms / 1000
             complete_write = self._with_kept_body(write, write.slow)
             if complete_write is None:
                 text = "the value of the refused request is no longer kept"
@@ -206,7 +206,7 @@ class Requests:
         # 1. An attempt of an INCR is applied, and then forgotten.
         # 2. Its retry is refused, which tells the client that nothing was applied.
         # 3. The client sends the write again under a new id, and it counts twice.
-        if write.retry and self.retries.may_have_forgotten(write, origin.kept_until):
+        if write.retry and self.retries.may_have_forgotten(write, origin.remembered_until):
             self._refuse(
                 origin,
                 write,
@@ -265,7 +265,7 @@ class Requests:
             # Hot path: this is `_remember_write` without an answer, written out to save a call.
             application = request.sender.application
             self.retries.answers.begin(
-                request.client, request.rid, origin.kept_until, now, None, application
+                request.client, request.rid, origin.remembered_until, now, None, application
             )
             origin.client = request.client
 
@@ -296,8 +296,8 @@ class Requests:
             return
 
         # The answer must cover all keys, so it will need the versions of the earlier attempts.
-        origin.prior = request.prior
-        origin.done = earlier_versions
+        origin.first_attempt_rid = request.prior
+        origin.earlier_versions = earlier_versions
 
         remainder = without_stored_keys(request, earlier_versions)
         self._apply(origin, remainder, slots_of(keys_of(remainder)), now)
@@ -329,7 +329,7 @@ class Requests:
         self.retries.answers.begin(
             client=write.client,
             rid=write.rid,
-            deadline=origin.kept_until,
+            deadline=origin.remembered_until,
             now=now,
             answer=answer,
             application=write.sender.application,
@@ -382,8 +382,10 @@ class Requests:
             return
 
         status, fields, body = answer
-        if origin.done:  # a retried SET, of which earlier attempts may have stored some keys
-            fields = with_earlier_versions(fields, origin.done)
+        if (
+            origin.earlier_versions
+        ):  # a retried SET, of which earlier attempts may have stored some keys
+            fields = with_earlier_versions(fields, origin.earlier_versions)
 
         # Reads wait for the replicas too. Otherwise:
         # 1. A client reads a value that no replica has yet.
@@ -407,7 +409,7 @@ class Requests:
         claim_versions = []
         for key, token, size in zip(origin.keys, origin.claims, values.sizes, strict=True):
             if token and size == MISS:
-                claim_versions.append(self._claim(key, token, origin.under, now))
+                claim_versions.append(self._claim(key, token, origin.admitted_version, now))
             else:
                 claim_versions.append(0)  # on the wire, 0 means that the key was not claimed
 
@@ -464,7 +466,7 @@ class Requests:
         map_version = self._view.version
 
         request = Request.plain(kind, rid, NO_CLIENT, own_request.fields, map_version)
-        origin = Origin(_ITSELF, rid, kind, keys=keys_of(request), under=map_version)
+        origin = Origin(_ITSELF, rid, kind, keys=keys_of(request), admitted_version=map_version)
         self.serve(origin, request, now)
 
         # The core has already flushed this step's disk reads, and this request may have added some.
@@ -475,15 +477,17 @@ class Requests:
         origin = late_answer.origin
 
         # The write was applied, but its result is withheld because the disk did not commit in time.
-        if origin.withheld is not None:
-            withheld_result = with_earlier_versions(origin.withheld, origin.done)
+        if origin.withheld_result is not None:
+            withheld_result = with_earlier_versions(origin.withheld_result, origin.earlier_versions)
             self._remember_unacknowledged_set(origin, withheld_result, now)
 
         # The keys may have moved to another owner while the request was waiting. That owner may
         # never have received the write, so acknowledging it could let the client read an older
         # value.
         if late_answer.status is Status.OK and self._has_moved(origin):
-            self._refuse_moved(origin, with_earlier_versions(late_answer.fields, origin.done), now)
+            self._refuse_moved(
+                origin, with_earlier_versions(late_answer.fields, origin.earlier_versions), now
+            )
             return
 
         answer = late_answer.status, late_answer.fields, late_answer.body
@@ -495,7 +499,7 @@ class Requests:
         The new owner may not have the value that the answer would confirm or return. The result is
         False if there were no replicas during the wait, as the new owner then starts empty.
         """
-        admitted_in_version = origin.under
+        admitted_in_version = origin.admitted_version
         if admitted_in_version > self._view.last_replicated:
             return False
 
@@ -513,11 +517,11 @@ class Requests:
         if not origin.client or not isinstance(result, Stored):
             return
 
-        first_attempt_rid = origin.prior or origin.rid
+        first_attempt_rid = origin.first_attempt_rid or origin.rid
         stored = SetKeys(
             client=origin.client,
             rid=first_attempt_rid,
-            left_s=origin.kept_until - now,
+            left_s=origin.remembered_until - now,
             keys=origin.keys,
             versions=result.versions,
         )

@@ -12,8 +12,8 @@ cost. Each kind of work has a `Throttle`, and the throttles that are in use get 
 (docs/design/replication.md#the-background-budget):
 
     if throttle.allows(now):
-        ...  # do as much as `throttle.step(now)` says
-        throttle.spend(work_of(size_bytes, entries), now)
+        ...  # do as much as `throttle.batch_limits(now)` says
+        throttle.spend(estimate_work_s(size_bytes, entries), now)
 
 A pure core. Times are monotonic seconds.
 """
@@ -49,7 +49,9 @@ MAX_REST_S = 10.0
 COPY_RATE_WINDOW_S = 5.0  # over which the rate of copying is averaged
 
 
-def work_of(size_bytes: int = 0, entries: int = 0, part_bytes: int = 0, checks: int = 0) -> float:
+def estimate_work_s(
+    size_bytes: int = 0, entries: int = 0, part_bytes: int = 0, checks: int = 0
+) -> float:
     """Estimate the seconds that a batch of background work takes.
 
     Args:
@@ -62,18 +64,20 @@ def work_of(size_bytes: int = 0, entries: int = 0, part_bytes: int = 0, checks: 
     return moving_s + entries / ENTRIES_PER_S + checks / CHECKS_PER_S
 
 
-class Step(NamedTuple):
+class BatchLimits(NamedTuple):
     """The limits for one batch of background work, which ends when it reaches either of them."""
 
     entries: int
     size_bytes: int
 
 
-def step_of(*, is_small: bool) -> Step:
+def batch_limits_of(*, is_small: bool) -> BatchLimits:
     """Return the limits for one batch of background work. Small batches delay clients less."""
     if is_small:
-        return Step(min(SMALL_STEP_ENTRIES, PORTION_ENTRIES), min(SMALL_STEP_BYTES, PORTION_BYTES))
-    return Step(PORTION_ENTRIES, PORTION_BYTES)
+        return BatchLimits(
+            min(SMALL_STEP_ENTRIES, PORTION_ENTRIES), min(SMALL_STEP_BYTES, PORTION_BYTES)
+        )
+    return BatchLimits(PORTION_ENTRIES, PORTION_BYTES)
 
 
 class BackgroundBudget:
@@ -145,7 +149,7 @@ class BackgroundBudget:
         pause_ratio = max_pause_ratio * relative_load**2
         return 1 / (1 + pause_ratio)
 
-    def rest_s(self, throttle: Throttle, work_s: float, now: float) -> float:
+    def pause_s(self, throttle: Throttle, work_s: float, now: float) -> float:
         """Return how long a kind of background work must pause after working for ``work_s``."""
         other_active_throttles = sum(
             [other.use(now) for other in self._throttles if other is not throttle]
@@ -175,30 +179,30 @@ class Throttle:
         """Return whether the pause is over, so that the next batch of background work may begin."""
         return now >= self.next_batch_at
 
-    def step(self, now: float) -> Step:
+    def batch_limits(self, now: float) -> BatchLimits:
         """Return the limits for the next batch of work; they are lower if clients are active."""
         if not self._budget.has_clients(now):
-            return step_of(is_small=False)
+            return batch_limits_of(is_small=False)
 
         # Each batch waits for a disk, a peer and a tick. With the smallest batches of small values,
         # those waits would use up the share. So the number of entries grows with the share.
-        small_step = step_of(is_small=True)
+        small_step = batch_limits_of(is_small=True)
         entries = round(small_step.entries * self._budget.share(now) / MIN_SHARE)
         return small_step._replace(entries=min(entries, PORTION_ENTRIES))
 
-    def rest_s(self, work_s: float, now: float) -> float:
+    def pause_s(self, work_s: float, now: float) -> float:
         """Return the seconds to pause after ``work_s`` seconds of work, at the current load."""
-        return self._budget.rest_s(self, work_s, now)
+        return self._budget.pause_s(self, work_s, now)
 
     def spend(self, work_s: float, now: float) -> float:
-        """Charge a batch of work (see `work_of`), and return the time at which the next may begin.
+        """Charge a batch of work, and return the time at which the next may begin.
 
         Several workers of one throttle take turns if each waits for that time, instead of `allows`.
         """
-        rest_s = self.rest_s(work_s, now)
-        self._resting.add(rest_s, now)
+        pause_s = self.pause_s(work_s, now)
+        self._resting.add(pause_s, now)
         self.next_batch_at = min(
-            max(self.next_batch_at, now - MAX_CATCH_UP_S) + rest_s, now + MAX_REST_S
+            max(self.next_batch_at, now - MAX_CATCH_UP_S) + pause_s, now + MAX_REST_S
         )
         return self.next_batch_at
 
@@ -211,6 +215,6 @@ class Throttle:
         return max(rest_ms, 1) if self._budget.has_clients(now) else 0
 
 
-def end_of_rest(rest_ms: int, now: float) -> float:
+def end_of_pause(rest_ms: int, now: float) -> float:
     """Return the time at which a pause requested by a peer (`Throttle.spend_for_peer`) ends."""
     return now + min((rest_ms - 1) / 1000, MAX_REST_S)

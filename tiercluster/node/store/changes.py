@@ -48,8 +48,8 @@ def idempotency_key_of(origin: Origin, now: float) -> bytes:
         return NO_IDEMPOTENCY_KEY
 
     # The flags go into the high bits of the request id.
-    if origin.prior:  # a retry of a SET
-        flagged_id = origin.prior | _PER_KEY_FLAG
+    if origin.first_attempt_rid:  # a retry of a SET
+        flagged_id = origin.first_attempt_rid | _PER_KEY_FLAG
     elif len(origin.keys) == 1:
         flagged_id = origin.rid | _INCR_FLAG if origin.kind is _INCR else origin.rid
     elif len(origin.keys) > 1 and origin.kind is Kind.STORE:
@@ -57,7 +57,7 @@ def idempotency_key_of(origin: Origin, now: float) -> bytes:
     else:
         return NO_IDEMPOTENCY_KEY
 
-    remaining_ms = min(max(int((origin.kept_until - now) * 1000), 0), MAX_MS)
+    remaining_ms = min(max(int((origin.remembered_until - now) * 1000), 0), MAX_MS)
     return _IDEMPOTENCY_KEY.pack(origin.client, flagged_id, remaining_ms)
 
 

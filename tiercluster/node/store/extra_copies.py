@@ -3,7 +3,8 @@
 A copy is *extra* if this node has it in place of a node or a disk that is away, while one of the
 slot's usual holders has it too (`SecondCopies.extra_slots`). Such copies only borrow space:
 
-- They are accepted while `DiskBudget.extra_room` is at least twice `DiskBudget.margin_bytes`.
+- They are accepted while `DiskBudget.room_for_extra_copies` is at least twice
+  `DiskBudget.margin_bytes`.
 - They are evicted once it is less than one margin. The other holders then count them as missing.
 
 So each disk keeps as much of its own slots as it would have kept without the fault, and the node
@@ -19,7 +20,7 @@ from functools import cache
 from tiercluster.cluster.large.placement import slot_of_part
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.batches import MANIFEST_BIT
-from tiercluster.node.store.ledger.worths import band_in, bytes_in
+from tiercluster.node.store.ledger.worths import band_of_worth, bytes_of_worth
 from tiercluster.node.store.parts.part_table import disk_bytes_of
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.operations.parts import Part
@@ -66,7 +67,7 @@ class ExtraCopies:
 
         Parts are removed at once, and rows by the next commit.
         """
-        if not self._slots_to_search or self._store.is_sealed:
+        if not self._slots_to_search or self._store.is_frozen_for_shutdown:
             return
         self._remove_extra_parts(needed_bytes)
         if self._store.ledger_index.is_open:
@@ -83,12 +84,14 @@ class ExtraCopies:
 
         # The rows that were already chosen will free their space with the next commit.
         chosen_worths = [ledger.worths.get(row_id) for row_id in ledger.rows_to_evict_first]
-        chosen_bytes = sum(bytes_in(worth) for worth in chosen_worths if worth)
-        wanted_bytes = needed_bytes + (budget.margin_bytes - budget.room_of_rows(chosen_bytes))
+        chosen_bytes = sum(bytes_of_worth(worth) for worth in chosen_worths if worth)
+        wanted_bytes = needed_bytes + (
+            budget.margin_bytes - budget.disk_bytes_of_rows(chosen_bytes)
+        )
 
         @cache
         def bytes_to_free(band: int) -> int:
-            return wanted_bytes - budget.extra_room(band)
+            return wanted_bytes - budget.room_for_extra_copies(band)
 
         return bytes_to_free
 
@@ -107,7 +110,7 @@ class ExtraCopies:
             held_part = next(iter(table.extra_copies))
             table.extra_copies.move_to_end(held_part)
 
-            is_replicated = held_part.is_stored and not held_part.lacks_copies
+            is_replicated = held_part.is_stored and not held_part.is_under_replicated
             is_space_needed = freed_bytes < bytes_to_free(table.values[held_part.part.id].band)
             if is_replicated and is_space_needed and self.includes(held_part.part):
                 victims.append(held_part)
@@ -140,11 +143,15 @@ class ExtraCopies:
                 is_unwritten = row_id in ledger.pending
                 is_exempt = is_manifest or is_unwritten or row_id in ledger.rows_to_evict_first
                 is_commit_full = len(ledger.rows_to_evict_first) >= MAX_ROWS_PER_COMMIT
-                if is_exempt or is_commit_full or freed_bytes >= bytes_to_free(band_in(worth)):
+                if (
+                    is_exempt
+                    or is_commit_full
+                    or freed_bytes >= bytes_to_free(band_of_worth(worth))
+                ):
                     skipped_rows += 1
                     continue
 
                 ledger.rows_to_evict_first[row_id] = ledger.commit
-                freed_bytes += self._store.budget.room_of_rows(bytes_in(worth))
+                freed_bytes += self._store.budget.disk_bytes_of_rows(bytes_of_worth(worth))
                 # Mark the slot now, as a read can find the row gone before the commit is reported.
                 self._store.completeness.note_partly_stored((slot,))

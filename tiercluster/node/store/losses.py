@@ -23,7 +23,7 @@ from tiercluster.cluster.protocol.routing import ring_of
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.tasks import Steps, Task
-from tiercluster.node.store.background import Throttle, work_of
+from tiercluster.node.store.background import Throttle, estimate_work_s
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.parts.collector import Entry
 from tiercluster.node.store.parts.files import PartFiles
@@ -101,7 +101,9 @@ class Losses(Job):
     @property
     def _is_running(self) -> bool:
         view = self.view
-        return bool(view.incarnation) and not (view.map.is_stopped or self.store.is_sealed)
+        return bool(view.incarnation) and not (
+            view.map.is_stopped or self.store.is_frozen_for_shutdown
+        )
 
     @property
     def _is_drained(self) -> bool:
@@ -153,7 +155,7 @@ class Losses(Job):
                 break
             page = items[start : start + PAGE]
             unreachable |= yield from check_page(page)
-            yield from self._pause_after_work(work_of(entries=len(page)))
+            yield from self._pause_after_work(estimate_work_s(entries=len(page)))
         return len(unreachable)
 
     # --- slots ------------------------------------------------------------------------------------
@@ -232,11 +234,11 @@ class Losses(Job):
             if counts_by_cause and self._is_anybody_away:
                 unreachable_count += counts_by_cause.total()
             else:
-                missing.lose_rows(slot, counts_by_cause)
+                missing.count_lost_rows(slot, counts_by_cause)
 
             rows_since_pause += examined_rows
             if rows_since_pause >= ROWS_PER_TURN:
-                yield from self._pause_after_work(work_of(checks=rows_since_pause))
+                yield from self._pause_after_work(estimate_work_s(checks=rows_since_pause))
                 rows_since_pause = 0
         return unreachable_count
 
@@ -267,7 +269,7 @@ class Losses(Job):
         for key, entry in entries.items():
             expires = expiries_by_key.pop(key)
             if entry is None and expires > self._task.now:
-                self._missing.lose(Loss.EVICTED)
+                self._missing.count_loss(Loss.EVICTED)
         return set(keys).difference(entries)
 
     # --- parts ------------------------------------------------------------------------------------
@@ -319,14 +321,14 @@ class Losses(Job):
 
         manifest = manifest_in(entry.value, entry.flags) if entry else None
         was_replaced_or_deleted = manifest is None or manifest.id != part.id
-        return was_replaced_or_deleted or self.store.parts.has_ended(part.id)
+        return was_replaced_or_deleted or self.store.parts.is_dead(part.id)
 
     def _record_lost_value(self, value_id: bytes, cause: Loss) -> None:
         """Count a large value as lost, at most once in a pass, and have its parts removed."""
         if value_id not in self._lost_ids:
             self._lost_ids.add(value_id)
-            self._missing.lose(cause)
-            self.parts.collector.end(value_id, "large_values_lost")
+            self._missing.count_loss(cause)
+            self.parts.collector.mark_dead(value_id, "large_values_lost")
 
 
 def _absent_holders(tier_map: TierMap, slots: Iterable[int]) -> Iterator[set[str]]:

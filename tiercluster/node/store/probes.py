@@ -319,7 +319,7 @@ class RoutineProbes(Job):
             )
             if tier_index == COLD and strategy is Strategy.REALLOCATE:
                 # Usually the next write shrinks the log, but an idle node may never have one.
-                trim(self.store, self.cold_queue, self.store.budget.log_room, now)
+                trim(self.store, self.cold_queue, self.store.budget.log_limit_bytes, now)
 
         is_read_only = self._tier_health.tiers[tier_index].is_read_only
         is_expected = is_read_only and failure.kind is FailureKind.READ_ONLY

@@ -74,7 +74,7 @@ class Reclaimer(Job):
         """Start or continue a round of cleanup, or give it up if no client is asking any more."""
         if not self.is_busy:
             return
-        if now > self._asked_at + ABANDONED_S or self.store.is_sealed:
+        if now > self._asked_at + ABANDONED_S or self.store.is_frozen_for_shutdown:
             self._give_up()
         elif self._task.is_idle:
             self._last_begun_round += 1
@@ -93,8 +93,10 @@ class Reclaimer(Job):
         wait_until = self._task.until
 
         # Wait until the current prefix deletes have been carried out.
-        tombstones = set(store.clears)
-        yield from wait_until(lambda: not store.is_loading and tombstones.isdisjoint(store.clears))
+        tombstones = set(store.tombstones)
+        yield from wait_until(
+            lambda: not store.is_loading and tombstones.isdisjoint(store.tombstones)
+        )
 
         # Delete the files of dead large values.
         yield from self.parts.collector.check_all()

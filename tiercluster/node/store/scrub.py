@@ -37,7 +37,7 @@ from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.tasks import Done, Steps, Task
 from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.common.wall_clock import WallClock
-from tiercluster.node.store.background import Throttle, step_of, work_of
+from tiercluster.node.store.background import Throttle, batch_limits_of, estimate_work_s
 from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.parts.files import DIRECTORY_TIMEOUT_S, PartFiles
@@ -49,8 +49,8 @@ PAGE_PARTS = 512  # that the shard handles in one turn
 PAGE_S = 1.0  # between two pages of the light scrub, and after a command that has failed
 
 DAY_S = 86_400.0
-FIRST_LAP_S = 60.0  # after the start of the process
-LAP_S = 3 * DAY_S  # for a large disk
+FIRST_PASS_S = 60.0  # after the start of the process
+PASS_S = 3 * DAY_S  # for a large disk
 MIN_BYTES_PER_S = 2**20  # a small disk is done sooner, and has one pass a day
 # The period in which a new process's starting slot cycles through all slots; not whole days.
 ROTATION_S = 6.5 * DAY_S
@@ -147,7 +147,7 @@ class LightScrub(_Scrub):
     def _check_files(self, page: list[HeldPart]) -> Steps[None]:
         """Have the cold process check these parts, and drop those with a missing or short file."""
         stored_parts = [held_part for held_part in page if held_part.is_stored]
-        self._throttle.spend(work_of(checks=len(stored_parts)), self._task.now)
+        self._throttle.spend(estimate_work_s(checks=len(stored_parts)), self._task.now)
 
         encoded_parts = cbor2.dumps([held_part.part.pack() for held_part in stored_parts])
         outcome = yield from self._run_command(partial(ColdCheckParts, parts=encoded_parts))
@@ -178,7 +178,7 @@ class DeepScrub(_Scrub):
         self._wall = wall
         self._is_trusted = is_trusted
         self._tier = store.tier_health.tiers[COLD]
-        self._next_pass_at = now + FIRST_LAP_S
+        self._next_pass_at = now + FIRST_PASS_S
         self._first_slot: int | None = None
         self._damaged_count = 0  # the copies that were found damaged, as of the last tick
         self._hurry_until_read_bytes = 0
@@ -237,7 +237,7 @@ class DeepScrub(_Scrub):
         """Count a read, and delay the next to keep to the scrub's pace and the node's budget."""
         ranking = self._store.budget.ranking
         total_bytes = ranking.rows.total + ranking.parts.total  # uncompressed, like `size_bytes`
-        bytes_per_s = max(total_bytes / LAP_S, MIN_BYTES_PER_S)
+        bytes_per_s = max(total_bytes / PASS_S, MIN_BYTES_PER_S)
 
         # Ticks are coarse, so a read that began late may make up for that, by at most PAGE_S.
         now = self._task.now
@@ -272,7 +272,7 @@ class DeepScrub(_Scrub):
             end = min(start + chunk_bytes, part.size_bytes)
             command = partial(ColdMovePart, part=part.pack(), start=start, end=end, is_scrub=True)
             outcome = yield from self._run_command(command)
-            self._count_read(end - start, work_of(entries=1, part_bytes=end - start))
+            self._count_read(end - start, estimate_work_s(entries=1, part_bytes=end - start))
 
             is_damaged = isinstance(outcome, Failure) and outcome.kind is FailureKind.CORRUPT
             if is_damaged and self._may_read:
@@ -299,7 +299,7 @@ class DeepScrub(_Scrub):
 
             size_bytes = sum(len(block) for block in outcome.blocks if block)
             counted_bytes = 0 if only_metadata else size_bytes
-            self._count_read(counted_bytes, work_of(size_bytes, len(page)))
+            self._count_read(counted_bytes, estimate_work_s(size_bytes, len(page)))
 
             if outcome.damaged:
                 self._tier.request_probe()
@@ -320,7 +320,9 @@ class DeepScrub(_Scrub):
             The rows, by the block number under which each is read; and the key hashes after them.
         """
         ledger = self._store.ledger_index
-        limits = step_of(is_small=True)  # keep it small, as the reads of clients queue behind it
+        limits = batch_limits_of(
+            is_small=True
+        )  # keep it small, as the reads of clients queue behind it
         page: dict[int, _Row] = {}
         page_bytes = 0
 

@@ -46,7 +46,9 @@ class SecondCopies:
         self._view = view
         self._away_since: dict[str, float] = {}
         self._moving_slots: set[int] = set()  # the slots whose holders are all about to change
-        self.parked_slots: set[int] = set()  # of nodes that are stopping with their disks
+        self.slots_of_stopping_nodes: set[int] = (
+            set()
+        )  # of nodes that are stopping with their disks
         self.extra_slots: set[int] = set()  # the slots in which copies on this node are extra
         self._slots_to_hand_back: set[tuple[str, int]] = set()
         self._ring = Ring(())
@@ -72,7 +74,7 @@ class SecondCopies:
         self._ring = ring_of(tier_map)
         self._slots_filling_first = _find_slots_filling_first(tier_map)
         self.extra_slots = self._find_extra_slots()  # uses the two results above
-        self.parked_slots = _find_slots_of_stopping_nodes(tier_map)
+        self.slots_of_stopping_nodes = _find_slots_of_stopping_nodes(tier_map)
         self._slots_to_hand_back = _find_slots_to_hand_back(tier_map)
         self._moving_slots = self._find_moving_slots()
 
@@ -166,7 +168,9 @@ class SecondCopies:
         usual_limit = self._usually_evicts(node, slot, now)
 
         # A value that a returning node will bring back must not evict a valuable one.
-        will_come_back = slot in self.parked_slots or (node, slot) in self._slots_to_hand_back
+        will_come_back = (
+            slot in self.slots_of_stopping_nodes or (node, slot) in self._slots_to_hand_back
+        )
         if will_come_back and not is_volatile:
             return min(usual_limit, Evicts.CHEAP)
         return usual_limit

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from statistics import fmean
 
 from tiercluster.node.store.entries.entry_store import EntryStore
-from tiercluster.node.store.tables.packed_index import SIZES, Leaf
+from tiercluster.node.store.tables.packed_index import BYTES_BY_SIZE_CLASS, Leaf
 from tiercluster.node.store.tiers.entry import OVERHEAD_BYTES
 
 SAMPLED_SLOTS = 128
@@ -40,7 +40,7 @@ def _bytes_only_in_hot(store: EntryStore, slots: Sequence[int]) -> float:
     """
     entry_count = 0
     for slot in slots:
-        keys = store.directory.positions[slot]
+        keys = store.hot_index.positions[slot]
         if not keys:
             continue
         first_key = next(iter(keys))
@@ -56,7 +56,9 @@ def _bytes_in_leaves(leaves: Sequence[Leaf]) -> float:
     """Estimate the bytes of the entries in these leaves of an index, from a sample of them."""
     entry_count = sum([len(leaf.sizes) for leaf in leaves])
     stride = entry_count // SAMPLED_ENTRIES + 1
-    sampled_sizes = [SIZES[size_class] for leaf in leaves for size_class in leaf.sizes[::stride]]
+    sampled_sizes = [
+        BYTES_BY_SIZE_CLASS[size_class] for leaf in leaves for size_class in leaf.sizes[::stride]
+    ]
     if not sampled_sizes:
         return 0.0
     return entry_count * fmean(sampled_sizes)

@@ -15,17 +15,17 @@ from tiercluster.cluster.protocol.routing import slot_of, slots_of
 from tiercluster.node.common.tier_index import COLD, HOT, WARM
 from tiercluster.node.store.entries.accounts import (
     ENTRY_BYTES,
+    PROTECTED_SHARE,
     SLACK_DIVISOR,
-    SPARED_SHARE,
     Account,
 )
 from tiercluster.node.store.entries.entry_store import EntryStore
-from tiercluster.node.store.entries.retention import pinned_for
+from tiercluster.node.store.entries.retention import pin_queue_for
 from tiercluster.node.store.ledger.batches import ROW_BITS, ROW_MASK
 from tiercluster.node.store.ledger.ledger_table import address_of
-from tiercluster.node.store.ledger.worths import band_in
-from tiercluster.node.store.tables.key_hashes import SHARED
-from tiercluster.node.store.tables.packed_index import SIZES, Leaf, PackedIndex
+from tiercluster.node.store.ledger.worths import band_of_worth
+from tiercluster.node.store.tables.key_hashes import SHARED_PREFIXES
+from tiercluster.node.store.tables.packed_index import BYTES_BY_SIZE_CLASS, Leaf, PackedIndex
 from tiercluster.operations.ranking import BANDS_AN_OCTAVE, is_valuable
 from tiercluster.values.keys import Space, scope_prefix
 from tiercluster.values.serialization import PERSISTENT
@@ -39,7 +39,7 @@ WORTH_US = 2
 LOOKUP_US = 5
 KEYS_PER_PAGE = 256  # in a page of the shared namespaces
 
-_CHARGED_BYTES = tuple(size + ENTRY_BYTES for size in SIZES)
+_CHARGED_BYTES = tuple(size + ENTRY_BYTES for size in BYTES_BY_SIZE_CLASS)
 _PROTECTED_RANK = 1 << 63  # added to the rank of an entry that is to be evicted last
 _SCORE_PER_DOUBLING = 1024
 
@@ -177,7 +177,7 @@ class NamespaceEntries:
         own_prefixes = Space(account.name).all_prefixes()
         self._hash_ranges = [store.hashes.hash_range_of(prefix) for prefix in own_prefixes]
         scope = scope_prefix(account.name).encode()
-        shared_prefixes = [prefix + scope for prefix in SHARED]
+        shared_prefixes = [prefix + scope for prefix in SHARED_PREFIXES]
         self._key_prefixes = (*own_prefixes, *shared_prefixes)
         self._user_prefix = self._key_prefixes[0]
         self._user_hashes = self._hash_ranges[0]
@@ -196,7 +196,7 @@ class NamespaceEntries:
         """Choose the score above which a namespace's persistent entries are evicted last.
 
         The score (`_retention_score`) favors recent entries that save much computing time. The
-        cutoff is set so that the protected entries fill at most SPARED_SHARE of the namespace's
+        cutoff is set so that the protected entries fill at most PROTECTED_SHARE of the namespace's
         room.
 
         Returns:
@@ -212,7 +212,7 @@ class NamespaceEntries:
         self._account.note_valuable(valuable_entries.size_bytes)
 
         if valuable_entries.size_bytes > 0:
-            max_protected_bytes = SPARED_SHARE * self._room_bytes
+            max_protected_bytes = PROTECTED_SHARE * self._room_bytes
             self._protected_above = valuable_entries.estimate_cutoff(max_protected_bytes)
         return work_us
 
@@ -251,7 +251,7 @@ class NamespaceEntries:
             None unless the entry is valuable.
         """
         # A band is that saved time on a logarithmic scale.
-        band = band_in(self._store.ledger_index.worths.get(row_id))
+        band = band_of_worth(self._store.ledger_index.worths.get(row_id))
         if not is_valuable(band):
             return None
 
@@ -272,7 +272,7 @@ class NamespaceEntries:
 
     def _is_protected_in_hot(self, key: bytes, flags: int, value: bytes) -> bool:
         """Return whether this hot entry is to be evicted only after all ordinary entries."""
-        if pinned_for(key, flags, value):
+        if pin_queue_for(key, flags, value):
             return True
 
         # Otherwise only a user's persistent value can be protected, if it is valuable enough.
@@ -350,7 +350,7 @@ class NamespaceEntries:
         ``rank`` holds the entry's time of last use when it was chosen. An entry that has since been
         rewritten or moved to a lower tier is kept.
         """
-        position = self._store.directory.positions[slot_of(key)].get(key, 0)
+        position = self._store.hot_index.positions[slot_of(key)].get(key, 0)
         if position <= 0:
             return False  # It is no longer in the hot tier.
 

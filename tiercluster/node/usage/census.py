@@ -34,8 +34,8 @@ from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, Need
 from tiercluster.node.store.ledger.batches import ROW_BITS
 from tiercluster.node.store.ledger.ledger_table import address_of
 from tiercluster.node.store.parts.part_table import LargeValue
-from tiercluster.node.store.tables.key_hashes import SHARED, TAG_BITS
-from tiercluster.node.store.tables.packed_index import SIZES, Leaf, PackedIndex
+from tiercluster.node.store.tables.key_hashes import IN_NAMESPACE_BITS, SHARED_PREFIXES
+from tiercluster.node.store.tables.packed_index import BYTES_BY_SIZE_CLASS, Leaf, PackedIndex
 from tiercluster.values.keys import is_internal, namespace_of
 
 SAMPLE_ENTRIES = 50_000  # of the index; a smaller one is counted in full
@@ -119,8 +119,8 @@ class Census(Job):
         store = self._store
         return _StoreState(
             version=store.version,
-            entry_count=store.held,
-            prefix_delete_count=store.clears.count,
+            entry_count=store.entry_count,
+            prefix_delete_count=store.tombstones.count,
             is_loading=store.is_loading,
             incomplete_slot_count=len(store.completeness.incomplete),
             tier_liveness=tuple(store.tier_health.live),
@@ -297,7 +297,7 @@ class _Count:
 
         # What to count. The leases of writers and the catalog of cached functions are left out.
         self._slots = [slot for slot in range(SLOTS) if store.owned[slot]]
-        self._ignored_hashes = {store.hashes.namespace_hash(prefix) for prefix in SHARED}
+        self._ignored_hashes = {store.hashes.namespace_hash(prefix) for prefix in SHARED_PREFIXES}
         self._may_be_incomplete = _may_miss_entries(store, self._slots)
 
         # In a large index, only one of every `_stride` entries is checked.
@@ -416,7 +416,7 @@ class _Count:
     def _count_hot(self, slot: int) -> Steps:
         """Count a slot's entries in the hot tier, yielding the work done after each batch."""
         store = self._store
-        for keys in _in_batches(list(store.directory.positions[slot])):
+        for keys in _in_batches(list(store.hot_index.positions[slot])):
             # The position of an entry that has expired or is hidden is 0.
             positions = store.visible_positions(keys, [slot] * len(keys), self._now)
             values = store.hot.values
@@ -490,17 +490,17 @@ class _Count:
         Returns:
             The (start, end) of each range, and how many of the extra ranges are left.
         """
-        # The key hashes are sorted, and their bits above TAG_BITS identify the namespace.
+        # The key hashes are sorted, and their bits above IN_NAMESPACE_BITS identify the namespace.
         key_hashes = leaf.key_hashes
         ranges = []
         start = 0
 
         while start < len(key_hashes):
             end = min(start + self._stride, len(key_hashes))
-            first_namespace = key_hashes[start] >> TAG_BITS
-            last_namespace = key_hashes[end - 1] >> TAG_BITS
+            first_namespace = key_hashes[start] >> IN_NAMESPACE_BITS
+            last_namespace = key_hashes[end - 1] >> IN_NAMESPACE_BITS
             if extra_ranges and first_namespace != last_namespace:
-                next_namespace_start = (first_namespace + 1) << TAG_BITS
+                next_namespace_start = (first_namespace + 1) << IN_NAMESPACE_BITS
                 end = bisect_left(key_hashes, next_namespace_start, start, end)
                 extra_ranges -= 1
 
@@ -522,18 +522,20 @@ class _Count:
             return
 
         # Use all the sizes if possible: a sample would miss the few entries that take most room.
-        # The bits of a key hash above TAG_BITS identify its namespace.
-        is_one_namespace = key_hashes[start] >> TAG_BITS == key_hashes[end - 1] >> TAG_BITS
+        # The bits of a key hash above IN_NAMESPACE_BITS identify its namespace.
+        is_one_namespace = (
+            key_hashes[start] >> IN_NAMESPACE_BITS == key_hashes[end - 1] >> IN_NAMESPACE_BITS
+        )
         if is_one_namespace:
             size_classes = leaf.sizes[start:end]
         else:
             size_classes = leaf.sizes[sample : sample + 1]
 
         # Hot path: `map` looks up the bytes of each size class without a Python loop.
-        summed_bytes = sum(map(SIZES.__getitem__, size_classes))
+        summed_bytes = sum(map(BYTES_BY_SIZE_CLASS.__getitem__, size_classes))
         estimated_bytes = summed_bytes * entry_count / len(size_classes)
-        totals = self._totals_for_hash(key_hashes[sample] >> TAG_BITS)
-        totals.add(entry_count, estimated_bytes, SIZES[max(size_classes)])
+        totals = self._totals_for_hash(key_hashes[sample] >> IN_NAMESPACE_BITS)
+        totals.add(entry_count, estimated_bytes, BYTES_BY_SIZE_CLASS[max(size_classes)])
 
         if totals.name is None:
             # The smallest entry is the cheapest to read for the namespace's name.
@@ -546,8 +548,9 @@ class _Count:
 
         Return how many entries had to be examined, as a measure of the work done.
         """
-        # The index has each entry's size as a size class, which is a position in SIZES.
-        min_size_class = bisect_right(SIZES, self._min_candidate_bytes)
+        # The index has each entry's size as a size class, which is a position in
+        # BYTES_BY_SIZE_CLASS.
+        min_size_class = bisect_right(BYTES_BY_SIZE_CLASS, self._min_candidate_bytes)
         if max(leaf.sizes, default=0) < min_size_class:
             return 0
 
@@ -557,7 +560,7 @@ class _Count:
             if size_class >= min_size_class
         ]
         for position in large_positions:
-            size_bytes = SIZES[leaf.sizes[position]]
+            size_bytes = BYTES_BY_SIZE_CLASS[leaf.sizes[position]]
             if size_bytes <= self._min_candidate_bytes:
                 continue  # Larger values have been found meanwhile.
 
@@ -576,7 +579,7 @@ class _Count:
         if leaf.expiries[position] + index.shift_s <= self._now:
             return None
 
-        namespace_hash = leaf.key_hashes[position] >> TAG_BITS
+        namespace_hash = leaf.key_hashes[position] >> IN_NAMESPACE_BITS
         if namespace_hash in self._ignored_hashes:
             return None
 

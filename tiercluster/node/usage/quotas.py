@@ -30,14 +30,14 @@ from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.tier_index import HOT
 from tiercluster.node.store.entries.accounts import (
+    PROTECTED_SHARE,
     SLACK_DIVISOR,
-    SPARED_SHARE,
     Account,
 )
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.walk import END, Listing, Walk
 from tiercluster.node.store.parts.service import PartService
-from tiercluster.node.store.tables.key_hashes import SHARED
+from tiercluster.node.store.tables.key_hashes import SHARED_PREFIXES
 
 from .candidates import KEYS_PER_PAGE, AreaRanking, NamespaceEntries
 from .census import STEP_US, Steps
@@ -281,7 +281,7 @@ class Quotas(Job):
         """A summary of the store, by which to tell whether it has changed since the last round."""
         store = self._store
         return _StoreState(
-            entry_count=store.held,
+            entry_count=store.entry_count,
             hot_count=store.count(HOT),
             part_changes=store.parts.change_count,
             map_version=self._view.version,
@@ -363,7 +363,7 @@ class Quotas(Job):
         They are uncounted if they were stored before the quota was set, or while they were hidden
         as possibly outdated.
         """
-        for prefix in SHARED:
+        for prefix in SHARED_PREFIXES:
             position = 0
             while position != END:
                 page = Listing(
@@ -412,7 +412,9 @@ def _evict(
         fixed_bytes: The size of further entries that cannot be evicted.
     """
     # Protected entries, which are the most valuable ones, get their room first.
-    protected_bytes = {area: min(area.protected_bytes, SPARED_SHARE * max_bytes) for area in lower}
+    protected_bytes = {
+        area: min(area.protected_bytes, PROTECTED_SHARE * max_bytes) for area in lower
+    }
     unprotected_room = max_bytes - sum(protected_bytes.values())
 
     # The hot tier comes next, because it has the newest and most frequently read entries.

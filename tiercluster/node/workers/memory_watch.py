@@ -89,7 +89,7 @@ class MemoryWatch:
         """Trim the heap and defragment if the process is too large, yielding after each step."""
         # Attempts are normally separated by pauses, which end at `_trim_at` and `_defragment_at`.
         # End them early if the number of entries has changed a lot, because their sizes have too.
-        entry_count = self._store.directory.count
+        entry_count = self._store.hot_index.count
         count_change = abs(entry_count - self._entries_at_last_attempt)
         max_normal_change = max(SHIFT_SHARE * self._entries_at_last_attempt, SHIFT_ENTRIES)
         if count_change > max_normal_change:

@@ -277,7 +277,7 @@ def test_a_stop_goes_on_beyond_its_grace_while_entries_move() -> None:
 def test_entries_that_a_full_disk_evicts_during_a_stop_count_as_unsaved() -> None:
     world = ShardUnderTest(settings(cold=MiB), is_alone=True)
     fill(world, 100)
-    held = world.shard.store.held
+    held = world.shard.store.entry_count
     stop(world)
     lost = unsaved(world)
     restarted(world)

@@ -316,9 +316,9 @@ def test_a_node_that_was_taken_for_stopped_keeps_what_it_has_in_memory() -> None
     world.use(committed.commit(AwaitDisks, known_version=committed.map.version))
     world.use(committed.join("n1", "boot#2", "boot#1", keep=True))
     world.use(committed.commit(ResumeCluster, since=committed.map.stop.since))
-    assert world.core.engine.store.held == 1
+    assert world.core.engine.store.entry_count == 1
     assert world.core.engine.replica_state.min_epochs[slot_of(name)] == 0
-    assert not world.core.engine.store.is_sealed
+    assert not world.core.engine.store.is_frozen_for_shutdown
 
 
 def test_a_disk_does_not_count_if_its_node_was_backfilling_in_a_map_that_it_skipped() -> None:

@@ -107,9 +107,9 @@ def test_a_version_that_the_owner_has_evicted_is_deleted_where_it_is_kept() -> N
     assert reply is not None
     assert isinstance(reply.fields, Stored)
     store = world.core.engine.store
-    entry = store.directory.get(name, slot_of(name))
+    entry = store.hot_index.get(name, slot_of(name))
     assert entry is not None
-    store.directory.remove(entry.key, slot_of(name))  # as eviction does
+    store.hot_index.remove(entry.key, slot_of(name))  # as eviction does
     world.sent.clear()
     deleted = world.begin(2, Delete((name,), reply.fields.versions[0]))
     world.flush()

@@ -159,7 +159,7 @@ def test_a_request_whose_key_goes_to_another_owner_while_it_is_read_is_not_carri
     parts = Packer().cut([data for _, data in asked.blocks], read.ordinals)
     world.step(ColdBlocks(read.request_id, parts, 0.001))
     world.confirm()
-    assert world.core.engine.store.directory.count == 0
+    assert world.core.engine.store.hot_index.count == 0
     assert status(waits) is answer
 
 

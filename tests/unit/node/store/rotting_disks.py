@@ -13,7 +13,7 @@ HOUR_S = 3600.0
 @pytest.fixture
 def early(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first deep lap begins just after `fill`."""
-    monkeypatch.setattr(scrub, "FIRST_LAP_S", 3.5)
+    monkeypatch.setattr(scrub, "FIRST_PASS_S", 3.5)
 
 
 def fill(nodes: Nodes, large: int = 0, small: int = 0, prefix: str = "small") -> None:
@@ -24,7 +24,7 @@ def fill(nodes: Nodes, large: int = 0, small: int = 0, prefix: str = "small") ->
         assert nodes.set(f"{prefix}{number}", value(number, 100), cost=HOUR_S)
     nodes.wait(3)
     for node in nodes.running:
-        directory = node.core.engine.store.directory
+        directory = node.core.engine.store.hot_index
         for slot, rows in enumerate(directory.positions):
             for key in list(rows):
                 directory.remove(key, slot)

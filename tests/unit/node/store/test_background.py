@@ -14,7 +14,7 @@ from tiercluster.node.store.background import (
     SMALL_STEP_BYTES,
     SMALL_STEP_ENTRIES,
     BackgroundBudget,
-    end_of_rest,
+    end_of_pause,
 )
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES, PORTION_ENTRIES
 
@@ -54,10 +54,10 @@ def test_steps_are_small_from_the_first_request_until_the_node_is_idle_again() -
     budget = BackgroundBudget()
     throttle = budget.throttle()
     budget.note_request(0.0, work_s=1000.0)
-    assert throttle.step(0.0) == (SMALL_STEP_ENTRIES, SMALL_STEP_BYTES)
+    assert throttle.batch_limits(0.0) == (SMALL_STEP_ENTRIES, SMALL_STEP_BYTES)
     assert throttle.spend_for_peer(0.0, 0.0) > 0
     idle_at = LOAD_S + QUIET_S
-    assert throttle.step(idle_at) == (PORTION_ENTRIES, PORTION_BYTES)
+    assert throttle.batch_limits(idle_at) == (PORTION_ENTRIES, PORTION_BYTES)
     assert throttle.spend_for_peer(1000.0, idle_at) == 0
     assert throttle.allows(idle_at)
 
@@ -66,13 +66,13 @@ def test_a_trickle_of_requests_limits_the_bytes_of_a_step_but_not_its_entries() 
     budget = BackgroundBudget()
     for request in range(100):
         budget.note_request(request / 20)
-    assert budget.throttle().step(5.0) == (PORTION_ENTRIES, SMALL_STEP_BYTES)
+    assert budget.throttle().batch_limits(5.0) == (PORTION_ENTRIES, SMALL_STEP_BYTES)
 
 
 def test_no_rest_is_longer_than_the_limit() -> None:
     budget = BackgroundBudget()
     budget.note_request(0.0, work_s=1.0)
-    assert budget.throttle().spend(1000.0, 0.0) == end_of_rest(2**31, 0.0) == MAX_REST_S
+    assert budget.throttle().spend(1000.0, 0.0) == end_of_pause(2**31, 0.0) == MAX_REST_S
 
 
 def share_under(per_s: int, together: int = 1, delay_s: float = 0.0, size_bytes: int = 0) -> float:

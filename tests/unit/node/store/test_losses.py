@@ -78,7 +78,7 @@ def test_an_entry_that_left_hot_while_the_ledger_was_out_is_no_loss(make: Make) 
     alone = make(1, 1)
     alone.set("key", b"value", cost=HOUR_S)
     alone.wait(1)
-    [(key, row)] = [pair for rows in store(alone).directory.positions for pair in rows.items()]
+    [(key, row)] = [pair for rows in store(alone).hot_index.positions for pair in rows.items()]
     store(alone).ledger_index.is_open = False
     tiering = alone.cluster["n1"].core.engine.tiering
     tiering.demote(store(alone).hot.entry(row), slot_of(key), alone.now)

@@ -37,7 +37,7 @@ def test_a_tier_that_works_is_probed_once_in_each_interval() -> None:
     idle(world, 3.5 * EACH_S)
     assert (probes(world), trips(world)) == (3, [])
     assert world.shard.work_due_at == inf
-    assert world.shard.store.held == 0
+    assert world.shard.store.entry_count == 0
 
 
 @pytest.mark.slow_after_first

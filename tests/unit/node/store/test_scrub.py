@@ -125,7 +125,7 @@ def test_a_node_that_runs_half_of_each_day_covers_its_disk_in_a_week(
     early: None, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     day_s = 8.0
-    for name in "LAP_S", "ROTATION_S":
+    for name in "PASS_S", "ROTATION_S":
         monkeypatch.setattr(scrub, name, getattr(scrub, name) / scrub.DAY_S * day_s)
     monkeypatch.setattr(scrub, "MIN_BYTES_PER_S", 1)
     covered = set[int]()

@@ -28,5 +28,5 @@ def test_small_entries_count_as_the_bytes_that_are_copied(monkeypatch: pytest.Mo
     cluster.fill(keys, 50)
     store = cluster["n1"].shard.store
     estimate = slot_sizes.bytes_in_slots(store, store.kept_slots)
-    entries = [store.directory.get(name, slot_of(name)) for name in keys]
+    entries = [store.hot_index.get(name, slot_of(name)) for name in keys]
     assert estimate == sum(len(entry.key + entry.value) for entry in entries if entry)

@@ -44,7 +44,7 @@ def test_a_slot_without_trouble_is_complete_loaded_and_current(store: EntryStore
 def test_the_backfill_state_follows_losses_and_lack_of_room(store: EntryStore) -> None:
     store.completeness.postpone([SLOT], until=10.0)
     assert status_of_slot(store, SLOT).backfill == "postponed"
-    store.completeness.lose([SLOT])
+    store.completeness.mark_incomplete([SLOT])
     assert status_of_slot(store, SLOT).backfill == "partly_postponed"
     store.completeness.resume([SLOT])
     assert status_of_slot(store, SLOT).backfill == "due"

@@ -20,7 +20,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import accounts
 from tiercluster.node.store.entries.accounts import ENTRY_BYTES
 from tiercluster.node.store.parts.replicator import Replicator
-from tiercluster.node.store.tables.key_hashes import SHARED
+from tiercluster.node.store.tables.key_hashes import SHARED_PREFIXES
 from tiercluster.node.usage import candidates, quotas
 from tiercluster.operations.parts import Part
 from tiercluster.tiermap import DiskExcluded, Drain, LimitNamespace, Tier
@@ -31,7 +31,7 @@ __all__ = ["make"]
 
 SIZE = 10_000  # that an entry is charged
 TEAM, OTHER = Space(b""), Space(b"other")
-CATALOG, LEASES = (prefix + scope_prefix(b"").encode() for prefix in SHARED)
+CATALOG, LEASES = (prefix + scope_prefix(b"").encode() for prefix in SHARED_PREFIXES)
 
 
 def limit(node: Node, entries: int) -> None:
@@ -68,7 +68,7 @@ def test_a_flood_of_any_entries_evicts_only_the_oldest_of_its_own(
 ) -> None:
     node = Node(cold=8 * MiB)
     theirs = fill(node, OTHER.prefix, 100, flags)
-    theirs += fill(node, SHARED[0] + scope_prefix(OTHER.name).encode(), 10, flags)
+    theirs += fill(node, SHARED_PREFIXES[0] + scope_prefix(OTHER.name).encode(), 10, flags)
     limit(node, 200)
     keys = fill(node, prefix, 1000, flags)
     assert len(kept(node, keys)) <= 250

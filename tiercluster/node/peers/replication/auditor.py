@@ -70,7 +70,7 @@ class Auditor(Job):
                 continue
 
             sample: list[Entry] = []
-            for entry in self._store.directory.entries(slot):
+            for entry in self._store.hot_index.entries(slot):
                 if self._store.is_visible(entry.key, slot, now):
                     sample.append(entry)
                     if len(sample) >= KEYS:
@@ -108,7 +108,7 @@ class Auditor(Job):
         """
         for entry, owner_version in zip(asked, versions, strict=False):
             slot = slot_of(entry.key)
-            if self._store.directory.get(entry.key, slot) != entry:
+            if self._store.hot_index.get(entry.key, slot) != entry:
                 continue
             if not self._store.is_visible(entry.key, slot, now):
                 continue

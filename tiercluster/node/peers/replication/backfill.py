@@ -32,7 +32,13 @@ from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.tier_index import GONE, HOT, REMOTE
-from tiercluster.node.store.background import QUIET_S, BackgroundBudget, Step, step_of, work_of
+from tiercluster.node.store.background import (
+    QUIET_S,
+    BackgroundBudget,
+    BatchLimits,
+    batch_limits_of,
+    estimate_work_s,
+)
 from tiercluster.node.store.entries.entry_store import (
     LATER,
     OUT,
@@ -224,12 +230,12 @@ class Backfill(Job):
         has_asked_to_rest = now < self.sender.backfill_paused_until(job.node) + QUIET_S
         return has_asked_to_rest or self.background.has_clients(now)
 
-    def _step_limits(self, job: _BackfillJob, now: float) -> Step:
+    def _step_limits(self, job: _BackfillJob, now: float) -> BatchLimits:
         """Return how much the job may copy in one step, which is less while clients are served."""
         if self.background.has_clients(now):
-            return self._throttle.step(now)
+            return self._throttle.batch_limits(now)
         # If the receiver has clients, this node cannot tell how many.
-        return step_of(is_small=self._competes_with_clients(job, now))
+        return batch_limits_of(is_small=self._competes_with_clients(job, now))
 
     def _charge_for_step(self, job: _BackfillJob, now: float) -> None:
         """Charge the job's last step to the background time budget, and delay the next step."""
@@ -414,7 +420,9 @@ class Backfill(Job):
             job.check = None
             job.page_slots = sorted(job.loss_numbers)
 
-    def _list_local_keys(self, job: _BackfillJob, check: Check, limits: Step, now: float) -> None:
+    def _list_local_keys(
+        self, job: _BackfillJob, check: Check, limits: BatchLimits, now: float
+    ) -> None:
         """List the next page of this node's keys, except those that the replica already has.
 
         ``check`` is the finished comparison with the replica's disk, and ``limits`` bounds the
@@ -451,7 +459,7 @@ class Backfill(Job):
             return  # The backfill has been cancelled.
 
         self.checks.confirm_current_entries(check, shared_entries)
-        job.unpaid_s += work_of(checks=len(shared_entries))
+        job.unpaid_s += estimate_work_s(checks=len(shared_entries))
         self.background.progress.advance(("check", job.node), END - check.position)
         self._charge_for_step(job, now)
 
@@ -474,7 +482,7 @@ class Backfill(Job):
 
         keys, next_position = page
         job.position = next_position
-        job.unpaid_s += PAGE_OVERHEAD_S + work_of(checks=len(keys))
+        job.unpaid_s += PAGE_OVERHEAD_S + estimate_work_s(checks=len(keys))
         job.page_slots = [slot for slot in job.page_slots if _start_of(slot) < next_position]
         job.keys = [(key, slot_of(key)) for key in keys]
         job.prefetched = {
@@ -556,7 +564,7 @@ class Backfill(Job):
                 job.keys.append((key, slot))
             elif check and check.replica_has(slot, outcome.version):
                 shared_entries.append((slot, outcome.version, outcome.expires))
-                job.unpaid_s += work_of(len(outcome.value))
+                job.unpaid_s += estimate_work_s(len(outcome.value))
             elif job.node != _THIS_NODE or outcome.tier_index == REMOTE:
                 # When this node backfills itself, only values from a replica are new to it.
                 self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
@@ -588,7 +596,7 @@ class Backfill(Job):
         self.entries += 1
         self.bytes += len(entry.value)
         self.background.copied.add(len(key) + len(entry.value), now)
-        job.unpaid_s += work_of(len(entry.value), entries=1)
+        job.unpaid_s += estimate_work_s(len(entry.value), entries=1)
 
         if job.node == _THIS_NODE:
             self.intake.store_or_decline(entry.record(key), slot, entry.expires, now)
@@ -597,7 +605,7 @@ class Backfill(Job):
         # A replica with a full disk may decline an optional copy. It can rank persistent entries
         # itself, so those are always optional. Other entries are optional unless they are popular,
         # which only the owner knows.
-        is_popular = entry.tier_index == HOT and self.store.directory.was_read(key, slot)
+        is_popular = entry.tier_index == HOT and self.store.hot_index.was_read(key, slot)
         is_optional = bool(entry.flags & PERSISTENT) or not is_popular
 
         # A change that is not yet safe everywhere is sent as an ordinary write, so that the replica

@@ -30,7 +30,7 @@ from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.lookup import NOT_NOW
 from tiercluster.node.store.entries.versions import Versions, spans
 from tiercluster.node.store.entries.walk import END
-from tiercluster.node.store.ledger.ledger_table import id_at
+from tiercluster.node.store.ledger.ledger_table import row_id_at
 
 from .positions import join_page_end, join_position, split_page_end, split_position
 from .sender import ReplicationSender
@@ -181,7 +181,7 @@ class Checks:
         # here. So leave out every entry whose hash is in the range of a prefix delete.
         cleared_ranges = {
             self.store.hashes.hash_range_of(tombstone.prefix)
-            for tombstone in self.store.clears
+            for tombstone in self.store.tombstones
             if tombstone.slots[slot]
         }
 
@@ -193,7 +193,7 @@ class Checks:
                 shared_entries.append((slot, version, expires))
                 check.shared.add(address)
                 is_in_ledger = address < 0
-                key_in_hot = ledger.key_of_copy(id_at(address)) if is_in_ledger else None
+                key_in_hot = ledger.key_of_copy(row_id_at(address)) if is_in_ledger else None
                 if key_in_hot is not None:
                     check.shared.add(key_in_hot)
 
@@ -285,4 +285,4 @@ class Checks:
         # 2. The owner tells us to keep x, and does not send it.
         # 3. The backfill ends. Unless this counts as a later loss, the slot is complete without x.
         if confirmed_count < len(keep.expiries):
-            self.store.completeness.lose((keep.slot,))
+            self.store.completeness.mark_incomplete((keep.slot,))

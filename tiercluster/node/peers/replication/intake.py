@@ -24,7 +24,12 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.tier_index import GONE
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
-from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, worth_of
+from tiercluster.node.store.ledger.worths import (
+    band_of_worth,
+    bytes_of_worth,
+    hits_of_worth,
+    worth_of,
+)
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S, SecondCopies
 from tiercluster.operations.ranking import is_valuable
 from tiercluster.values.serialization import COST, PERSISTENT
@@ -113,7 +118,7 @@ class Intake:
             return
 
         if is_persistent and not is_on_disk and self._second_copies.is_repair(may_evict):
-            store.missing.note_copy(bytes_in(worth_of(record)), now)
+            store.missing.note_copy(bytes_of_worth(worth_of(record)), now)
         self.place(record, slot, expires, now)
 
     def _decline(self, record: Record, slot: int, may_evict: Evicts, now: float) -> None:
@@ -135,7 +140,9 @@ class Intake:
 
         is_persistent = record.flags & PERSISTENT
         is_costly = record.flags & COST
-        is_wanted_later = is_costly or (is_persistent and slot in self._second_copies.parked_slots)
+        is_wanted_later = is_costly or (
+            is_persistent and slot in self._second_copies.slots_of_stopping_nodes
+        )
         is_rebalancing = bool(self._view.map.old_ring)
         if is_wanted_later or store.owned[slot] or is_rebalancing:
             store.completeness.note_partly_stored((slot,))
@@ -147,7 +154,7 @@ class Intake:
         finding out its version would take a disk read.
         """
         ledger = self._store.ledger_index
-        hits = hits_in(ledger.worth(record.key, slot))
+        hits = hits_of_worth(ledger.worth(record.key, slot))
         expected = self._expected_copies.pop(record.key, None)
         if expected is not None:
             hits = max(expected.hits, hits)
@@ -201,11 +208,11 @@ class Intake:
 
     def _has_room_for_row(self, slot: int, worth: int, may_evict: Evicts) -> bool:
         """Return whether the disk has room for a persistent entry, given what may be evicted."""
-        size_bytes = bytes_in(worth)
-        band = band_in(worth)
+        size_bytes = bytes_of_worth(worth)
+        band = band_of_worth(worth)
 
         is_extra_copy = slot in self._second_copies.extra_slots and may_evict <= Evicts.LESSER
-        if is_extra_copy and not self._budget.admits_extra(size_bytes, band):
+        if is_extra_copy and not self._budget.admits_extra_copy(size_bytes, band):
             return False
         return self._budget.admits(size_bytes, band, may_evict)
 
@@ -218,7 +225,7 @@ class Intake:
         is here already, or its namespace's quota has no room.
         """
         store = self._store
-        if bytes_in(worth) > self._budget.largest:
+        if bytes_of_worth(worth) > self._budget.largest:
             has_row = store.ledger_index.worth(key, slot)
             return RowState.HELD if has_row else RowState.TOO_LARGE
 
@@ -242,7 +249,7 @@ class Intake:
             return False
 
         large_value_bytes = self._store.parts.bytes_by_namespace[account.name]
-        return not account.has_room_for_valuable(bytes_in(worth), large_value_bytes)
+        return not account.has_room_for_valuable(bytes_of_worth(worth), large_value_bytes)
 
     def consider(
         self,
@@ -321,17 +328,17 @@ class Intake:
             # Otherwise the entry would seem unread, and could be evicted before the next offer.
             expected = self._expected_copies.get(key)
             if expected is None:
-                expected = _ExpectedCopy(hits_in(worth), Evicts.NEVER, asked_at=-inf)
+                expected = _ExpectedCopy(hits_of_worth(worth), Evicts.NEVER, asked_at=-inf)
             self._expect_copy(key, expected)
             return RowState.LACKING
 
         is_disk_ready = store.ledger_index.is_open and not store.is_loading
-        if not is_disk_ready or not is_valuable(band_in(worth)):
+        if not is_disk_ready or not is_valuable(band_of_worth(worth)):
             return RowState.LACKING
         if not self._has_room_for_row(slot, worth, may_evict):
             return RowState.FULL
 
-        self._request_copy(key, _ExpectedCopy(hits_in(worth), may_evict, asked_at=now))
+        self._request_copy(key, _ExpectedCopy(hits_of_worth(worth), may_evict, asked_at=now))
         return RowState.WANTED
 
     def _request_copy(self, key: bytes, expected: _ExpectedCopy) -> None:

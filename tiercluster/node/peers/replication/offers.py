@@ -27,12 +27,12 @@ from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.tasks import Steps, Task, ask
-from tiercluster.node.store.background import BackgroundBudget, work_of
+from tiercluster.node.store.background import BackgroundBudget, estimate_work_s
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.store.ledger.batches import ROW_BITS
 from tiercluster.node.store.ledger.ledger_table import address_of
-from tiercluster.node.store.ledger.worths import bytes_in
+from tiercluster.node.store.ledger.worths import bytes_of_worth
 from tiercluster.node.store.second_copies import SecondCopies, stops_with_disk
 from tiercluster.tiermap import Tier
 
@@ -146,7 +146,7 @@ class Offers:
     def _can_offer(self) -> bool:
         store = self.store
         is_readable = store.is_disk_readable
-        return self._ledger_index.row_count > 0 and is_readable and not store.is_sealed
+        return self._ledger_index.row_count > 0 and is_readable and not store.is_frozen_for_shutdown
 
     @property
     def rows_to_copy(self) -> int:
@@ -377,10 +377,10 @@ class Offers:
         size_bytes = 0
         for row_id in row_ids:
             batch.append(row_id)
-            size_bytes += bytes_in(self._ledger_index.worths.get(row_id))
+            size_bytes += bytes_of_worth(self._ledger_index.worths.get(row_id))
 
             # The size of a step depends on the load, which may change between two batches.
-            rows_per_step = self._throttle.step(self._now).entries
+            rows_per_step = self._throttle.batch_limits(self._now).entries
             max_rows = min(STEPS_PER_OFFER * rows_per_step, MAX_OFFERED_ROWS)
             if len(batch) >= max_rows or size_bytes >= MAX_OFFER_BYTES:
                 yield batch
@@ -447,7 +447,7 @@ class Offers:
     def _is_current(self, record: Record, slot: int, row_id: int) -> bool:
         """Return whether a row from disk is still current: not replaced, deleted or expired."""
         current_row = self._ledger_index.find(record.key, slot)
-        is_cleared = self.store.is_cleared(record.key, slot, record.version)
+        is_cleared = self.store.is_hidden_by_tombstone(record.key, slot, record.version)
         if current_row is None or is_cleared:
             return False
 
@@ -597,8 +597,8 @@ class Offers:
         The wait is about half of the time that the transfer is expected to take.
         """
         worths = self._ledger_index.worths
-        size_bytes = sum(bytes_in(worths.get(row_id)) for row_id in rows.values())
-        transfer_s = self._throttle.rest_s(work_of(size_bytes, len(rows)), self._now)
+        size_bytes = sum(bytes_of_worth(worths.get(row_id)) for row_id in rows.values())
+        transfer_s = self._throttle.pause_s(estimate_work_s(size_bytes, len(rows)), self._now)
         return max(min(transfer_s, OFFER_TIMEOUT_S) / 2, POLL_S)
 
     def _offer_once(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
@@ -615,7 +615,7 @@ class Offers:
             offered_worths = tuple(worths.get(rows[key]) for key in keys)
             offer = OfferRows(tuple(keys), offered_worths, is_last, returns=self._will_return)
             requests.append(ask(self.peers, node, Kind.OFFER_ROWS, offer))
-            self._throttle.spend(work_of(checks=len(keys)), self._now)
+            self._throttle.spend(estimate_work_s(checks=len(keys)), self._now)
 
         replies = yield requests
         # The replies may evict rows, so `tick` must first check that the ledger is still usable.

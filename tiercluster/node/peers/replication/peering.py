@@ -137,7 +137,7 @@ class Peering(Job):
         self._last_held_version = version
         self._in_flight_at_stop = changes_in_flight
 
-    def seal(self) -> Mapping[int, ChangedKeys]:
+    def freeze(self) -> Mapping[int, ChangedKeys]:
         """Return the changes that other copies may lack as this node stops, and keep a snapshot.
 
         Later calls of `changes_in_flight` need the snapshot, because the replication streams from
@@ -216,7 +216,7 @@ class Peering(Job):
         moved_slots = self._update_logs(old, new)
         for slot in saved_logs.keys() & moved_slots:
             self._logs[slot].precede(saved_logs[slot])
-        if not self._store.is_sealed:
+        if not self._store.is_frozen_for_shutdown:
             self._in_flight_at_stop = {}
 
         owned_slots = [slot for slot in moved_slots if self._store.owned[slot]]

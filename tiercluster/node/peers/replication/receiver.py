@@ -49,7 +49,7 @@ from tiercluster.node.common.effects import ACK, Answer, Origin, Outbox, Remembe
 from tiercluster.node.common.invariants import InvariantError, require
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
-from tiercluster.node.store.background import BackgroundBudget, work_of
+from tiercluster.node.store.background import BackgroundBudget, estimate_work_s
 from tiercluster.node.store.changes import (
     BY_KEY,
     NO_IDEMPOTENCY_KEY,
@@ -208,7 +208,7 @@ class ReplicationReceiver(Job):
         They are dropped if their slot has moved away or is complete, or if the wait times out.
         """
         store = self.store
-        if not store.unchecked or store.is_sealed:
+        if not store.unchecked or store.is_frozen_for_shutdown:
             self._unchecked_deadline = math.inf
             return
 
@@ -361,7 +361,7 @@ class ReplicationReceiver(Job):
         self._unchecked_deadline = now + UNCHECKED_TIMEOUT_S
         ops = zip(message.kinds, message.sizes, strict=True)
         sizes = [size for kind, size in ops if kind == OP_COPY]
-        return self._throttle.spend_for_peer(work_of(sum(sizes), len(sizes)), now)
+        return self._throttle.spend_for_peer(estimate_work_s(sum(sizes), len(sizes)), now)
 
     def may_answer(self, slots: Sequence[int], version: int) -> bool:
         """Return whether this replica may answer an owner's request for entries of these slots.
@@ -617,7 +617,7 @@ class ReplicationReceiver(Job):
             elif kind == OP_DROP:
                 self.store.forget(key, slot)
             elif kind == OP_TOUCH:
-                self.store.retime(key, slot, expires)
+                self.store.set_expiry(key, slot, expires)
 
     def _remember_results(self, message: Replicate, batch: Batch, markers: bytes) -> None:
         """Save the results of a message's writes, in case a client retries them on this node.

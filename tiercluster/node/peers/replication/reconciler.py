@@ -43,9 +43,14 @@ from tiercluster.node.store.entries.block_reads import BlockReads
 from tiercluster.node.store.entries.entry_store import EntryStore, Keys
 from tiercluster.node.store.entries.reads import RecentReads
 from tiercluster.node.store.ledger.batches import ROW_MASK
-from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, with_hits
+from tiercluster.node.store.ledger.worths import (
+    band_of_worth,
+    bytes_of_worth,
+    hits_of_worth,
+    with_hits,
+)
 from tiercluster.node.store.second_copies import SecondCopies, is_new
-from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
+from tiercluster.node.store.tiers.cold import RESEND_VALUE
 from tiercluster.operations.ranking import Amount, is_valuable
 from tiercluster.values.keys import is_token
 
@@ -142,7 +147,7 @@ class Reconciler(Job):
         rows = self._amount_in(
             offers.slots_without_other_disk, with_lacking=offers.copies is not Copies.COMPLETE
         )
-        return Amount(rows.values, self.store.budget.room_of_rows(rows.size_bytes))
+        return Amount(rows.values, self.store.budget.disk_bytes_of_rows(rows.size_bytes))
 
     @property
     def keeps_last_copies(self) -> bool:
@@ -198,7 +203,9 @@ class Reconciler(Job):
         Returns:
             For an offer, a `RowState` for each key. Otherwise an acknowledgment.
         """
-        if self.store.is_sealed:  # The node is stopping, and its entries must not change.
+        if (
+            self.store.is_frozen_for_shutdown
+        ):  # The node is stopping, and its entries must not change.
             if isinstance(args, OfferRows):
                 return OK, RowStates(b""), b""  # The sender takes this as "none of them is here".
             return ACK
@@ -245,9 +252,9 @@ class Reconciler(Job):
         worths: dict[bytes, int] = {}
         for key, slot in keys_and_slots:
             old_worth = ledger.worth(key, slot) if ledger.is_used else 0
-            worths[key] = with_hits(old_worth, hits_in(old_worth) + read_counts[key])
+            worths[key] = with_hits(old_worth, hits_of_worth(old_worth) + read_counts[key])
             if old_worth:
-                ledger.note_hits(key, slot, hits_in(worths[key]), is_read=True)
+                ledger.note_hits(key, slot, hits_of_worth(worths[key]), is_read=True)
 
         for node, keys in self._group_by_other_holder(keys_and_slots).items():
             for batch in _in_batches(keys):
@@ -263,21 +270,23 @@ class Reconciler(Job):
         store = self.store
         missing_keys: list[bytes] = []
         for key, slot, worth in zip(note.keys, slots_of(note.keys), note.worths, strict=True):
-            is_persistent_on_owner = bytes_in(worth) > 1  # Otherwise only the hits are reported.
+            is_persistent_on_owner = (
+                bytes_of_worth(worth) > 1
+            )  # Otherwise only the hits are reported.
             if not is_persistent_on_owner:
-                self._note_read_without_row(key, slot, hits_in(worth))
+                self._note_read_without_row(key, slot, hits_of_worth(worth))
                 continue
 
-            store.note_read_elsewhere(key, slot, hits_in(worth))
+            store.note_read_elsewhere(key, slot, hits_of_worth(worth))
 
             is_slot_ready = store.ledger_index.is_open and slot not in store.completeness.incomplete
-            should_be_here = is_slot_ready and is_valuable(band_in(worth))
+            should_be_here = is_slot_ready and is_valuable(band_of_worth(worth))
             if should_be_here and self.intake.reason_not_to_fetch(key, slot, worth, now) is None:
                 missing_keys.append(key)
 
         if note.node in self.view.others_up:
             # Report the keys as evicted here, so that the owner offers them again.
-            self._report_evicted(note.node, missing_keys, NOT_TO_FOLLOW)
+            self._report_evicted(note.node, missing_keys, RESEND_VALUE)
 
     def _note_read_without_row(self, key: bytes, slot: int, hits: int) -> None:
         """Record reads of a key that the owner does not store durably, as when its disk failed.
@@ -289,7 +298,7 @@ class Reconciler(Job):
         previous_worth = ledger.worth(key, slot) if ledger.is_used else 0
         self.store.note_read_elsewhere(key, slot, hits)
 
-        if not previous_worth or is_valuable(band_in(previous_worth)):
+        if not previous_worth or is_valuable(band_of_worth(previous_worth)):
             return  # The value is not on this disk, or was already known to need its copies.
 
         row = ledger.find(key, slot)
@@ -308,7 +317,7 @@ class Reconciler(Job):
         Args:
             keys: Pairs of a key and its slot.
         """
-        if not self.view.map.is_replicating or self.store.is_sealed:
+        if not self.view.map.is_replicating or self.store.is_frozen_for_shutdown:
             return
 
         budget = self.store.budget
@@ -324,15 +333,15 @@ class Reconciler(Job):
                 # Another holder of the slot has a larger disk.
                 self.store.completeness.note_partly_stored((slot,))
                 others_may_evict.append((key, slot))
-            elif self.store.owned[slot] and not budget.is_short:
+            elif self.store.owned[slot] and not budget.is_short_of_space:
                 self.sender.evict(slot, key)  # The replicas follow an owner's ordinary eviction.
             else:
                 others_may_evict.append((key, slot))
 
         for node, node_keys in self._group_by_other_holder(others_may_evict).items():
-            self._report_evicted(node, node_keys, budget.standing)
+            self._report_evicted(node, node_keys, budget.reported_limit)
         for node, node_keys in self._group_by_other_holder(others_must_keep).items():
-            self._report_evicted(node, node_keys, NOT_TO_FOLLOW)
+            self._report_evicted(node, node_keys, RESEND_VALUE)
 
     def _mark_slots_partly_stored(self) -> None:
         """Once this disk has been full, make cache misses ask the replicas with larger disks.
@@ -355,7 +364,7 @@ class Reconciler(Job):
         self.store.completeness.note_partly_stored(slot for _, slot in keys)
 
         for node, node_keys in self._group_by_other_holder(keys).items():
-            self._report_evicted(node, node_keys, NOT_TO_FOLLOW)
+            self._report_evicted(node, node_keys, RESEND_VALUE)
 
     def _report_evicted(self, node: str, keys: list[bytes], disk_state: tuple[int, bool]) -> None:
         """Tell a node that these keys are not on this disk.
@@ -384,7 +393,7 @@ class Reconciler(Job):
                 continue
 
             # A tag token is evicted only when it is unused, so it then has the lowest worth.
-            band = band_in(ledger.worths.get(row_id))
+            band = band_of_worth(ledger.worths.get(row_id))
             evicted_band = 0 if is_token(key) else band
             should_evict = self.store.budget.should_also_evict(
                 evicted_band, report.limit_bytes, report.is_short
@@ -424,7 +433,7 @@ class Reconciler(Job):
         for key, slot, worth in zip(offer.keys, slots_of(offer.keys), offer.worths, strict=True):
             is_holder = self.view.node in self.replica_state.table[slot]
             if is_holder:
-                self._ledger_index.note_hits(key, slot, hits_in(worth))
+                self._ledger_index.note_hits(key, slot, hits_of_worth(worth))
                 states.append(self.intake.consider(key, slot, worth, offer, temporary_slots, now))
             else:
                 states.append(RowState.LACKING)

@@ -37,13 +37,13 @@ from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.tier_index import DIVERGENT, REMOTE
-from tiercluster.node.store.background import BackgroundBudget, work_of
+from tiercluster.node.store.background import BackgroundBudget, estimate_work_s
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES
 from tiercluster.node.store.entries.completeness import Completeness
 from tiercluster.node.store.entries.entry_store import FAILED, LATER, Found, Keys, ReplicaEntries
 from tiercluster.node.store.entries.lookup import NOT_NOW, Listed, Lookup, Outcome, Query
 from tiercluster.node.store.entries.tiering import Tiering
-from tiercluster.node.store.entries.verbs import Gathering
+from tiercluster.node.store.entries.verbs import PartialAnswer
 from tiercluster.node.store.entries.walk import END, PAGE, Listing, Walk
 from tiercluster.node.store.tables.key_hashes import KeyHashes
 from tiercluster.node.store.tiers.entry import NEVER
@@ -471,7 +471,7 @@ class ReplicaAnswers:
             return self._build_answer(request, outcomes, is_divergent, now)
 
         if request.step_bytes:  # This is background work, which is done in limited steps.
-            max_bytes = min(request.step_bytes, self._throttle.step(now).size_bytes)
+            max_bytes = min(request.step_bytes, self._throttle.batch_limits(now).size_bytes)
         else:
             max_bytes = PORTION_BYTES
 
@@ -499,7 +499,7 @@ class ReplicaAnswers:
         """
         count = len(request.keys)
         sizes = [MISS if outcome is None else LEFT_OUT for outcome in outcomes]
-        gathering = Gathering(meta=True, sizes=sizes, flags=[0] * count, values=[b""] * count)
+        gathering = PartialAnswer(meta=True, sizes=sizes, flags=[0] * count, values=[b""] * count)
 
         for index, outcome in enumerate(outcomes):
             if not isinstance(outcome, Found):
@@ -513,7 +513,7 @@ class ReplicaAnswers:
 
         if request.step_bytes:  # Charge background work to its time budget.
             size_bytes = sum(len(value) for value in gathering.values)
-            self._throttle.spend(work_of(size_bytes, checks=count), now)
+            self._throttle.spend(estimate_work_s(size_bytes, checks=count), now)
 
         return gathering.answer(now, MAX_VALUE_BYTES)
 

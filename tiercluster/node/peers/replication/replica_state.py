@@ -316,7 +316,7 @@ class ReplicaState:
             slot for slot, min_epoch in enumerate(self.min_epochs) if min_epoch != EPOCH_NOT_KEPT
         }
         complete_slots = saved_min_epochs.keys() - incomplete
-        self._completeness.lose(held_slots - complete_slots)
+        self._completeness.mark_incomplete(held_slots - complete_slots)
 
     def count_lost(self, slots: Iterable[int]) -> None:
         """Add these slots to ``slots_lost``, because no node can supply their missing entries."""
@@ -584,7 +584,7 @@ class ReplicaState:
         if event in (CopyEvent.GAINED_EMPTY, CopyEvent.GAINED_UNREPLICATED):
             self._completeness.complete_without_source((slot,))
         else:
-            self._completeness.lose((slot,))
+            self._completeness.mark_incomplete((slot,))
 
     # --- what the node knows of earlier writes --------------------------------------------------
 
@@ -653,7 +653,7 @@ class ReplicaState:
         self.note_time(now)
         for slot in slots:
             self._forget_writes(slot, CopyEvent.DIVERGED)
-            self._completeness.lose((slot,), DIVERGENT)
+            self._completeness.mark_incomplete((slot,), DIVERGENT)
 
     def note_adopted_write(self, slot: int, now: float) -> None:
         """Record that this node has taken over a write from a replica without its idempotency key.

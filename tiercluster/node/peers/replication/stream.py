@@ -38,7 +38,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.node.common.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.common.invariants import InvariantError
-from tiercluster.node.store.background import end_of_rest
+from tiercluster.node.store.background import end_of_pause
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY
 from tiercluster.node.store.entries.entry_store import ReplicaEntries
 from tiercluster.node.store.tiers.entry import NEVER
@@ -499,7 +499,7 @@ class Stream:
         if confirmed_messages:
             self.waiting_since = now
         if reply.rest_ms:  # The replica asks for a pause in background copying.
-            self.backfill_paused_until = end_of_rest(reply.rest_ms, now)
+            self.backfill_paused_until = end_of_pause(reply.rest_ms, now)
 
         refusal_reason = reply.why
         if not self.unconfirmed:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.store.tables.key_hashes import SHARED
+from tiercluster.node.store.tables.key_hashes import SHARED_PREFIXES
 from tiercluster.operations.ranking import NEWCOMERS_SHARE
 from tiercluster.values.keys import scope_of
 
@@ -20,7 +20,7 @@ ENTRY_BYTES = 64  # charged beside key and value: an entry's overhead in the ind
 MAX_SHARED_KEYS = 50_000  # of one account; then the oldest entry is evicted
 SLACK_DIVISOR = 16  # entries vary by 1 / SLACK_DIVISOR of a share, so that they go in batches
 MIN_SLACK_BYTES = 2**18
-SPARED_SHARE = 1 - 1 / NEWCOMERS_SHARE  # of the room for entries is kept for valuable rows
+PROTECTED_SHARE = 1 - 1 / NEWCOMERS_SHARE  # of the room for entries is kept for valuable rows
 
 
 @dataclass(slots=True, eq=False)
@@ -37,8 +37,8 @@ class Account:
         written_bytes: The size of the entries written since that count began.
         over_since: The time since which its large values are known to exceed the quota; otherwise
             inf.
-        shared: The sizes of its keys in the internal namespaces that all users share (SHARED), the
-            oldest first. Some of these keys may no longer exist.
+        shared: The sizes of its keys in the internal namespaces that all users share
+            (SHARED_PREFIXES), the oldest first. Some of these keys may no longer exist.
     """
 
     name: bytes
@@ -98,7 +98,7 @@ class Account:
         eviction goes somewhat below the limit.
         """
         room_bytes = max(self.max_entry_bytes(part_bytes), self.share_bytes / 2)
-        protected_bytes = SPARED_SHARE * room_bytes * (1 - 1 / SLACK_DIVISOR)
+        protected_bytes = PROTECTED_SHARE * room_bytes * (1 - 1 / SLACK_DIVISOR)
         return self.valuable_bytes + size_bytes <= protected_bytes
 
     def max_part_bytes(self, value_bytes: int) -> float:
@@ -147,7 +147,7 @@ class Accounts(dict[bytes | None, Account]):
             if account:
                 size_bytes = len(key) + len(value) + ENTRY_BYTES
                 account.written_bytes += size_bytes
-                if key.startswith(SHARED):
+                if key.startswith(SHARED_PREFIXES):
                     self._track_shared_key(account, key, size_bytes)
 
     def _track_shared_key(self, account: Account, key: bytes, size_bytes: int) -> None:

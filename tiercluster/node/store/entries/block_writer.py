@@ -93,13 +93,13 @@ class BlockWriter(Job):
         # Always allow the log at least the size of this write, and let the disk decide whether it
         # fits. The log's limit may have been lowered below that when the disk was full, and only a
         # successful write lets the limit rise again.
-        capacity = max(self._budget.log_room, size_bytes + HEADER_BYTES * len(batch))
+        capacity = max(self._budget.log_limit_bytes, size_bytes + HEADER_BYTES * len(batch))
         on_answer = partial(self._finish_write, batch, first_serial, capacity)
         self._queue.write(data_with_serials, capacity, on_answer, now)
 
     def _choose_batch(self, excess_bytes: int) -> list[_BlockToWrite]:
         """Choose the blocks for one write: first the queued ones, then the warm tier's oldest."""
-        max_bytes = min(MESSAGE_BYTES, self._budget.log_room // EVICTION_ZONE_DIVISOR)
+        max_bytes = min(MESSAGE_BYTES, self._budget.log_limit_bytes // EVICTION_ZONE_DIVISOR)
         batch = []
         size_bytes = 0
         for block in chain(self._queued_blocks(), self._oldest_warm_blocks(excess_bytes)):
@@ -217,9 +217,9 @@ class BlockWriter(Job):
         self._budget.note_log(answer.size_bytes)
 
         # A disk with this much room had no reason to evict, so it must have been replaced.
-        is_half_empty = answer.size_bytes < min(capacity, self._budget.log_room) // 2
+        is_half_empty = answer.size_bytes < min(capacity, self._budget.log_limit_bytes) // 2
         if is_half_empty:
-            self._store.lose(None, "tier_lost", removed_count)
+            self._store.record_loss(None, "tier_lost", removed_count)
         else:
             self._store.note_evicted(removed_count, now)
 

@@ -73,7 +73,7 @@ class Tombstone:
         return count
 
 
-class Clears:
+class Tombstones:
     """The tombstones of this node's prefix deletes.
 
     Attributes:

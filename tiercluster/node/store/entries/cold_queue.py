@@ -445,9 +445,9 @@ class ColdQueue(Job):
 
     # --- time -------------------------------------------------------------------------------------
 
-    def held_up(self, seconds: float) -> None:
+    def extend_timeouts(self, seconds: float) -> None:
         """Discount a stall of the shard, which is not the disk's fault."""
-        self.disk.held_up(seconds)
+        self.disk.extend_timeouts(seconds)
         for sent in self._in_flight.values():
             sent.sent_at += seconds
 

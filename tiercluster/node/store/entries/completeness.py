@@ -67,7 +67,7 @@ class Completeness:
         self._unrecoverable: set[int] = set()  # incomplete slots already counted as lost
         self.loss_number = 0
 
-    def lose(self, slots: Iterable[int], tier_index: TierIndex = GONE) -> None:
+    def mark_incomplete(self, slots: Iterable[int], tier_index: TierIndex = GONE) -> None:
         """Mark slots as incomplete, so that they are backfilled.
 
         Args:
@@ -83,7 +83,7 @@ class Completeness:
 
         This is not counted as data loss, even if that node is missing some entries itself.
         """
-        self.lose(slots, EXPECTED)
+        self.mark_incomplete(slots, EXPECTED)
 
     def treat_expected_as_lost(self) -> None:
         """Treat the entries that this node still expects from other nodes (`expect`) as lost.
@@ -147,7 +147,7 @@ class Completeness:
         self.backfillable = dict.fromkeys(self.incomplete, self.loss_number)
 
         if not is_kept:
-            self.lose(affected_slots)
+            self.mark_incomplete(affected_slots)
         self._unrecoverable &= self.incomplete
 
     def complete(self, slots: Iterable[int], loss_number: int | None = None) -> None:

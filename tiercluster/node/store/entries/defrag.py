@@ -31,7 +31,7 @@ def defragment(store: EntryStore) -> Iterator[None]:
     The generator yields after each step, which takes well under a millisecond.
     """
     copier = _Copier()
-    positions_by_slot = store.directory.positions
+    positions_by_slot = store.hot_index.positions
     packed = store.packed
 
     for slot in range(SLOTS):
@@ -59,7 +59,7 @@ def defragment(store: EntryStore) -> Iterator[None]:
 def _reallocate_entry(store: EntryStore, key: bytes, slot: int, copier: _Copier) -> None:
     """Replace the key, position and value objects of a hot-tier entry with equal copies."""
     hot = store.hot
-    positions = store.directory.positions[slot]
+    positions = store.hot_index.positions[slot]
     position = positions.pop(key, 0)
     if position:
         key = copier.copy(key)

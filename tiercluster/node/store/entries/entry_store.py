@@ -3,7 +3,7 @@
 The hot tier keeps plain entries in arrays, at a *position*. The other tiers keep them in compressed
 blocks, at an *address*. Persistent entries are also rows of the *ledger*, a database on the disk.
 
-A key is in the hot tier (`Directory`), or packed into a block (`packed`), or in neither, and a
+A key is in the hot tier (`HotIndex`), or packed into a block (`packed`), or in neither, and a
 lookup finds its newest value or none. A persistent entry is also in the ledger, which a lookup
 tries last. Losing a live entry makes its slot incomplete (`Completeness`). A miss in such a slot
 proves nothing, so the replicas are asked.
@@ -40,7 +40,7 @@ from tiercluster.values.serialization import COST, PERSISTENT
 
 from .accounts import Accounts
 from .change_log import ChangeLog
-from .clears import Clears
+from .clears import Tombstones
 from .completeness import Completeness
 from .packed import PackedEntries
 
@@ -126,7 +126,7 @@ class EntryStore(Job):
             owner validates them. In any other slot such entries are removed.
         removed_counts: Counts the entries that were evicted or lost, by REASONS.
         unpacked_bytes: Measures the work of reads from blocks in memory.
-        is_sealed: The entries are frozen, to be saved for the next process.
+        is_frozen_for_shutdown: The entries are frozen, to be saved for the next process.
         is_redundant: By the map, whatever is on a node or disk that is out has another copy.
     """
 
@@ -146,7 +146,7 @@ class EntryStore(Job):
         self.parts = PartTable(self.budget)
         self.packed = PackedEntries(settings, self.log, self.hashes)
         self.warm = self.packed.warm
-        self.directory = Directory(self.hot, self.ledger_index)
+        self.hot_index = HotIndex(self.hot, self.ledger_index)
 
         # Which slots this node stores, and which of their entries may be read.
         self.min_epochs: list[int] = [0] * SLOTS
@@ -158,7 +158,7 @@ class EntryStore(Job):
         # Whether a namespace's entries may be deleted by its 39-bit hash alone. That is unsafe with
         # restricted clients, which could try names until one collides with another namespace.
         self.trusts_hashes = True
-        self.clears = Clears()  # the prefix deletes that are still being carried out
+        self.tombstones = Tombstones()  # the prefix deletes that are still being carried out
 
         # Bookkeeping: changed keys, quotas, lost entries and statistics.
         self.change_log = ChangeLog(self.hashes)
@@ -166,16 +166,16 @@ class EntryStore(Job):
         self.completeness = Completeness()
         self.removed_counts = Counter(dict.fromkeys(REASONS, 0))
         self.unpacked_bytes = 0
-        self.is_sealed = False
+        self.is_frozen_for_shutdown = False
         self.is_redundant = False
 
-        # The state of the tiers when `watch_tiers` last ran, by which it notices changes.
+        # The state of the tiers when `note_tier_changes` last ran, by which it notices changes.
         self._was_short = False  # whether the disk was short of space
         self._live = [NOT_LIVE] * 3  # by tier index
         self._generations = [0] * 3  # by tier index
 
         # Notice a failed tier at once. Otherwise its slots would seem complete until the next tick.
-        tier_health.watch_trips(self.watch_tiers)
+        tier_health.watch_trips(self.note_tier_changes)
 
     # --- what may be read -------------------------------------------------------------------------
 
@@ -189,7 +189,7 @@ class EntryStore(Job):
         entry begins here.
         """
         # Hot path: the attributes are looked up once, outside the loop.
-        positions_by_slot = self.directory.positions
+        positions_by_slot = self.hot_index.positions
         min_epochs = self.min_epochs
         stamps = self.hot.stamps
         expires = self.hot.expires
@@ -216,9 +216,11 @@ class EntryStore(Job):
     ) -> list[int]:
         """Return each key's position in the hot tier's arrays, or 0 if it is not readable there."""
         positions = self.current_positions(keys, slots, now, self.tier_health.live[HOT])
-        if self.clears.count and self.clears.may_hide(keys):
+        if self.tombstones.count and self.tombstones.may_hide(keys):
             for index, position in enumerate(positions):
-                if self.is_cleared(keys[index], slots[index], self.hot.versions[position]):
+                if self.is_hidden_by_tombstone(
+                    keys[index], slots[index], self.hot.versions[position]
+                ):
                     positions[index] = 0
         return positions
 
@@ -230,11 +232,13 @@ class EntryStore(Job):
         generation = self.tier_health.generation(HOT)
         expired_before = self.expired_before(slot, now)
         (position,) = self.current_positions((key,), (slot,), expired_before, generation)
-        return not position or self.is_cleared(key, slot, self.hot.versions[position])
+        return not position or self.is_hidden_by_tombstone(key, slot, self.hot.versions[position])
 
-    def is_cleared(self, key: bytes, slot: int, version: int) -> bool:
+    def is_hidden_by_tombstone(self, key: bytes, slot: int, version: int) -> bool:
         """Return whether a prefix delete hides this version of the key."""
-        return bool(self.clears.count and self.clears.tombstone_covering(key, slot, version))
+        return bool(
+            self.tombstones.count and self.tombstones.tombstone_covering(key, slot, version)
+        )
 
     def expired_before(self, slot: int, now: float) -> float:
         """Return the time by which a slot's entries must have expired in order to be removed.
@@ -294,7 +298,7 @@ class EntryStore(Job):
     @property
     def holds_slots(self) -> bool:
         """Whether the store keeps any slots, and is not sealed for a stop."""
-        return bool(self.kept_slots) and not self.is_sealed
+        return bool(self.kept_slots) and not self.is_frozen_for_shutdown
 
     @property
     def is_disk_writable(self) -> bool:
@@ -333,7 +337,7 @@ class EntryStore(Job):
     def hot_entry(self, key: bytes, slot: int, now: float) -> Entry | None:
         """Return the key's entry if `read_hot` would find it, without counting a read."""
         is_readable = not self.hot.faults.is_on and self.is_visible(key, slot, now)
-        return self.directory.get(key, slot) if is_readable else None
+        return self.hot_index.get(key, slot) if is_readable else None
 
     def find(
         self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool = True
@@ -381,7 +385,7 @@ class EntryStore(Job):
         """Return what `find` would for each key if the hot tier has them all, and else None."""
         hot = self.hot
         first_key, first_slot = keys[0]
-        if hot.faults.is_on or first_key not in self.directory.positions[first_slot]:
+        if hot.faults.is_on or first_key not in self.hot_index.positions[first_slot]:
             return None
 
         positions = self.visible_positions(
@@ -399,7 +403,7 @@ class EntryStore(Job):
         self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool
     ) -> LookupResult:
         """Look up a key in the hot tier and in the compressed blocks, but not in the ledger."""
-        position = self.directory.positions[slot].get(key)
+        position = self.hot_index.positions[slot].get(key)
         if position is None:
             index_entry = self.packed.index.find(key, slot)
             if index_entry is not None:
@@ -432,8 +436,8 @@ class EntryStore(Job):
         if value.kind is not FailureKind.CORRUPT:
             return FAILED
 
-        self.directory.remove(entry.key, slot)
-        self.lose((slot,), "unreadable")
+        self.hot_index.remove(entry.key, slot)
+        self.record_loss((slot,), "unreadable")
         return LACKING
 
     def _find_packed(
@@ -467,7 +471,11 @@ class EntryStore(Job):
         if isinstance(record, Unknown):
             return record
         # The index holds only hashes, so the record may belong to another key.
-        if record is None or record.key != key or self.is_cleared(key, slot, record.version):
+        if (
+            record is None
+            or record.key != key
+            or self.is_hidden_by_tombstone(key, slot, record.version)
+        ):
             return self._result_for_missing_key(slot)
         return _new(
             Found, (record.version, record.flags, expires, record.value, tier_index, address)
@@ -525,7 +533,7 @@ class EntryStore(Job):
 
     def tier_of(self, key: bytes, slot: int, now: float) -> TierIndex:
         """Return the tier that has the key, even if out of service, or GONE. No block is read."""
-        if key in self.directory.positions[slot]:
+        if key in self.hot_index.positions[slot]:
             tier_index = GONE if self.is_garbage(key, slot, now) else HOT
         else:
             tier_index = GONE
@@ -578,7 +586,7 @@ class EntryStore(Job):
         if tier_index == COLD:
             return self.packed.count(COLD) + self.ledger_index.count
         if tier_index == HOT:
-            return self.directory.count
+            return self.hot_index.count
         return self.packed.count(WARM)
 
     @property
@@ -590,7 +598,7 @@ class EntryStore(Job):
         )
 
     @property
-    def held(self) -> int:
+    def entry_count(self) -> int:
         """The number of entries in all tiers."""
         return self.count(HOT) + self.count(WARM) + self.count(COLD)
 
@@ -618,7 +626,7 @@ class EntryStore(Job):
             epoch: The epoch for new entries. It rises whenever this node may have missed writes.
             owned: 1 for each slot that this node owns, otherwise 0.
         """
-        if self.is_sealed:
+        if self.is_frozen_for_shutdown:
             return
 
         self.owned = owned
@@ -640,7 +648,7 @@ class EntryStore(Job):
             min_epochs: By slot. EPOCH_NOT_KEPT for a slot that this node does not keep.
             epoch: The epoch for entries that are stored from now on.
         """
-        if self.is_sealed:
+        if self.is_frozen_for_shutdown:
             return
 
         newly_hidden_slots = self.slots_hidden_by(min_epochs)
@@ -656,7 +664,7 @@ class EntryStore(Job):
 
         These are the slots whose number in ``min_epochs`` is above their current minimum.
         """
-        if self.is_sealed:
+        if self.is_frozen_for_shutdown:
             return []
         current = self.min_epochs
         return [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch > current[slot]]
@@ -669,7 +677,7 @@ class EntryStore(Job):
 
         unsuspended_slots = set(slots) - self.ledger_index.suspended.keys()
         self.unchecked |= self.ledger_index.hide_as_unchecked(unsuspended_slots)
-        self.clears.forget_slots(slots)
+        self.tombstones.forget_slots(slots)
         self.missing.forget_slots(slots)  # their keys may have changed unseen
 
     def suspend(
@@ -684,7 +692,7 @@ class EntryStore(Job):
             changed_keys = ChangedKeys()
             if slot in unsettled:
                 changed_keys.update(unsettled[slot])
-            for tombstone in self.clears:  # the purge does not see hidden rows
+            for tombstone in self.tombstones:  # the purge does not see hidden rows
                 if tombstone.slots[slot]:
                     changed_keys.add_prefix(tombstone.selector, tombstone.version)
             self.ledger_index.suspend(slot, baseline, changed_keys)
@@ -710,17 +718,17 @@ class EntryStore(Job):
         self.unchecked.difference_update(slots)
         self.ledger_index.delete_suspended_rows(slots)
 
-    def seal(self) -> None:
+    def freeze(self) -> None:
         """Freeze the entries, so that they can be saved for the next process.
 
         This process then owns no slot, so a write that was waiting for a tier is not applied.
         """
-        self.is_sealed = True
+        self.is_frozen_for_shutdown = True
         self.owned = bytes(SLOTS)
 
-    def unseal(self) -> None:
+    def unfreeze(self) -> None:
         """Accept changes again, because the cluster resumes while this process still runs."""
-        self.is_sealed = False
+        self.is_frozen_for_shutdown = False
 
     def raise_version(self, version: int) -> None:
         """Make all later versions higher than this one."""
@@ -748,7 +756,7 @@ class EntryStore(Job):
         """
         hot = self.hot
         packed = self.packed
-        directory = self.directory
+        hot_index = self.hot_index
         ledger = self.ledger_index
 
         slots, keys, versions, flags, expiries, values = batch
@@ -759,7 +767,7 @@ class EntryStore(Job):
         stamp = hot.stamp(self.epoch, self.tier_health.generation(HOT))
         for index, key in enumerate(keys):
             slot = slots[index]
-            positions = directory.positions[slot]
+            positions = hot_index.positions[slot]
             old_position = positions.get(key, 0)
             # Hot path: positional arguments are faster.
             position = hot.put(
@@ -794,17 +802,17 @@ class EntryStore(Job):
 
     def _charge_to_quotas(self, batch: Batch, is_promotion: bool) -> None:
         """Record new hot entries as recently used, and charge writes to their namespaces."""
-        positions = self.directory.positions
+        positions = self.hot_index.positions
         keys = zip(batch.keys, batch.slots, strict=True)
         self.accounts.note_used([positions[slot][key] for key, slot in keys])
         if not is_promotion:
             self.accounts.charge(batch.keys, batch.values)
 
-    def retime(self, key: bytes, slot: int, expires: float) -> None:
+    def set_expiry(self, key: bytes, slot: int, expires: float) -> None:
         """Change the expiry of the key's entry in any tier, even one that is out of service."""
         self.ledger_index.set_expiry(key, slot, expires)
 
-        position = self.directory.positions[slot].get(key)
+        position = self.hot_index.positions[slot].get(key)
         if position:
             self.hot.expires[position] = expires
             return
@@ -821,7 +829,7 @@ class EntryStore(Job):
 
     def forget(self, key: bytes, slot: int) -> None:
         """Remove the key from all tiers, in service or not."""
-        self.directory.remove(key, slot)
+        self.hot_index.remove(key, slot)
         self.packed.forget(key, slot)
         self.ledger_index.forget(key, slot)
         self.parts.note_deleted(key)
@@ -840,17 +848,17 @@ class EntryStore(Job):
         (position,) = self.current_positions((key,), (slot,), now, self.tier_health.live[HOT])
         if position:
             # The entry is otherwise valid, so only a prefix delete can have ended it.
-            tombstone = self.clears.tombstone_covering(key, slot, self.hot.versions[position])
+            tombstone = self.tombstones.tombstone_covering(key, slot, self.hot.versions[position])
             if tombstone:
                 tombstone.note_removed(key)
                 self.forget(key, slot)
 
-        self.directory.remove(key, slot)
+        self.hot_index.remove(key, slot)
         return True
 
     # --- losses -----------------------------------------------------------------------------------
 
-    def lose(self, slots: Iterable[int] | None, reason: str, count: int = 1) -> None:
+    def record_loss(self, slots: Iterable[int] | None, reason: str, count: int = 1) -> None:
         """Record the loss of live entries, which makes their slots incomplete.
 
         Args:
@@ -861,7 +869,7 @@ class EntryStore(Job):
         if count:
             affected_slots = self.kept_slots if slots is None else slots
             self.removed_counts[reason] += count
-            self.completeness.lose(affected_slots)
+            self.completeness.mark_incomplete(affected_slots)
 
     def note_missing(self, value: LargeValue, cause: Loss) -> None:
         """Record that this node is about to lose its parts of a large value, and why."""
@@ -884,7 +892,7 @@ class EntryStore(Job):
             return
 
         self.removed_counts["evicted"] += count
-        if self.budget.is_short:
+        if self.budget.is_short_of_space:
             self.completeness.note_partly_stored(slots)
 
     def note_space(self, size_bytes: int) -> None:
@@ -897,20 +905,22 @@ class EntryStore(Job):
 
         That may be well after the space has returned, because a shrunk tier grows at its own pace.
         """
-        if not self.budget.is_short:
+        if not self.budget.is_short_of_space:
             self.missing.end_shortage()
 
-        has_shortage_ended = self._was_short and not self.budget.is_short
-        self._was_short = self.budget.is_short
+        has_shortage_ended = self._was_short and not self.budget.is_short_of_space
+        self._was_short = self.budget.is_short_of_space
         if has_shortage_ended and self.completeness.partly_stored:
-            self.completeness.lose(self.completeness.partly_stored.keys() & self.kept_slots)
+            self.completeness.mark_incomplete(
+                self.completeness.partly_stored.keys() & self.kept_slots
+            )
 
-    def drop(self, slot: int, now: float) -> None:
+    def note_dropped(self, slot: int, now: float) -> None:
         """Record that no tier could store an entry, and delay refetching it from other nodes."""
         self.removed_counts["dropped"] += 1
         self.completeness.postpone((slot,), now + NO_ROOM_DELAY_S)
 
-    def drop_oversized(self, slot: int) -> None:
+    def note_dropped_oversized(self, slot: int) -> None:
         """Record that an entry is too large for this node, so that no backfill waits for it."""
         self.removed_counts["dropped_too_large"] += 1
         self.completeness.note_partly_stored((slot,))
@@ -924,7 +934,7 @@ class EntryStore(Job):
         is_in_block = address > 0  # the ledger's addresses are negative
         if is_in_block:
             was_alive = self.packed.release(address)
-            self.lose((slot,), "unreadable", count=1 if was_alive else 0)
+            self.record_loss((slot,), "unreadable", count=1 if was_alive else 0)
         elif self.ledger_index.is_evicting and self.tier_health.live[COLD] != NOT_LIVE:
             self.removed_counts["evicted"] += self.ledger_index.discard(slot, address)
             # The read that found the row missing is answered before the ledger reports the
@@ -940,30 +950,30 @@ class EntryStore(Job):
         The entry is searched for in ``key_hashes``, a range of key hashes.
         """
         discarded_count = self.ledger_index.discard_damaged(slot, address, key_hashes)
-        self.lose((slot,), "unreadable", discarded_count)
+        self.record_loss((slot,), "unreadable", discarded_count)
 
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
         """Discard the persistent entries of slots whose index cannot be loaded from disk."""
         self.completeness.mark_rows_unknown(slots)
         self.ledger_index.hide_as_unchecked(slots)
-        self.lose(set(slots).intersection(self.kept_slots), "unreadable", len(slots))
+        self.record_loss(set(slots).intersection(self.kept_slots), "unreadable", len(slots))
 
     def tick(self, now: float) -> None:
-        self.watch_tiers()
+        self.note_tier_changes()
 
     def counters(self) -> Counters:
         """Return the store's metrics, as pairs of a name and a value."""
         return (
-            ("entries", self.held),
+            ("entries", self.entry_count),
             ("rows_damaged", self.ledger_index.counts["rows_damaged"]),
-            ("prefix_marks", self.clears.count),
+            ("prefix_marks", self.tombstones.count),
             ("disk_limit_bytes", self.budget.limit),
             ("persistent_bytes", self.budget.ranked_bytes),
             ("valuable_bytes", self.budget.valuable_bytes),
             ("spare_bytes", self.budget.spare_bytes),
         )
 
-    def watch_tiers(self) -> None:
+    def note_tier_changes(self) -> None:
         """Update which slots are missing entries after a tier fails, returns, is reset or grows."""
         self._track_disk_shortage()
 
@@ -980,9 +990,9 @@ class EntryStore(Job):
             self._live[tier_index] = live_generation
             if is_in_service and not was_in_service:
                 self.completeness.end_outage(tier_index, is_kept=True)
-                self.clears.scan_again()
+                self.tombstones.scan_again()
             elif was_in_service and not is_in_service and self.count(tier_index):
-                self.completeness.lose(self.kept_slots, tier_index)
+                self.completeness.mark_incomplete(self.kept_slots, tier_index)
 
     def keep_disk(self) -> None:
         """Keep the disk's entries although the tier was reset, which would normally discard them.
@@ -993,7 +1003,7 @@ class EntryStore(Job):
 
     def abandon_log(self) -> None:
         """Discard the disk log's entries, because the process that held their offsets has died."""
-        self.lose(None, "tier_lost", self.log.count)
+        self.record_loss(None, "tier_lost", self.log.count)
         self.log.clear()
 
     def abandon_ledger(self) -> None:
@@ -1006,7 +1016,7 @@ class EntryStore(Job):
         """Discard everything in a tier, because the tier was drained or was found empty."""
         if tier_index == COLD:
             if self.parts:
-                self.completeness.lose(self.kept_slots)
+                self.completeness.mark_incomplete(self.kept_slots)
             for value in self.parts.values.values():
                 self.note_missing(value, Loss.GIVEN_UP)
             self.parts.clear()
@@ -1022,7 +1032,7 @@ class EntryStore(Job):
         entry_count = self.count(tier_index)
         self.removed_counts["tier_lost"] += entry_count
         if entry_count and self._live[tier_index] != NOT_LIVE:
-            self.completeness.lose(self.kept_slots)
+            self.completeness.mark_incomplete(self.kept_slots)
         self.completeness.end_outage(tier_index, is_kept=False)
 
         if tier_index == HOT:
@@ -1036,7 +1046,7 @@ class EntryStore(Job):
             self.abandon_ledger()
 
 
-class Directory:
+class HotIndex:
     """The index of the hot tier's keys, by slot.
 
     Attributes:

@@ -94,7 +94,7 @@ class Query:
     waits: int = 0
 
 
-def until_of(origin: Origin, now: float) -> float:
+def deadline_of(origin: Origin, now: float) -> float:
     """Return the request's deadline, or a default timeout from now if it has none."""
     return origin.deadline or now + TIMEOUT_S
 

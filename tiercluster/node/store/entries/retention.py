@@ -49,7 +49,7 @@ _FINGERPRINT_MASK = 0xFFFE
 _DIGEST_COUNT = 1 << 64
 
 
-def pinned_for(key: bytes, flags: int, value: bytes) -> int:
+def pin_queue_for(key: bytes, flags: int, value: bytes) -> int:
     """Return the queue in which the hot tier protects this entry from eviction; 0 for none.
 
     Pinned are the manifests of large values, the claims of running computations, tag tokens and
@@ -88,11 +88,14 @@ class Retention:
         budget = self._store.budget
         is_disk_writable = self._store.is_disk_writable
 
-        if budget.live_log_bytes <= budget.log_room * NOT_FULL_FRACTION or not is_disk_writable:
+        if (
+            budget.live_log_bytes <= budget.log_limit_bytes * NOT_FULL_FRACTION
+            or not is_disk_writable
+        ):
             self.admission = None
         elif log.is_crowded and log.is_full:
             # Estimate how many entries fit below the hot tier, from the mean size of those on disk.
-            room_bytes = budget.log_room + self._store.warm.capacity
+            room_bytes = budget.log_limit_bytes + self._store.warm.capacity
             entry_capacity = room_bytes * log.count // budget.live_log_bytes + 1
             filter_capacity = self.admission.entries if self.admission else 0
             is_size_right = (
@@ -110,7 +113,7 @@ class Retention:
 
         Such entries can be on the disk after a restart, for example.
         """
-        pin_queue = pinned_for(key, found.flags, found.value)
+        pin_queue = pin_queue_for(key, found.flags, found.value)
         if not pin_queue:
             return False
 

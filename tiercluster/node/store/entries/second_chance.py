@@ -142,7 +142,7 @@ class SecondChance(Job):
         if budget.is_in_debt and is_idle and self._log.due_bytes <= 0:
             budget.repay()
 
-        if self._store.is_sealed:
+        if self._store.is_frozen_for_shutdown:
             return
         if budget.excess_bytes > 0:
             self._writer.shrink_log_to_fit(now)
@@ -207,7 +207,7 @@ class SecondChance(Job):
                 continue
 
             if record is None:
-                store.lose(None, "unreadable")
+                store.record_loss(None, "unreadable")
             else:
                 self._repack(record, serial, ordinal, is_crowded, now)
             log.release(serial - log.first, entry_bit)
@@ -234,7 +234,7 @@ class SecondChance(Job):
 
         store.packed.forget(record.key, slot)
         is_expired = expires <= store.expired_before(slot, now)
-        if is_expired or store.is_cleared(record.key, slot, record.version):
+        if is_expired or store.is_hidden_by_tombstone(record.key, slot, record.version):
             return
 
         if is_crowded:

@@ -65,7 +65,7 @@ class ExpirySweep(Job):
         self._now = now
         if now >= self._tidy_at:
             self._tidy_at = now + TIDY_INTERVAL_S
-            tidy_crowded(self._store.directory.positions, self._store.hashes.hash_of, now)
+            tidy_crowded(self._store.hot_index.positions, self._store.hashes.hash_of, now)
 
         # Each step delays the next in proportion to its work.
         self._next_sweep_at = max(self._next_sweep_at, now - MAX_CATCH_UP_S)
@@ -92,12 +92,12 @@ class ExpirySweep(Job):
         store = self._store
         if not self._unswept_keys:
             self._slot = (self._slot + 1) % SLOTS
-            self._unswept_keys = list(store.directory.positions[self._slot])
+            self._unswept_keys = list(store.hot_index.positions[self._slot])
             if not self._unswept_keys:
                 return 0
 
         slot = self._slot
-        positions = store.directory.positions[slot]
+        positions = store.hot_index.positions[slot]
         keys = self._unswept_keys[-KEYS_PER_SWEEP:]
         del self._unswept_keys[-KEYS_PER_SWEEP:]
         generation = store.tier_health.generation(HOT)
@@ -258,11 +258,11 @@ class Purge(Job):
         tombstone = Tombstone(
             selector, covered_slots, version, cut_leaves, ledger_cut, application=by
         )
-        self._store.clears.add(tombstone)
+        self._store.tombstones.add(tombstone)
         # Earlier tombstones that hide nothing beyond the new one are no longer needed.
-        superseded = set(self._store.clears.superseded_by(tombstone))
+        superseded = set(self._store.tombstones.superseded_by(tombstone))
         if superseded:
-            self._store.clears.remove(superseded)
+            self._store.tombstones.remove(superseded)
 
         self._store.note_cleared(selector, slots, version)
         self._start_due_tasks(now)
@@ -271,7 +271,7 @@ class Purge(Job):
     @property
     def _should_discard_unreadable(self) -> bool:
         """Whether tombstones are piling up, and unreadable entries have copies on other nodes."""
-        return self._store.is_redundant and self._store.clears.weight >= MAX_TOMBSTONES // 2
+        return self._store.is_redundant and self._store.tombstones.weight >= MAX_TOMBSTONES // 2
 
     def _start_due_tasks(self, now: float) -> None:
         """Start the walks that remove the entries of the tombstones that are due.
@@ -282,7 +282,7 @@ class Purge(Job):
         """
         due_by_scope: dict[_Scope, list[Tombstone]] = {}
         are_all_due = self._should_discard_unreadable
-        for tombstone in self._store.clears:
+        for tombstone in self._store.tombstones:
             if tombstone.due <= now or are_all_due:
                 scope = _scope_of(tombstone.prefix)
                 if scope not in self._tasks:
@@ -364,7 +364,7 @@ class Purge(Job):
         task = self._tasks[scope]
 
         for slot, entry in listing.hot:
-            if store.is_cleared(entry.key, slot, entry.version):
+            if store.is_hidden_by_tombstone(entry.key, slot, entry.version):
                 store.remove_if_invalid(entry.key, slot, now)
 
         for slot, address in listing.lower_tiers:
@@ -390,7 +390,7 @@ class Purge(Job):
     def _remove_if_hidden(self, record: Record, slot: int, address: int) -> None:
         """Remove an entry of a lower tier, if a tombstone hides it and it has not been replaced."""
         store = self._store
-        tombstone = store.clears.tombstone_covering(record.key, slot, record.version)
+        tombstone = store.tombstones.tombstone_covering(record.key, slot, record.version)
         if tombstone and store.is_at(record.key, slot, address):
             tombstone.note_removed(record.key)
             store.parts.note_deleted(record.key)
@@ -406,7 +406,7 @@ class Purge(Job):
             if task.unread.isdisjoint(slots_with(tombstone.prefix)):
                 finished_tombstones.add(tombstone)
 
-        self._store.clears.remove(finished_tombstones)
+        self._store.tombstones.remove(finished_tombstones)
         self._start_due_tasks(now)
 
     def _notify_waiters(self, now: float) -> None:

@@ -52,7 +52,7 @@ from .block_writer import BlockWriter
 from .clears import MAX_TOMBSTONES
 from .cold_queue import ColdQueue
 from .entry_store import EntryStore, Found
-from .retention import Retention, pinned_for
+from .retention import Retention, pin_queue_for
 
 # Above capacity - capacity / WARM_BUFFER_DIVISOR warm begins to move blocks to disk.
 WARM_BUFFER_DIVISOR = 8
@@ -237,7 +237,7 @@ class Tiering(Job):
         # No tier here took the entry. The write still succeeds if a replica can store it.
         if not self.sender.can_keep(slot, needs_disk):
             return GONE
-        store.drop(slot, now)
+        store.note_dropped(slot, now)
         return REMOTE
 
     def place_copy(self, record: Record, slot: int, expires: float, now: float) -> None:
@@ -248,9 +248,9 @@ class Tiering(Job):
     def _record_dropped(self, record: Record, slot: int, now: float) -> None:
         """Record that no tier took an entry. It is backfilled later, unless it is too large."""
         if COLD in self._tier_health.writable and not self._fits_disk(record):
-            self.store.drop_oversized(slot)
+            self.store.note_dropped_oversized(slot)
         else:
-            self.store.drop(slot, now)
+            self.store.note_dropped(slot, now)
 
     def _fits_disk(self, record: Record) -> bool:
         """Return whether the disk takes the entry. An oversized one must not displace others."""
@@ -286,7 +286,7 @@ class Tiering(Job):
             self._demotions_left = max(self._demotions_left - demotion_cost, 0)
 
             slot = slot_of(victim.key)
-            pin_queue = pinned_for(victim.key, victim.flags, victim.value)
+            pin_queue = pin_queue_for(victim.key, victim.flags, victim.value)
             may_be_pinned = pin_queue and position not in policy.pinned
             if may_be_pinned and store.is_visible(victim.key, slot, now):
                 policy.pin(position, pin_queue)
@@ -310,7 +310,7 @@ class Tiering(Job):
             allowed_bytes = LENT_WHILE_OUT_BYTES if store.count(COLD) else 0
             self._drop_overflow(allowed_bytes, "dropped")
             dropped_count = self._packed.drop(disk_bound, disk_bound.by_number)
-            store.lose(None, "dropped", dropped_count)
+            store.record_loss(None, "dropped", dropped_count)
 
         self.was_full = self.is_full
         return self.was_full
@@ -341,7 +341,7 @@ class Tiering(Job):
         dropped_count = 0
         while blocks.size_bytes and self._warm_excess_bytes() > allowed_bytes:
             dropped_count += self._packed.drop(blocks, (blocks.first,))
-        self.store.lose(None, reason, dropped_count)
+        self.store.record_loss(None, reason, dropped_count)
 
     def demote(self, entry: Entry, slot: int, now: float) -> bool:
         """Move an entry from the hot tier to a lower tier. Return False if the entry is lost."""
@@ -351,14 +351,14 @@ class Tiering(Job):
             if was_invalid:
                 return True  # nothing of value is lost
 
-        store.directory.remove(entry.key, slot)
+        store.hot_index.remove(entry.key, slot)
         value = store.hot.read(entry)
         if isinstance(value, Failure):
             self._tier_health.failed(HOT, value, now)
-            store.lose((slot,), "unreadable")
+            store.record_loss((slot,), "unreadable")
             return False
         if self._tier_health.live[HOT] == NOT_LIVE:  # the hot tier is out of service
-            store.lose((slot,), "unreadable")
+            store.record_loss((slot,), "unreadable")
             return False
 
         is_moved = self.move(entry.record, slot, entry.expires, now)
@@ -373,7 +373,7 @@ class Tiering(Job):
         disk is short of space demotes instead, so that healthy replicas do not lose the entry.
         """
         store = self.store
-        is_disk_short = self.sender.has_replicas and store.budget.is_short
+        is_disk_short = self.sender.has_replicas and store.budget.is_short_of_space
         must_keep = is_disk_short or entry.flags & PERSISTENT
         may_evict = store.owned[slot] and not must_keep
         should_evict = may_evict and store.is_visible(entry.key, slot, now)
@@ -381,7 +381,7 @@ class Tiering(Job):
             self.demote(entry, slot, now)
             return
 
-        self.store.directory.remove(entry.key, slot)
+        self.store.hot_index.remove(entry.key, slot)
         self.store.removed_counts["not_admitted"] += 1
         if self.sender.has_replicas:
             self.sender.drop(slot, entry.key)
@@ -492,8 +492,8 @@ class Tiering(Job):
     def pressure(self) -> int:
         """The back-pressure flags (`Pressure`) for the work that this node cannot keep up with."""
         flags = 0
-        if self.store.clears.weight >= 2 * MAX_TOMBSTONES:
-            flags |= Pressure.MARKS  # too many prefix deletes are unfinished
+        if self.store.tombstones.weight >= 2 * MAX_TOMBSTONES:
+            flags |= Pressure.TOMBSTONES  # too many prefix deletes are unfinished
 
         backlog_bytes = 0  # in memory, waiting to move down a tier
         if self.is_overfull:
@@ -570,7 +570,7 @@ class Tiering(Job):
 
         if found.tier_index != HOT:
             self._move_up(key, slot, found, now)
-        position = store.directory.positions[slot].get(key)
+        position = store.hot_index.positions[slot].get(key)
         if position:
             store.hot.policy.pin(position, WORK_PIN_QUEUE)
 
@@ -582,7 +582,7 @@ class Tiering(Job):
         has_room_for_displaced = COLD in writable or self._has_memory_room(hot.largest)
         if HOT not in writable or len(found.value) > hot.largest or not has_room_for_displaced:
             return
-        if key in store.directory.positions[slot]:
+        if key in store.hot_index.positions[slot]:
             was_invalid = store.remove_if_invalid(key, slot, now)
             if not was_invalid:
                 return

@@ -57,7 +57,7 @@ from tiercluster.node.store.changes import (
     Replication,
     idempotency_key_of,
 )
-from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS, TAG_BITS
+from tiercluster.node.store.tables.key_hashes import IN_NAMESPACE_BITS, KEY_HASH_BITS
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.operations.key_slots import slots_with
 from tiercluster.operations.parts import Manifest, manifest_in
@@ -80,7 +80,7 @@ from tiercluster.values.serialization import (
 from .block_reads import PORTION_BYTES
 from .clears import MAX_TOMBSTONES, Tombstone
 from .entry_store import LATER, EntryStore, Found, Keys, Unknown
-from .lookup import MAX_ROUNDS, NOT_NOW, Lookup, Outcome, Query, until_of
+from .lookup import MAX_ROUNDS, NOT_NOW, Lookup, Outcome, Query, deadline_of
 from .reads import ReadCounts
 from .sweep import Purge
 from .tiering import Tiering
@@ -241,18 +241,23 @@ class Verbs:
                 return OK, Values(tuple(sizes), encodings), b"".join(values)
 
         return self._look_up_remaining_keys(
-            Gathering(args.meta, sizes, flags, values), args, slots, origin, now
+            PartialAnswer(args.meta, sizes, flags, values), args, slots, origin, now
         )
 
     def _look_up_remaining_keys(
-        self, gathering: Gathering, args: Get, slots: Sequence[int], origin: Origin, now: float
+        self,
+        partial_answer: PartialAnswer,
+        args: Get,
+        slots: Sequence[int],
+        origin: Origin,
+        now: float,
     ) -> Answer | None:
         """Look up the keys of a GET that the hot tier did not have, then answer the whole request.
 
         A key is left out if it cannot be read within half of the request's time, or, with
         ``at_once``, if reading it needs any wait.
         """
-        missed_indexes = [index for index, size in enumerate(gathering.sizes) if size == MISS]
+        missed_indexes = [index for index, size in enumerate(partial_answer.sizes) if size == MISS]
         missed_keys = [(args.keys[index], slots[index]) for index in missed_indexes]
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
@@ -268,48 +273,50 @@ class Verbs:
                 missed_indexes, missed_keys, outcomes, strict=True
             ):
                 if outcome is LATER:
-                    gathering.sizes[index] = LEFT_OUT
+                    partial_answer.sizes[index] = LEFT_OUT
                     continue
                 if isinstance(outcome, Found):
-                    gathering.fill(index, outcome)
+                    partial_answer.fill(index, outcome)
                 self._note_read(key, slot, outcome, max_promoted, now)
 
             # A large value is stored as a manifest, which lists its files. If the client wants such
             # values inside the answer, choose the manifests to replace, and allow a larger answer
             # so that they are not left out.
             if args.inline_bytes:
-                origin.manifests = gathering.make_room_for_files(args, MAX_READ_BYTES)
+                origin.manifests = partial_answer.make_room_for_files(args, MAX_READ_BYTES)
             max_bytes = MAX_READ_BYTES if origin.manifests else self._answer_bytes
-            reply = gathering.answer(now, max_bytes)  # leaves out the values beyond this size
+            reply = partial_answer.answer(now, max_bytes)  # leaves out the values beyond this size
 
             if self.store.parts.change_count and self.store.is_disk_writable:
-                self._count_evicted_files(gathering, args)
-            self.read_counts.note(args.keys, gathering.sizes)
+                self._count_evicted_files(partial_answer, args)
+            self.read_counts.note(args.keys, partial_answer.sizes)
             return reply
 
-        until = (now + until_of(origin, now)) / 2  # halfway to the deadline
+        until = (now + deadline_of(origin, now)) / 2  # halfway to the deadline
         rounds = 0 if args.at_once else MAX_ROUNDS
         query = Query(
             missed_keys, answer, origin, until, attempts_left=rounds, max_bytes=self._answer_bytes
         )
         return self.lookup.run(query, now)
 
-    def _count_evicted_files(self, gathering: Gathering, args: Get) -> None:
+    def _count_evicted_files(self, partial_answer: PartialAnswer, args: Get) -> None:
         """Turn hits on large values that this disk has evicted into misses.
 
         The entry of a large value is only a manifest, which lists its parts. The first part belongs
         on this disk. If that part is gone, the client asks again for the manifest alone, and that
         second request is not counted.
         """
-        for index, manifest in enumerate(map(manifest_in, gathering.values, gathering.flags)):
+        for index, manifest in enumerate(
+            map(manifest_in, partial_answer.values, partial_answer.flags)
+        ):
             if manifest is None or manifest.id in self.store.parts.values:
                 continue
 
             if args.inline_bytes:
-                gathering.sizes[index] = MISS
+                partial_answer.sizes[index] = MISS
                 self.misses += 1
             else:
-                gathering.sizes[index] = LEFT_OUT
+                partial_answer.sizes[index] = LEFT_OUT
 
     def _note_read(
         self, key: bytes, slot: int, outcome: Outcome, max_promoted: int, now: float
@@ -331,7 +338,7 @@ class Verbs:
             self.read_counts.recent.note_slow(key)
 
         if outcome.tier_index == HOT:
-            self.store.directory.hit(key, slot)
+            self.store.hot_index.hit(key, slot)
         elif retention.note_hit(key, outcome) and self.tiering.promoted < max_promoted:
             self.tiering.promote(key, slot, outcome, now)
 
@@ -382,7 +389,7 @@ class Verbs:
 
         keys = list(zip(args.keys, slots, strict=True))
         return self.lookup.run(
-            Query(keys, answer, origin, until_of(origin, now), metadata_only=True), now
+            Query(keys, answer, origin, deadline_of(origin, now), metadata_only=True), now
         )
 
     def inspect(
@@ -399,7 +406,7 @@ class Verbs:
         """
         store = self.store
         keys = list(zip(args.keys, slots, strict=True))
-        gathering = Gathering(
+        partial_answer = PartialAnswer(
             meta=args.heads, sizes=[0] * len(keys), flags=[0] * len(keys), values=[b""] * len(keys)
         )
 
@@ -409,18 +416,18 @@ class Verbs:
             for index, outcome in enumerate(outcomes):
                 key, slot = keys[index]
                 if isinstance(outcome, Found) and args.heads:  # only the metadata was requested
-                    gathering.fill(index, outcome._replace(value=b""))
+                    partial_answer.fill(index, outcome._replace(value=b""))
                 elif isinstance(outcome, Found):
                     is_small = len(outcome.value) <= MAX_INSPECTED_BYTES
-                    gathering.fill(index, outcome if is_small else outcome._replace(value=b""))
+                    partial_answer.fill(index, outcome if is_small else outcome._replace(value=b""))
                     if outcome.address:  # the entry is below the hot tier
                         self._protect_inspected_entry(key, slot, outcome, max_promoted, now)
                 else:
                     is_surely_absent = outcome is None and not self._may_return(key, slot, now)
-                    gathering.sizes[index] = MISS if is_surely_absent else LEFT_OUT
-            return gathering.answer(now, MAX_READ_BYTES)
+                    partial_answer.sizes[index] = MISS if is_surely_absent else LEFT_OUT
+            return partial_answer.answer(now, MAX_READ_BYTES)
 
-        until = (now + until_of(origin, now)) / 2  # halfway to the deadline
+        until = (now + deadline_of(origin, now)) / 2  # halfway to the deadline
         # Even if a slot is complete here, a replica may have more entries on its failed disk.
         asks_replicas_if_absent = store.tier_health.is_disk_out_elsewhere
         query = Query(
@@ -751,7 +758,7 @@ class Verbs:
         if store.ledger_index.deferred and store.refuses_changes(slot for _, slot in keys):
             return DISK_BEHIND
 
-        query = Query(keys, apply_change, origin, until_of(origin, now), metadata_only)
+        query = Query(keys, apply_change, origin, deadline_of(origin, now), metadata_only)
         return self.lookup.run(query, now)
 
     def _remove(
@@ -822,7 +829,7 @@ class Verbs:
 
     def _retime(self, key: bytes, slot: int, version: int, expires: float) -> None:
         """Change the expiry of an entry, here and on the replicas."""
-        self.store.retime(key, slot, expires)
+        self.store.set_expiry(key, slot, expires)
         self._change_log.note_keys((key,), (slot,))
         if self.sender.has_replicas:
             self.sender.touch(slot, key, version, expires)
@@ -880,7 +887,7 @@ class Verbs:
                     Counter(found=True, integer=False, value=0, version=old_entry.version),
                     b"",
                 )
-            self.store.directory.hit(args.key, slot)
+            self.store.hot_index.hit(args.key, slot)
             total = int(old_entry.value) + args.delta
             expires = old_entry.expires
             flags |= old_entry.flags
@@ -918,7 +925,7 @@ class Verbs:
 
         A cursor is a scan position without the namespace: the slot, then 24 bits of the key's hash.
         """
-        cursor_count = SLOTS << TAG_BITS
+        cursor_count = SLOTS << IN_NAMESPACE_BITS
         if not 0 <= args.cursor < cursor_count:
             return _NO_CURSOR
         owned_at_start = self.store.owned
@@ -930,7 +937,7 @@ class Verbs:
             keys, end_position = page
             self.outbox.answer(origin, (OK, Page(tuple(keys), _cursor_for(end_position)), b""))
 
-        slot, hash_bits = divmod(args.cursor, 1 << TAG_BITS)
+        slot, hash_bits = divmod(args.cursor, 1 << IN_NAMESPACE_BITS)
         key_hash = self.store.hashes.hash_range_of(args.prefix)[hash_bits]
         target_entries = min(max(args.limit, 1), MAX_SCAN_PAGE)
         listing = Listing(
@@ -960,10 +967,10 @@ class Verbs:
         store = self.store
         slots = self._owned_slots_for(prefix_of(args.selector))
         # Refuse the delete if too many earlier ones are unfinished, here or on a replica.
-        has_room = store.clears.has_room(application, args.selector) and (
+        has_room = store.tombstones.has_room(application, args.selector) and (
             store.is_redundant or store.change_log.has_room(args.selector, slots)
         )
-        if not has_room or self.sender.pressure(slots) & Pressure.MARKS:
+        if not has_room or self.sender.pressure(slots) & Pressure.TOMBSTONES:
             return _MANY_TOMBSTONES
 
         # Keep the delete's tombstone for counting. Its version serves as the cursor.
@@ -1002,7 +1009,7 @@ class Verbs:
         return None
 
 
-class Gathering:
+class PartialAnswer:
     """The values of a GET that are known so far."""
 
     __slots__ = ("entries", "flags", "meta", "sizes", "values")
@@ -1105,8 +1112,8 @@ def _cursor_for(position: int) -> int:
     if position == END:
         return LAST
     slot = position >> KEY_HASH_BITS
-    hash_bits = position % (1 << TAG_BITS)
-    return (slot << TAG_BITS) | hash_bits
+    hash_bits = position % (1 << IN_NAMESPACE_BITS)
+    return (slot << IN_NAMESPACE_BITS) | hash_bits
 
 
 def _stored(versions: Sequence[int]) -> Answer:

@@ -21,7 +21,7 @@ from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.tier_index import COLD
-from tiercluster.node.store.ledger.ledger_table import id_at
+from tiercluster.node.store.ledger.ledger_table import row_id_at
 from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES, KEY_HASH_BITS
 
 from .cold_queue import BATCH_BYTES, SHED, ColdQueue, Excerpts
@@ -200,7 +200,7 @@ class Versions(Job):
 
         ledger = self._store.ledger_index
         for key_hash, address, expires in ledger.rows(slot, key_hashes, with_copied=True):
-            version = ledger.worths.version_of(id_at(address))
+            version = ledger.worths.version_of(row_id_at(address))
             if version:
                 yield key_hash, address, expires, version
 

@@ -21,7 +21,7 @@ from operator import itemgetter
 from tiercluster.node.common.blocks import Record, read_bytes
 from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.tier_index import COLD, GONE, HOT
-from tiercluster.node.store.ledger.ledger_table import id_at
+from tiercluster.node.store.ledger.ledger_table import row_id_at
 from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS
 from tiercluster.node.store.tables.packed_index import StemFilter, has_stem, lacks_stems
 from tiercluster.node.store.tiers.entry import Entry
@@ -155,7 +155,7 @@ class Walk:
                 continue
 
             if address < 0:
-                store.ledger_index.index.learn_stem(record.key, slot, id_at(address))
+                store.ledger_index.index.learn_stem(record.key, slot, row_id_at(address))
             else:
                 store.packed.index.learn_stem(record.key, slot, address)
 
@@ -190,7 +190,7 @@ class Walk:
         hot_slots = listing.hot_slots
         first_index = bisect_left(listing.slots, listing.first >> KEY_HASH_BITS)
         for slot in listing.slots[first_index:]:
-            positions = store.directory.positions[slot]
+            positions = store.hot_index.positions[slot]
 
             # The order of keys does not matter in a slot that is sure to be on the page as a whole.
             if (
@@ -233,7 +233,7 @@ class Walk:
                 listing.unloaded.append(slot)
 
             bucket, covered_hashes = bucket_of(
-                store.directory.positions, slot, unlisted_hashes, store.hashes.hash_of
+                store.hot_index.positions, slot, unlisted_hashes, store.hashes.hash_of
             )
             checked_key_count += len(bucket)
             hot_keys = []
@@ -475,7 +475,7 @@ class Walk:
 
     def _is_still_stored(self, record: Record, slot: int, now: float) -> bool:
         """Return whether some tier still has the record's key, and no prefix delete hides it."""
-        is_cleared = self._store.is_cleared(record.key, slot, record.version)
+        is_cleared = self._store.is_hidden_by_tombstone(record.key, slot, record.version)
         return not is_cleared and self._store.tier_of(record.key, slot, now) != GONE
 
 

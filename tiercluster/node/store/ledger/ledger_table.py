@@ -32,10 +32,10 @@ from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES, KeyHashes
 from tiercluster.node.store.tables.missing import Missing
 from tiercluster.node.store.tables.packed_index import (
     Leaf,
+    LeafMatches,
     PackedIndex,
-    Picked,
     StemFilter,
-    size_of,
+    size_class_of,
 )
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import UNCHECKED
@@ -49,7 +49,7 @@ from tiercluster.values.serialization import is_manifest
 from .batches import MANIFEST_BIT, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
 from .pace import RemovalPace
 from .suspended import Baseline, ChangedKeys, Suspension
-from .worths import ROW_BYTES, RowWorths, gain_in, hits_in, with_hits, worth_of
+from .worths import ROW_BYTES, RowWorths, gain_of_worth, hits_of_worth, with_hits, worth_of
 
 MAX_PENDING_BYTES = 16 * 2**20  # further entries are displaced
 MAX_LAG_BYTES = MAX_PENDING_BYTES // 4  # above this, writers of new keys and backfills wait
@@ -93,7 +93,7 @@ def address_of(id: int) -> int:
     return -id * MAX_ENTRIES
 
 
-def id_at(address: int) -> int:
+def row_id_at(address: int) -> int:
     """Convert an address back to a row id. This is the inverse of `address_of`."""
     return -address // MAX_ENTRIES
 
@@ -280,7 +280,7 @@ class LedgerTable:
         self.last_unsuspend_commit = 0
 
         self._budget.note_ledger(found_ledger.size_bytes)
-        self._budget.restored()
+        self._budget.cover_adopted_content()
         self._budget.ranking.resume(*found_ledger.ranking)
         self._budget.ranking.note_lowest_row(Rank(*found_ledger.lowest))
 
@@ -328,7 +328,7 @@ class LedgerTable:
                 self.worths.remove(row_id)
 
         self.has_kept_rows = False
-        self.missing.note_given_up(self.index, self.worths)
+        self.missing.note_discarded_ledger(self.index, self.worths)
 
         # The disk may still have the old rows, so remember them until the map invalidates them.
         self._rows.leftover_bytes = self._budget.ledger_bytes
@@ -362,7 +362,7 @@ class LedgerTable:
         However small a row is, it takes whole pages of SQLite's write-ahead log. A commit for which
         the file system has no room would be repeated, and fail forever.
         """
-        if not self._budget.is_short:
+        if not self._budget.is_short_of_space:
             return ROW_MASK
         return max(self._budget.headroom_bytes // 2 // ROW_LOG_BYTES, MIN_ROWS)
 
@@ -410,7 +410,7 @@ class LedgerTable:
 
     def find_manifests_and_namespace(
         self, namespace: range, slot: int, key_hashes: range
-    ) -> Iterator[Picked]:
+    ) -> Iterator[LeafMatches]:
         """Search a range of a slot's key hashes for manifests, and for the rows of a namespace.
 
         Each result covers one leaf of the index, and has the key hash, address and expiry of each
@@ -421,7 +421,7 @@ class LedgerTable:
                 (key_hash, address_of(slot << ROW_BITS | number), expires)
                 for key_hash, number, expires in picked.entries
             )
-            yield Picked(picked.first_hash, picked.searched, rows)
+            yield LeafMatches(picked.first_hash, picked.searched, rows)
 
     def is_copied(self, id: int) -> bool:
         """Return whether the row has a copy in the hot tier."""
@@ -437,13 +437,13 @@ class LedgerTable:
 
         Unlike `PackedEntries.locate`, this never returns GONE: only a read can tell that.
         """
-        row_id = id_at(address)
+        row_id = row_id_at(address)
         block_number = 0 if row_id in self.pending else -row_id
         return COLD, block_number, _max_row_bytes(row_id)
 
     def pending_record(self, address: int) -> Record:
         """Return the entry at this address, which must be waiting in memory for its commit."""
-        put = self.pending[id_at(address)]
+        put = self.pending[row_id_at(address)]
         return Record(put.key, put.version, put.flags, put.value)
 
     def worth(self, key: bytes, slot: int) -> int:
@@ -463,7 +463,7 @@ class LedgerTable:
         row = self.find(key, slot)
         row_id = row[0] if row else 0  # no row has the id 0
         old_worth = self.worths.get(row_id)  # 0 if there is no row
-        known_hits = hits_in(old_worth) if old_worth else self.displaced.get(key, 0)
+        known_hits = hits_of_worth(old_worth) if old_worth else self.displaced.get(key, 0)
         if is_read:
             known_hits += 1
         new_worth = with_hits(old_worth, max(hits, known_hits))
@@ -471,7 +471,7 @@ class LedgerTable:
         # An entry that still waits for its row keeps the count until it gets one.
         if not old_worth:
             if key in self.displaced:
-                self.displaced[key] = hits_in(new_worth)
+                self.displaced[key] = hits_of_worth(new_worth)
             return
         if new_worth == old_worth and not is_read:
             return
@@ -492,7 +492,7 @@ class LedgerTable:
         """Return the eviction priority for a row that is written or read now."""
         if is_token(key):
             return TOKEN_PRIORITY
-        return self._budget.ranking.clock + gain_in(worth, key_hash)
+        return self._budget.ranking.clock + gain_of_worth(worth, key_hash)
 
     # --- new entries ------------------------------------------------------------------------------
 
@@ -566,7 +566,7 @@ class LedgerTable:
             row_id,
             key_hash,
             check,
-            size_of(size_bytes),
+            size_class_of(size_bytes),
             ledger_expiry,
             worth,
             stamp,
@@ -807,7 +807,7 @@ class LedgerTable:
         Returns:
             Whether an entry is lost: False if there is no such row, or hot has a copy.
         """
-        row_id = id_at(address)
+        row_id = row_id_at(address)
         was_found = self.index.hide(slot, _row_number(row_id), key_hashes)
         if not was_found:
             return False
@@ -824,7 +824,7 @@ class LedgerTable:
 
     def discard_paced(self, slot: int, address: int, key_hashes: range) -> bool:
         """Like `discard`, for background work, which must wait while `has_enough_deletes`."""
-        self.pace.note_queued(_max_row_bytes(id_at(address)))
+        self.pace.note_queued(_max_row_bytes(row_id_at(address)))
         return self.discard(slot, address, key_hashes)
 
     def discard_damaged(self, slot: int, address: int, key_hashes: range) -> bool:
@@ -833,7 +833,7 @@ class LedgerTable:
         ``key_hashes`` is the range of the index in which to search for the row. The result says
         whether an entry was lost, which is not the case if the hot tier has a copy.
         """
-        row_id = id_at(address)
+        row_id = row_id_at(address)
         row = self.index.entry_at(slot, _row_number(row_id), key_hashes)
         if row is None:
             return False
@@ -908,7 +908,7 @@ class LedgerTable:
 
     def confirm(self, slot: int, key_hashes: range, expiries: dict[int, float]) -> None:
         """Unhide the rows that the slot's owner says are current. Expiries are by address."""
-        expiries_by_id = {id_at(address): expires for address, expires in expiries.items()}
+        expiries_by_id = {row_id_at(address): expires for address, expires in expiries.items()}
         expiries_by_number = {
             _row_number(row_id): expires for row_id, expires in expiries_by_id.items()
         }
@@ -979,8 +979,10 @@ class LedgerTable:
         """
         suspension = self.suspended[slot]
         leaves = self.index.leaves.get(slot, ())
-        deleted_numbers = {_row_number(id_at(address)) for address in deleted_addresses}
-        unverifiable_numbers = {_row_number(id_at(address)) for address in unverifiable_addresses}
+        deleted_numbers = {_row_number(row_id_at(address)) for address in deleted_addresses}
+        unverifiable_numbers = {
+            _row_number(row_id_at(address)) for address in unverifiable_addresses
+        }
 
         for leaf, position, expires in suspension.unchanged_rows(leaves, deleted_numbers):
             # Hot path: this runs for every row, so its number is extracted inline.

@@ -39,7 +39,7 @@ from tiercluster.node.store.parts.collector import (
     Collector,
 )
 from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES
-from tiercluster.node.store.tables.packed_index import Picked
+from tiercluster.node.store.tables.packed_index import LeafMatches
 from tiercluster.operations.parts import Part, manifest_in
 from tiercluster.operations.record_subjects import CATALOG_PREFIX, subject_of
 from tiercluster.values.limits import CLAIM_S
@@ -101,7 +101,7 @@ class Orphans(Job):
             self._changed_at = now
 
         # Changing a row while the ledger takes no commits would invalidate the ledger.
-        may_retire = ledger.is_open and not store.is_sealed
+        may_retire = ledger.is_open and not store.is_frozen_for_shutdown
         has_all_rows = bool(store.kept_slots) and not ledger.unloaded
         last_worked_at = self._task.now
         if may_retire and has_all_rows and now >= last_worked_at + self._pause_s(now):
@@ -146,7 +146,7 @@ class Orphans(Job):
         self._next_page_start = 0, 0  # all slots were searched, so start over
         return page
 
-    def _candidates(self) -> Iterator[tuple[int, Picked]]:
+    def _candidates(self) -> Iterator[tuple[int, LeafMatches]]:
         """Yield the manifests and records of this node's own slots, from where the search stopped.
 
         Each item has a slot, and the rows from one leaf of its index.

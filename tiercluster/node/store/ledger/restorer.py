@@ -46,7 +46,7 @@ class Restorer(Job):
     def is_busy(self) -> bool:
         if not self._ledger_index.restoring:
             return False
-        return self._store.is_disk_readable and not self._store.is_sealed
+        return self._store.is_disk_readable and not self._store.is_frozen_for_shutdown
 
     def tick(self, now: float) -> None:
         """Restore hidden rows, slot by slot, until a disk read is needed or the turn is over."""

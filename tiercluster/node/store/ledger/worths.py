@@ -18,10 +18,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.store.tables.packed_index import SIZES, size_of
+from tiercluster.node.store.tables.packed_index import BYTES_BY_SIZE_CLASS, size_class_of
 from tiercluster.operations.ranking import (
     MAX_HITS,
-    PRECIOUS_S,
+    VERY_COSTLY_S,
     Amount,
     Ranking,
     Tally,
@@ -53,7 +53,9 @@ def worth_of(record: Record, hits: int = 0) -> int:
     key, _, flags, value = record
     has_dependents = is_token(key) or is_manifest(value, flags)
     cost_class = (COST if has_dependents else flags & COST) >> COST_SHIFT
-    return with_hits(size_of(len(key) + len(value)) << _SIZE_SHIFT | cost_class << _HITS_BITS, hits)
+    return with_hits(
+        size_class_of(len(key) + len(value)) << _SIZE_SHIFT | cost_class << _HITS_BITS, hits
+    )
 
 
 def with_hits(worth: int, hits: int) -> int:
@@ -61,33 +63,33 @@ def with_hits(worth: int, hits: int) -> int:
     return worth & ~MAX_HITS | min(hits, MAX_HITS)
 
 
-def hits_in(worth: int) -> int:
+def hits_of_worth(worth: int) -> int:
     return worth & MAX_HITS
 
 
-def bytes_in(worth: int) -> int:
-    return round(SIZES[worth >> _SIZE_SHIFT])
+def bytes_of_worth(worth: int) -> int:
+    return round(BYTES_BY_SIZE_CLASS[worth >> _SIZE_SHIFT])
 
 
 @cache
-def band_in(worth: int) -> int:
+def band_of_worth(worth: int) -> int:
     """Return the band of a row with this worth."""
-    return band_of(_cost_in(worth), hits_in(worth))
+    return band_of(_cost_in(worth), hits_of_worth(worth))
 
 
-def gain_in(worth: int, key_hash: int) -> float:
+def gain_of_worth(worth: int, key_hash: int) -> float:
     """Return the eviction priority that an entry gets on each use, above the current baseline.
 
     Args:
         worth: The row's worth.
         key_hash: The hash of its key, which serves as the random draw.
     """
-    return gain_of(_cost_in(worth), hits_in(worth), (key_hash & _DRAW_MASK) / _DRAW_MASK)
+    return gain_of(_cost_in(worth), hits_of_worth(worth), (key_hash & _DRAW_MASK) / _DRAW_MASK)
 
 
 def _cost_in(worth: int) -> float:
     """Return the row's computing cost in seconds per byte."""
-    return _seconds_in(worth) / bytes_in(worth)
+    return _seconds_in(worth) / bytes_of_worth(worth)
 
 
 @cache
@@ -108,7 +110,7 @@ class SlotTally:
         """Add ``count`` entries of this packed worth to a slot; a negative count removes them."""
         self.count += count
         self._counts[slot] += count
-        self._bytes[slot] += count * bytes_in(worth)
+        self._bytes[slot] += count * bytes_of_worth(worth)
 
     def has_any(self, slot: int) -> bool:
         return self._counts[slot] > 0
@@ -224,14 +226,14 @@ class RowWorths:
         """Add ``count`` rows like this packed one to all totals; a negative count removes them."""
         self.count += count
         worth = packed_row & MAX_WORTH
-        band = band_in(worth)
-        self._by_band.add(band, count * bytes_in(worth))
+        band = band_of_worth(worth)
+        self._by_band.add(band, count * bytes_of_worth(worth))
 
         # A manifest does not count, because the files of its large value are counted instead.
         if is_valuable(band) and not packed_row & _IS_MANIFEST:
             self.valuable.add(slot, worth, count)
-            if _seconds_in(worth) >= PRECIOUS_S:
-                self._by_band.precious[band] += count
+            if _seconds_in(worth) >= VERY_COSTLY_S:
+                self._by_band.very_costly[band] += count
 
         if packed_row & _LACKS_COPY:
             self.lacking.add(slot, worth, count)
@@ -257,7 +259,9 @@ class RowWorths:
 
     def _mark_lacking(self, slot: int, rows: array[int], position: int) -> None:
         """Mark a row as possibly missing on another holder, if it is valuable."""
-        if not rows[position] & _LACKS_COPY and is_valuable(band_in(rows[position] & MAX_WORTH)):
+        if not rows[position] & _LACKS_COPY and is_valuable(
+            band_of_worth(rows[position] & MAX_WORTH)
+        ):
             rows[position] |= _LACKS_COPY
             self.lacking.add(slot, rows[position] & MAX_WORTH, 1)
 
@@ -273,7 +277,7 @@ class RowWorths:
         # Hot path: this scans every row of the slot, so the bit fields are unpacked inline.
         slot_bits = slot << ROW_BITS
         lacking_rows = [
-            (slot_bits | packed_row >> WORTH_BITS, band_in(packed_row & MAX_WORTH))
+            (slot_bits | packed_row >> WORTH_BITS, band_of_worth(packed_row & MAX_WORTH))
             for packed_row in rows
             if packed_row & _LACKS_COPY
         ]

@@ -12,7 +12,7 @@ it.
     VALID <--the disk fails, or works again--> FAILING
       ^                                           | an answer waits, so the map invalidates it
       | a commit with a new header is sent        v
-    CAUGHT_UP <--a commit succeeds-- BEHIND <--the disk works again-- VOID
+    CAUGHT_UP <--a commit succeeds-- BEHIND <--the disk works again-- INVALID
 
 A map may also invalidate the header of a disk that works, and a new ledger has no header. Both are
 CAUGHT_UP. `RULES` says what each `LedgerState` allows. See docs/design/persistence.md#the-ledger.
@@ -45,7 +45,12 @@ from tiercluster.node.common.tier_index import COLD, GONE, HOT
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.failover.disk_speed import SLOWEST_BYTES_PER_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
-from tiercluster.node.store.background import MIN_SHARE, BackgroundBudget, step_of, work_of
+from tiercluster.node.store.background import (
+    MIN_SHARE,
+    BackgroundBudget,
+    batch_limits_of,
+    estimate_work_s,
+)
 from tiercluster.node.store.entries.block_reads import PORTION_ENTRIES
 from tiercluster.node.store.entries.cold_queue import SYNC_ALLOWANCE_S, ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import GRACE_S, EntryStore, Found, Keys, Unknown
@@ -100,7 +105,7 @@ class LedgerState(Enum):
 
     VALID = auto()  # trusted, and the disk works
     FAILING = auto()  # still trusted, but the disk takes no commits, or the rows were given up
-    VOID = auto()  # not trusted, and the disk takes no commits
+    INVALID = auto()  # not trusted, and the disk takes no commits
     BEHIND = auto()  # not trusted; the disk seems to work again, but has not shown it by a commit
     CAUGHT_UP = auto()  # not trusted, only because it has no header under the present map
 
@@ -127,7 +132,7 @@ class WriterRules(NamedTuple):
 RULES: Mapping[LedgerState, WriterRules] = {
     LedgerState.VALID: WriterRules(is_trusted=True, takes_rows=True, writes_header=True),
     LedgerState.FAILING: WriterRules(is_trusted=True, takes_rows=False, writes_header=True),
-    LedgerState.VOID: WriterRules(is_trusted=False, takes_rows=False, writes_header=False),
+    LedgerState.INVALID: WriterRules(is_trusted=False, takes_rows=False, writes_header=False),
     LedgerState.BEHIND: WriterRules(is_trusted=False, takes_rows=True, writes_header=False),
     LedgerState.CAUGHT_UP: WriterRules(is_trusted=False, takes_rows=True, writes_header=True),
 }
@@ -296,10 +301,10 @@ class LedgerWriter(Job):
     @property
     def state(self) -> LedgerState:
         """The ledger's health, derived on each call from the tier map and the disk's state."""
-        if not self._is_void:
+        if not self._is_invalid:
             return LedgerState.FAILING if self._is_failing else LedgerState.VALID
         if self._is_failing:
-            return LedgerState.VOID
+            return LedgerState.INVALID
 
         has_committed_since_outage = self.commits != self._commits_at_last_outage
         return LedgerState.CAUGHT_UP if has_committed_since_outage else LedgerState.BEHIND
@@ -309,7 +314,7 @@ class LedgerWriter(Job):
         return RULES[self.state]
 
     @property
-    def _is_void(self) -> bool:
+    def _is_invalid(self) -> bool:
         """Whether a restart would distrust the ledger, because it has no valid header."""
         if self._header_map is None:
             return True
@@ -422,9 +427,11 @@ class LedgerWriter(Job):
         return bool(self._held_answers) or not (is_out or self.is_flushed)
 
     @property
-    def rests_until(self) -> float:
+    def collects_until(self) -> float:
         """The time until which the writer only collects small changes for its next commit."""
-        is_needed = self.is_urgent or self.store.is_sealed or self._budget.wanted_bytes
+        is_needed = (
+            self.is_urgent or self.store.is_frozen_for_shutdown or self._budget.requested_bytes
+        )
         if is_needed or self._table.pending_bytes > MAX_RESTING_BYTES:
             return -inf
         return self._sent_at + COMMIT_INTERVAL_S
@@ -506,7 +513,7 @@ class LedgerWriter(Job):
         self._held_answers = []
 
         # The commits of a disk that is short of space are small, so one does not end the lag.
-        is_lagging = self._budget.is_short and self._table.pending_bytes > MAX_LAG_BYTES
+        is_lagging = self._budget.is_short_of_space and self._table.pending_bytes > MAX_LAG_BYTES
 
         for held_answer in held_answers:
             is_committed = held_answer.commit <= self._table.durable_commit
@@ -533,13 +540,13 @@ class LedgerWriter(Job):
         """
         origin = held_answer.origin
         if not held_answer.is_for_safety:
-            origin.withheld = None
+            origin.withheld_result = None
             self.outbox.answer(origin, held_answer.answer)
             return
 
         # Keep the real result, which a retry of the request may still get.
         _, fields, _ = held_answer.answer
-        origin.withheld = fields
+        origin.withheld_result = fields
         is_write = bool(origin.client)
         status = Status.UNKNOWN_OUTCOME if is_write else Status.RETRY
         self.outbox.answer(origin, (status, _NOT_COMMITTED_IN_TIME, b""))
@@ -593,7 +600,7 @@ class LedgerWriter(Job):
         is_commit_next = may_commit and not (may_load and self._should_load_first)
         if is_commit_next and self._is_commit_due(now):
             self._commit(now)
-        elif may_load and (table.deferred or table.wanted or not self.store.is_sealed):
+        elif may_load and (table.deferred or table.wanted or not self.store.is_frozen_for_shutdown):
             self._load(now)
 
     @property
@@ -603,7 +610,9 @@ class LedgerWriter(Job):
         Any key of an unloaded slot may have a row. So if a returning replica made its ledger valid
         at once, all writes of its owners would wait for the index.
         """
-        is_commit_needed = self._rules.is_trusted or self._held_answers or self.store.is_sealed
+        is_commit_needed = (
+            self._rules.is_trusted or self._held_answers or self.store.is_frozen_for_shutdown
+        )
         return bool(self._table.wanted) or not is_commit_needed
 
     def _enforce_limits(self) -> None:
@@ -617,7 +626,7 @@ class LedgerWriter(Job):
             self.store.give_up_unloaded(list(table.deferred))
 
         if table.last_row > MAX_ROW_NUMBER:  # row numbers are running out, so start a new ledger
-            self.store.lose(None, "tier_lost", table.count)
+            self.store.record_loss(None, "tier_lost", table.count)
             self.store.abandon_ledger()
             table.renumber_rows()
 
@@ -636,7 +645,9 @@ class LedgerWriter(Job):
         if self._is_commit_urgent(now):
             return True
 
-        is_closing = self.store.is_sealed  # the node is stopping, and takes no more changes
+        is_closing = (
+            self.store.is_frozen_for_shutdown
+        )  # the node is stopping, and takes no more changes
         if now < self._sent_at + COMMIT_INTERVAL_S and not is_closing:
             return False
         if self._has_changes_to_commit():
@@ -667,7 +678,7 @@ class LedgerWriter(Job):
         table = self._table
 
         # Hit counts usually go along with other changes, but a process that only reads has none.
-        if table.read and self.store.is_sealed:
+        if table.read and self.store.is_frozen_for_shutdown:
             return True
         # Until the restoration of hidden rows is committed, a crash would hide them again.
         if table.last_unsuspend_commit > table.durable_commit:
@@ -698,11 +709,11 @@ class LedgerWriter(Job):
         limit for new writes applies instead of the limit for keeping existing data.
         """
         budget = self._budget
-        if is_growing or budget.wanted_bytes:
-            room_bytes = budget.ranked_room() - budget.wanted_bytes
+        if is_growing or budget.requested_bytes:
+            room_bytes = budget.max_ranked_bytes() - budget.requested_bytes
         else:
-            room_bytes = budget.kept_room()
-        return max(room_bytes - budget.file_bytes, budget.min_reserve_bytes)
+            room_bytes = budget.max_kept_bytes()
+        return max(room_bytes - budget.part_bytes, budget.min_reserve_bytes)
 
     def _is_too_large(self, now: float) -> bool:
         """Return whether the ledger must evict entries to get within its size limit.
@@ -725,7 +736,7 @@ class LedgerWriter(Job):
         would push out older ones however valuable those are. On a disk that is short of space,
         SQLite's write-ahead log also needs room for the whole commit, beside the database.
         """
-        share = SHORT_DISK_COMMIT_DIVISOR if self._budget.is_short else COMMIT_DIVISOR
+        share = SHORT_DISK_COMMIT_DIVISOR if self._budget.is_short_of_space else COMMIT_DIVISOR
         return min(self._budget.limit // share + 1, 2 * MAX_PENDING_BYTES)
 
     def _commit(self, now: float) -> None:
@@ -775,7 +786,9 @@ class LedgerWriter(Job):
             expired_before=now - GRACE_S - table.index.shift_s,
             max_bytes=self._size_limit(is_growing=bool(puts)),
             evicts_below=parts.lowest_rank(now),
-            oldest_newcomer=ranking.oldest_newcomer(self._budget.limit, self._budget.wanted_bytes),
+            oldest_newcomer=ranking.oldest_newcomer(
+                self._budget.limit, self._budget.requested_bytes
+            ),
             ranking=(ranking.clock, ranking.written, ranking.newest),
             kept_tokens=kept_tokens(self._budget.limit),
             max_rows=table.max_rows,
@@ -804,7 +817,7 @@ class LedgerWriter(Job):
         # SWEPT_BYTES is the allowance at the smallest share of time that background work gets.
         allowed_bytes = round(SWEPT_BYTES * self.background.share(now) / MIN_SHARE)
         if self._has_rows_to_sweep:
-            self._sweep_throttle.spend(work_of(allowed_bytes), now)
+            self._sweep_throttle.spend(estimate_work_s(allowed_bytes), now)
         return allowed_bytes
 
     @property
@@ -941,7 +954,7 @@ class LedgerWriter(Job):
             expires, _ = self._table.note_removed_by_disk(row_id, key_hash)
             was_live = expires > now
             if was_live:
-                self.store.completeness.lose((row_id >> ROW_BITS,))
+                self.store.completeness.mark_incomplete((row_id >> ROW_BITS,))
 
     def _handle_evicted_row(
         self, row_id: int, key_hash: int, key: bytes, now: float, *, is_extra_copy: bool
@@ -962,8 +975,8 @@ class LedgerWriter(Job):
         is_live = expires > now
 
         # A copy in the hot tier stays if the disk is short of space, or if it was read recently.
-        position_in_hot = store.directory.positions[slot].get(key_in_hot)
-        if position_in_hot and self._budget.is_short:
+        position_in_hot = store.hot_index.positions[slot].get(key_in_hot)
+        if position_in_hot and self._budget.is_short_of_space:
             self._table.counts["not_persisted"] += 1
             return False
         if position_in_hot and store.hot.policy.read_counts[position_in_hot] and not is_extra_copy:
@@ -973,7 +986,7 @@ class LedgerWriter(Job):
         if not (is_live or position_in_hot):  # the row was already dead, so nothing is lost
             return False
 
-        store.directory.remove(key_in_hot, slot)
+        store.hot_index.remove(key_in_hot, slot)
         store.note_evicted(1, now, (slot,))
         is_key_intact = bool(key) and store.hashes.hash_of(key) == key_hash and slot_of(key) == slot
         if not (is_key_intact and is_live):
@@ -998,10 +1011,14 @@ class LedgerWriter(Job):
 
         # Only the backlog of a disk outage is throttled as background work. Entries that are
         # waiting because of a burst of writes are the clients' own work.
-        is_throttled = self._has_backlog and not self.store.is_sealed
+        is_throttled = self._has_backlog and not self.store.is_frozen_for_shutdown
         if is_throttled and not self._displaced_throttle.allows(now):
             return
-        limits = self._displaced_throttle.step(now) if is_throttled else step_of(is_small=False)
+        limits = (
+            self._displaced_throttle.batch_limits(now)
+            if is_throttled
+            else batch_limits_of(is_small=False)
+        )
 
         keys = [(key, slot_of(key)) for key in islice(table.displaced, limits.entries)]
         on_read = partial(self._persist_displaced, keys)
@@ -1044,7 +1061,7 @@ class LedgerWriter(Job):
                 continue
 
             if self._has_backlog:
-                self._displaced_throttle.spend(work_of(len(outcome.value), entries=1), now)
+                self._displaced_throttle.spend(estimate_work_s(len(outcome.value), entries=1), now)
             is_in_hot = outcome.tier_index == HOT
             is_in_ledger = table.persist(outcome.record(key), slot, outcome.expires, is_in_hot)
             if is_in_ledger:

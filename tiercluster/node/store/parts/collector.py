@@ -275,7 +275,7 @@ class Collector:
 
             self.table.note_finished(value)
             if decoded is None or _is_any_tag_invalidated(decoded.tag_tokens, tag_entries):
-                self.end(value.id, "large_values_collected")
+                self.mark_dead(value.id, "large_values_collected")
             else:
                 live_values[value] = decoded.manifest
         return live_values
@@ -321,8 +321,8 @@ class Collector:
             is_expected = value.was_evicted or value in self.table.dead_values
             if value.is_valuable and not is_expected:
                 cause = self.missing.parts.get(part, Loss.HOLDERS_GONE)
-                self.missing.lose(cause)
-            self.end(part.id, "large_values_lost")
+                self.missing.count_loss(cause)
+            self.mark_dead(part.id, "large_values_lost")
 
     def find_gone_parts(self, parts: list[Part]) -> Steps[list[Part]]:
         """Return those of these parts that are permanently gone.
@@ -330,7 +330,7 @@ class Collector:
         A part is gone if a node knows that its value was deleted, replaced or lost. It is also
         gone if no node has it, and no disk that might have it is unavailable.
         """
-        has_ended = self.table.has_ended
+        has_ended = self.table.is_dead
         parts_to_search = [part for part in parts if not has_ended(part.id)]
         parts_found_nowhere = yield from self.find_parts_on_no_member(
             parts_to_search, (PartState.ABSENT,)
@@ -368,11 +368,11 @@ class Collector:
                     del nodes_to_ask[part]
         return list(nodes_to_ask)
 
-    def end(self, id: bytes, counter: str) -> None:
+    def mark_dead(self, id: bytes, counter: str) -> None:
         """Mark a value as dead, and add it to this counter unless it was dead before."""
-        if not self.table.has_ended(id):
+        if not self.table.is_dead(id):
             self.table.counts[counter] += 1
-        self.table.end(id)
+        self.table.mark_dead(id)
 
     def inspect(
         self, keys: Iterable[bytes], without_values: bool = False

@@ -99,7 +99,7 @@ class PartFiles:
 
     @property
     def is_readable(self) -> bool:
-        return self._tier.is_readable and not self.store.is_sealed
+        return self._tier.is_readable and not self.store.is_frozen_for_shutdown
 
     @property
     def takes_parts(self) -> bool:
@@ -119,7 +119,7 @@ class PartFiles:
             return PartState.BUSY  # the node has yet to decide whether it keeps its disk's files
 
         if held_part is None:
-            return PartState.ENDED if self._table.has_ended(part.id) else PartState.ABSENT
+            return PartState.ENDED if self._table.is_dead(part.id) else PartState.ABSENT
         if not self.is_readable:
             return PartState.OUT
         return PartState.STORED if held_part.is_stored else PartState.ARRIVING

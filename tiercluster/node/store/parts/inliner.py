@@ -21,7 +21,7 @@ from tiercluster.cluster.protocol.messages import MAX_READ_BYTES, Sender, Status
 from tiercluster.node.common.cold_messages import ColdMovePart, ColdPartDone
 from tiercluster.node.common.effects import Origin, Outbox, Release
 from tiercluster.node.common.jobs import Job
-from tiercluster.node.store.entries.lookup import until_of
+from tiercluster.node.store.entries.lookup import deadline_of
 from tiercluster.operations.parts import Manifest
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import COMPRESSED, envelope_head, unseal
@@ -98,7 +98,7 @@ class Inliner(Job):
         origin.manifests = ()
 
         size_bytes = len(body) + sum(manifest.size_bytes for manifest in manifests.values())
-        deadline = (now + until_of(origin, now)) / 2  # half of the request's remaining time
+        deadline = (now + deadline_of(origin, now)) / 2  # half of the request's remaining time
         answer = _PendingAnswer(
             origin=origin,
             fields=fields,

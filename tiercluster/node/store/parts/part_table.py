@@ -31,7 +31,7 @@ from tiercluster.operations.part_files import file_bytes
 from tiercluster.operations.parts import Part, bytes_of, manifest_in, read_part
 from tiercluster.operations.ranking import (
     LAST,
-    PRECIOUS_S,
+    VERY_COSTLY_S,
     Amount,
     Rank,
     Tally,
@@ -64,7 +64,7 @@ class LargeValue:
         cost: The seconds that each of its bytes took to compute.
         parts: Those that are here, in the order of their numbers.
         size_bytes: The room that its parts take here.
-        short_bytes: The room of its parts that have too few copies.
+        under_replicated_bytes: The room of its parts that have too few copies.
         stamp: Its position in the order of writes while it counts as recent, and then 0. With
             ``priority`` this forms its eviction `Rank`.
         is_finished: Its upload is over: the writer no longer holds an upload lease.
@@ -81,7 +81,7 @@ class LargeValue:
     namespace: bytes | None = None
     parts: list[HeldPart] = field(default_factory=list)
     size_bytes: int = 0
-    short_bytes: int = 0
+    under_replicated_bytes: int = 0
     hits: int = 0
     stamp: int = 0
     priority: float = 0.0
@@ -154,7 +154,7 @@ class HeldPart:
         written_at: When the last write began or ended.
         written: The number of bytes that are in the file.
         writes: The number of writes under way.
-        lacks_copies: The part had too few copies when the replicator last looked.
+        is_under_replicated: The part had too few copies when the replicator last looked.
     """
 
     part: Part
@@ -162,7 +162,7 @@ class HeldPart:
     has_file: bool = False
     written: int = 0
     writes: int = 0
-    lacks_copies: bool = False
+    is_under_replicated: bool = False
 
     @property
     def is_stored(self) -> bool:
@@ -218,8 +218,8 @@ class PartTotals:
     Attributes:
         by_band: The space, by the values' bands.
         bytes_by_namespace: The same, by namespace.
-        ended: The dead values whose files are not removed yet.
-        worth_keeping: The space of the valuable values that are still live.
+        dead_values: The dead values whose files are not removed yet.
+        valuable_values: The space of the valuable values that are still live.
         at_risk: The room of those values' parts that have too few copies.
         largest: The largest value, as far as is known from the sizes at each change.
     """
@@ -227,8 +227,8 @@ class PartTotals:
     def __init__(self) -> None:
         self.by_band = Tally()
         self.bytes_by_namespace = Counter[bytes | None]()
-        self.ended: dict[LargeValue, None] = {}
-        self.worth_keeping = Total()
+        self.dead_values: dict[LargeValue, None] = {}
+        self.valuable_values = Total()
         self.at_risk = Total()
         self.largest: LargeValue | None = None
 
@@ -257,12 +257,12 @@ class PartTotals:
         band = value.band
         self.by_band.add(band, count * value.size_bytes)
 
-        if is_valuable(band) and value not in self.ended:
-            self.worth_keeping.add(count, value.size_bytes)
-            self.at_risk.add(count, value.short_bytes)
+        if is_valuable(band) and value not in self.dead_values:
+            self.valuable_values.add(count, value.size_bytes)
+            self.at_risk.add(count, value.under_replicated_bytes)
             compute_time_s = value.cost * value.size_bytes
-            if compute_time_s >= PRECIOUS_S:
-                self.by_band.precious[band] += count
+            if compute_time_s >= VERY_COSTLY_S:
+                self.by_band.very_costly[band] += count
 
 
 class SavedParts:
@@ -403,7 +403,7 @@ class PartTable:
         self.unfinished_uploads = saved.unfinished
         self.with_stored_manifest: set[LargeValue] = set()
         self.deleted: dict[LargeValue, None] = {}
-        self.dead_values = saved.totals.ended
+        self.dead_values = saved.totals.dead_values
         self.files_to_unlink: list[str] = []
 
         # The ledger's record of the parts.
@@ -419,7 +419,7 @@ class PartTable:
 
         # Totals of disk space.
         self._totals = saved.totals
-        self.worth_keeping = saved.totals.worth_keeping
+        self.valuable_values = saved.totals.valuable_values
         self.at_risk = saved.totals.at_risk
         self.bytes_by_namespace = saved.totals.bytes_by_namespace
         self._ranking.use_parts(saved.totals.by_band)
@@ -460,7 +460,7 @@ class PartTable:
         for value in heapq.merge(*sorted_batches, key=by_priority, reverse=True):
             yield from list(value.parts)  # a copy, as parts may be removed while the caller pauses
 
-    def has_ended(self, id: bytes) -> bool:
+    def is_dead(self, id: bytes) -> bool:
         """Return whether the value with this id is known to be deleted, replaced or lost."""
         return id in self._dead_ids
 
@@ -531,7 +531,7 @@ class PartTable:
             self._update_priority(value)
 
     def note_written(self, held_part: HeldPart, end: int) -> None:
-        """Record that the part's file has all bytes up to the offset ``end``."""
+        """Record that the part's file has all bytes up to the offset ``mark_dead``."""
         held_part.written = max(held_part.written, end)
         has_just_completed = held_part.is_stored and held_part in self.arriving
         if not has_just_completed:
@@ -593,18 +593,18 @@ class PartTable:
 
     def note_copies(self, held_part: HeldPart, *, is_short: bool) -> None:
         """Record whether the part has too few copies."""
-        if held_part.lacks_copies == is_short:
+        if held_part.is_under_replicated == is_short:
             return
 
-        held_part.lacks_copies = is_short
+        held_part.is_under_replicated = is_short
         value = self.values[held_part.part.id]
         with self._totals.changing(value):
             if is_short:
-                value.short_bytes += disk_bytes_of(held_part.part)
+                value.under_replicated_bytes += disk_bytes_of(held_part.part)
             else:
-                value.short_bytes -= disk_bytes_of(held_part.part)
+                value.under_replicated_bytes -= disk_bytes_of(held_part.part)
 
-    def end(self, id: bytes) -> None:
+    def mark_dead(self, id: bytes) -> None:
         """Mark a value as dead, so that its parts are refused from now on."""
         self._dead_ids[id] = None
         if len(self._dead_ids) > MAX_TOMBSTONES:
@@ -736,7 +736,7 @@ class PartTable:
         Returns:
             Enough values to free the space, or else all that may be evicted.
         """
-        self._expire_newcomers(max(more_bytes, self._budget.wanted_bytes))
+        self._expire_newcomers(max(more_bytes, self._budget.requested_bytes))
 
         # Older values go first, by priority, and recently written ones only after them.
         victims: dict[LargeValue, None] = {}

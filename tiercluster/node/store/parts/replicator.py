@@ -52,7 +52,7 @@ from tiercluster.node.common.cold_messages import ColdMovePart
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.tasks import Steps, Task, ask
-from tiercluster.node.store.background import BackgroundBudget, end_of_rest, work_of
+from tiercluster.node.store.background import BackgroundBudget, end_of_pause, estimate_work_s
 from tiercluster.node.store.second_copies import SecondCopies, stops_with_disk
 from tiercluster.operations.parts import Part, bytes_of
 from tiercluster.operations.ranking import Amount
@@ -147,9 +147,9 @@ class _Upload:
     evicts: Evicts
 
 
-def work_of_part(part: Part) -> float:
+def estimate_part_work_s(part: Part) -> float:
     """Estimate the seconds of background work that sending or receiving this part takes."""
-    return WORK_PER_FILE_S + work_of(part_bytes=part.size_bytes)
+    return WORK_PER_FILE_S + estimate_work_s(part_bytes=part.size_bytes)
 
 
 def _is_small(part: Part) -> bool:
@@ -286,7 +286,7 @@ class Replicator:
         """
         if self.view.map.copies > 1 or (self._is_leaving and self.files.is_readable):
             return self.at_risk
-        return self.table.worth_keeping.amount
+        return self.table.valuable_values.amount
 
     @property
     def is_busy(self) -> bool:
@@ -382,7 +382,7 @@ class Replicator:
         batch = self._take_next_batch(now)
         has_joined = bool(self.view.incarnation)
         if batch and has_joined and not self.view.map.is_stopped:
-            self._throttle.spend(work_of(entries=len(batch)), now)
+            self._throttle.spend(estimate_work_s(entries=len(batch)), now)
             self._task.start(self._verify(batch), now)
 
     def _take_next_batch(self, now: float) -> list[HeldPart]:
@@ -470,7 +470,7 @@ class Replicator:
             would_refuse = state == PartState.ABSENT and not answer.takes_parts
             states[node, part] = PartState.NO_DISK if would_refuse else state
             if state == PartState.ENDED:
-                self.table.end(part.id)
+                self.table.mark_dead(part.id)
         return states
 
     def _build_query(self, parts: list[Part]) -> FindParts:
@@ -560,7 +560,7 @@ class Replicator:
         if slot_of_part(held_part.part) in self.rule.extra_slots:
             table.extra_copies[held_part] = None
 
-        if table.has_ended(held_part.part.id):  # a dead value needs no copies
+        if table.is_dead(held_part.part.id):  # a dead value needs no copies
             is_done = True
         else:
             is_done = self._queue_copies(held_part, placement, states)
@@ -794,7 +794,7 @@ class Replicator:
     def _handle_copied(self, node: str, held_part: HeldPart, map_version: int, now: float) -> None:
         """Record that a node has stored a copy, which was begun under ``map_version``."""
         self.background.copied.add(held_part.part.size_bytes, now)
-        self._throttle.spend(work_of_part(held_part.part), now)
+        self._throttle.spend(estimate_part_work_s(held_part.part), now)
 
         if self._is_leaving:
             self.background.progress.advance(("part", node, held_part.part), 0)
@@ -936,7 +936,7 @@ class Replicator:
             return PartMoved(PartState.FAILED)
 
         self.table.counts["large_values_displaced"] += answer.evicted
-        requested_pause_end = end_of_rest(answer.rest_ms, upload.task.now)
+        requested_pause_end = end_of_pause(answer.rest_ms, upload.task.now)
         self._paused_until = max(self._paused_until, requested_pause_end)
         return answer
 

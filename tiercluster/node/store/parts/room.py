@@ -38,7 +38,7 @@ from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT, EntryStore
 from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import is_new
-from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW, ReportedLimit, highest_evicted
+from tiercluster.node.store.tiers.cold import RESEND_VALUE, ReportedLimit, highest_evicted
 from tiercluster.operations.parts import Part
 from tiercluster.operations.ranking import HUGE_SHARE, LAST, WORTH_FACTOR, Rank
 from tiercluster.tiermap import Loss
@@ -92,7 +92,7 @@ class Room:
             self._used_bytes_at_last_tick, budget.limit
         ):
             return True
-        return bool(budget.wanted_bytes) or None in self._requests_for_room
+        return bool(budget.requested_bytes) or None in self._requests_for_room
 
     def make_room(
         self, value: LargeValue, part: Part, eviction_limit: int, now: float
@@ -110,7 +110,7 @@ class Room:
         budget.borrow(more_bytes=needed_bytes)
 
         # The space that existing files and the ledger may take, once this part is added.
-        room_bytes = budget.ranked_room(value.size_bytes + needed_bytes) - needed_bytes
+        room_bytes = budget.max_ranked_bytes(value.size_bytes + needed_bytes) - needed_bytes
         min_ledger_bytes = min(budget.ledger_bytes, budget.min_reserve_bytes)
         if value.size_bytes > room_bytes - min_ledger_bytes:
             return PartState.NO_ROOM  # the value would not fit even if it were the only one
@@ -134,15 +134,15 @@ class Room:
         if refusal is not None:
             return refusal
 
-        if budget.file_bytes > max_file_bytes or budget.used_bytes + needed_bytes > budget.limit:
+        if budget.part_bytes > max_file_bytes or budget.used_bytes + needed_bytes > budget.limit:
             # The ledger or the log must shrink first, so ask them for the space.
-            budget.want(needed_bytes, value.size_bytes + needed_bytes)
+            budget.request_space(needed_bytes, value.size_bytes + needed_bytes)
             self._reserved_until = now + POLL_S
             return PartState.BUSY
 
         # The part fits, so withdraw any earlier request for space.
         self._requests_for_room.pop(part, None)
-        budget.want(0, 0)
+        budget.request_space(0, 0)
         return PartState.READY
 
     def _shrink_files(
@@ -167,7 +167,7 @@ class Room:
             if self.extras.has_pending_evictions:  # the next commit will free some space
                 return PartState.BUSY
 
-        if self._budget.file_bytes > max_total_bytes:
+        if self._budget.part_bytes > max_total_bytes:
             return self._evict_for(value, new_part_bytes, max_total_bytes, eviction_limit, now)
         return None
 
@@ -180,10 +180,10 @@ class Room:
         budget = self._budget
         self._used_bytes_at_last_tick = budget.used_bytes
         if now >= self._reserved_until:  # no writer is waiting for space any more
-            budget.want(0, 0)
+            budget.request_space(0, 0)
 
-        max_file_bytes = budget.kept_room() - budget.ledger_bytes
-        is_urgent = budget.is_short or self.store.is_sealed
+        max_file_bytes = budget.max_kept_bytes() - budget.ledger_bytes
+        is_urgent = budget.is_short_of_space or self.store.is_frozen_for_shutdown
         fits_without_dead_values = self._remove_dead_values(max_file_bytes)
         if fits_without_dead_values or not self._table.values:
             self._requests_for_room.pop(None, None)
@@ -195,10 +195,10 @@ class Room:
 
         # Extra copies, which are stored for absent nodes, go before this node's own values.
         self.extras.evict_to_make_room()
-        if self.extras.has_pending_evictions or budget.file_bytes <= max_file_bytes:
+        if self.extras.has_pending_evictions or budget.part_bytes <= max_file_bytes:
             return
 
-        victims = self._table.choose_victims(budget.file_bytes - max_file_bytes, now)
+        victims = self._table.choose_victims(budget.part_bytes - max_file_bytes, now)
         self._evict_and_announce(self._take_ranked_below(self._lowest_row_rank, victims), now)
 
     @property
@@ -240,9 +240,9 @@ class Room:
         The result says whether they fit now.
         """
         for value in sorted(self._table.dead_values, key=lambda value: value.read_at):
-            if self._budget.file_bytes > max_bytes:
+            if self._budget.part_bytes > max_bytes:
                 self._table.remove_value(value)
-        return self._budget.file_bytes <= max_bytes
+        return self._budget.part_bytes <= max_bytes
 
     def _poll_garbage_collection(self, part: Part | None, now: float) -> bool:
         """Start or continue a wait for the garbage collector, and return whether it is over.
@@ -295,7 +295,7 @@ class Room:
         Returns:
             The reason why the file is refused, or None if it is not.
         """
-        excess_bytes = self._budget.file_bytes - max_bytes
+        excess_bytes = self._budget.part_bytes - max_bytes
         if not self._budget.admits(needed_bytes, value.band, eviction_limit):
             return PartState.NO_ROOM
 
@@ -353,7 +353,7 @@ class Room:
             The large values to evict, which may not free enough; and the eviction rank of the first
             row of the ledger that may be evicted, or LAST if none may.
         """
-        excess_bytes = self._budget.file_bytes - max_bytes
+        excess_bytes = self._budget.part_bytes - max_bytes
         value_bytes = value.size_bytes + needed_bytes
         other_uploads = [
             upload
@@ -409,9 +409,9 @@ class Room:
         if self.view.map.copies == 1:  # without replicas, the values' other parts are useless now
             self._drop_everywhere(own_ids)
         elif is_new(self.view, self.view.node):  # others must not repeat a joining node's evictions
-            self._announce_drop(own_ids, NOT_TO_FOLLOW, is_final=False)
+            self._announce_drop(own_ids, RESEND_VALUE, is_final=False)
         else:
-            self._announce_drop(own_ids, self._budget.standing, is_final=False)
+            self._announce_drop(own_ids, self._budget.reported_limit, is_final=False)
 
     def _is_extra(self, value: LargeValue) -> bool:
         return all(self.extras.includes(held_part.part) for held_part in value.parts)
@@ -427,12 +427,12 @@ class Room:
         A node that misses the message learns it when it next looks for a part of the value.
         """
         for value_id in ids:
-            self._table.end(value_id)
-        self._announce_drop(ids, self._budget.standing, is_final=True)
+            self._table.mark_dead(value_id)
+        self._announce_drop(ids, self._budget.reported_limit, is_final=True)
 
     def request_new_copies(self, ids: list[bytes]) -> None:
         """Tell the other nodes that this node lacks these values' files, so they resend them."""
-        self._announce_drop(ids, NOT_TO_FOLLOW, is_final=False)
+        self._announce_drop(ids, RESEND_VALUE, is_final=False)
 
     def _announce_drop(self, ids: list[bytes], disk_limit: ReportedLimit, is_final: bool) -> None:
         """Tell the peers that this node has dropped its parts of these values.

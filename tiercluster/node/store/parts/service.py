@@ -41,19 +41,19 @@ from tiercluster.node.common.effects import ACK, Answer, Origin, Outbox, Release
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
-from tiercluster.node.store.background import BackgroundBudget, work_of
+from tiercluster.node.store.background import BackgroundBudget, estimate_work_s
 from tiercluster.node.store.entries.entry_store import EntryStore
-from tiercluster.node.store.entries.lookup import until_of
+from tiercluster.node.store.entries.lookup import deadline_of
 from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import SecondCopies
-from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
+from tiercluster.node.store.tiers.cold import RESEND_VALUE
 from tiercluster.operations.parts import PART_PIECES, RELAYED_PIECES, Part, bytes_of, read_part
 
 from .collector import Collector
 from .files import PartFiles
 from .inliner import Inliner
 from .part_table import HeldPart, LargeValue, disk_bytes_of
-from .replicator import WRITER_HEAD_START_S, Replicator, UsualHolders, work_of_part
+from .replicator import WRITER_HEAD_START_S, Replicator, UsualHolders, estimate_part_work_s
 from .room import Room
 
 # Within which its connection must arrive; a far client needs seven round trips.
@@ -226,10 +226,10 @@ class PartService(Job):
 
     def tick(self, now: float) -> None:
         """Run the background work for parts, unless this node has never had or needed one."""
-        if not (self._table.change_count or self._store.budget.wanted_bytes):
+        if not (self._table.change_count or self._store.budget.requested_bytes):
             return
 
-        if not self._store.is_sealed:
+        if not self._store.is_frozen_for_shutdown:
             self.collector.tick(now)
             self.replicator.tick(now)
             self.room.end_loan_if_due(self.replicator)
@@ -281,12 +281,12 @@ class PartService(Job):
         value = self._table.values.get(value_id)
         if value is None:
             if drop.is_final:
-                self._table.end(value_id)  # so that its parts are refused from now on
+                self._table.mark_dead(value_id)  # so that its parts are refused from now on
             return
 
         # A peer that has only lost its copy, or is still joining, wants to get the value again. It
         # says so by sending a special value in place of its disk's limit.
-        wants_new_copy = (drop.limit_bytes, drop.is_short) == NOT_TO_FOLLOW
+        wants_new_copy = (drop.limit_bytes, drop.is_short) == RESEND_VALUE
         if not wants_new_copy:
             value.note_evicted_elsewhere()
 
@@ -294,7 +294,7 @@ class PartService(Job):
             value.band, their_limit=drop.limit_bytes, is_short=drop.is_short
         )
         if should_drop:
-            self._table.end(value_id)
+            self._table.mark_dead(value_id)
         elif wants_new_copy:
             self._table.mark_unverified(value.parts)
         else:
@@ -340,7 +340,7 @@ class PartService(Job):
 
         value = self._table.values[part.id]
         compute_time_s = value.cost * value.size_bytes
-        patience_s = until_of(origin, now) - now
+        patience_s = deadline_of(origin, now) - now
         unresponsive_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
         return state if unresponsive_state is None else unresponsive_state
 
@@ -409,7 +409,7 @@ class PartService(Job):
 
         is_from_client = not args.is_copy  # as opposed to a node that replicates the part
         if is_from_client:
-            self._background.note_request(now, work_of(args.end - args.start))
+            self._background.note_request(now, estimate_work_s(args.end - args.start))
 
         held_part = self._table.held_parts.get(request.part)  # None if this node lacks the part
         if args.is_write and held_part is None:
@@ -464,7 +464,7 @@ class PartService(Job):
 
         # If the disk is not responding, only a writer that is willing to wait may ask again.
         compute_time_s = args.cost * args.value_bytes
-        patience_s = until_of(origin, now) - now
+        patience_s = deadline_of(origin, now) - now
         unresponsive_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
         if unresponsive_state is not None and state in (PartState.ABSENT, PartState.ARRIVING):
             should_wait = unresponsive_state is PartState.BUSY and args.is_patient
@@ -510,7 +510,9 @@ class PartService(Job):
             self._table.extra_copies[held_part] = None
 
         # Replication is background work, so its sender may be asked to pause.
-        pause_ms = self._throttle.spend_for_peer(work_of_part(part), now) if args.is_copy else 0
+        pause_ms = (
+            self._throttle.spend_for_peer(estimate_part_work_s(part), now) if args.is_copy else 0
+        )
 
         answer = self._transfer(request, held_part, now)
         if answer is None:
@@ -526,9 +528,9 @@ class PartService(Job):
 
         budget = self._store.budget
         needed_bytes = disk_bytes_of(request.part)
-        if is_extra_copy and not budget.admits_extra(needed_bytes, value.band):
+        if is_extra_copy and not budget.admits_extra_copy(needed_bytes, value.band):
             return PartState.NO_ROOM
-        if budget.crowds_newcomers(needed_bytes, value.band, request.args.evicts):
+        if budget.would_use_write_reserve(needed_bytes, value.band, request.args.evicts):
             return PartState.NO_ROOM
         return None
 

@@ -20,15 +20,15 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.values.keys import CATALOG, UPLOADS, namespaced_key
 
 KEY_HASH_BITS = 63
-TAG_BITS = 24
+IN_NAMESPACE_BITS = 24
 ALL_KEY_HASHES = range(1 << KEY_HASH_BITS)
 MAX_NAMESPACES = 1024  # whose hashes are remembered
 
 # All namespaces have entries in these, which the index cannot tell apart.
-SHARED = namespaced_key(CATALOG, b""), namespaced_key(UPLOADS, b"")
+SHARED_PREFIXES = namespaced_key(CATALOG, b""), namespaced_key(UPLOADS, b"")
 
-_TAG_MASK = (1 << TAG_BITS) - 1
-_TAG_SHIFT = 64 - TAG_BITS
+_TAG_MASK = (1 << IN_NAMESPACE_BITS) - 1
+_TAG_SHIFT = 64 - IN_NAMESPACE_BITS
 
 
 class KeyHashes:
@@ -75,13 +75,13 @@ class KeyHashes:
     def namespace_hash(self, key: bytes) -> int:
         """Return the hash of the key's namespace: the high bits of the key's hash in the index."""
         first_hash, _ = self._hashing_for_namespace(key[: 1 + key[0]])
-        return first_hash >> TAG_BITS
+        return first_hash >> IN_NAMESPACE_BITS
 
     def hash_range_of(self, prefix: bytes) -> range:
         """Return the range of key hashes in the prefix's namespace; all for an empty prefix."""
         if not prefix:
             return ALL_KEY_HASHES
-        first = self.namespace_hash(prefix) << TAG_BITS
+        first = self.namespace_hash(prefix) << IN_NAMESPACE_BITS
         return range(first, first + _TAG_MASK + 1)
 
 
@@ -94,7 +94,7 @@ def namespace_of(prefix: bytes) -> bytes:
 
 def fingerprint(key_hash: int, check: int) -> int:
     """Combine a key's hash and its extra hash bits into one 63-bit number."""
-    return key_hash ^ (check << TAG_BITS)
+    return key_hash ^ (check << IN_NAMESPACE_BITS)
 
 
 def _hashing_for_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[[bytes], int]]:
@@ -104,12 +104,12 @@ def _hashing_for_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[
         return int.from_bytes(blake2b(data, digest_size=8, key=secret).digest())
 
     base_hash = keyed_hash if secret else xxh3_64_intdigest
-    namespace_hash = base_hash(prefix) >> (TAG_BITS + 1)  # 39 of the 64 bits
-    first_hash = namespace_hash << TAG_BITS
+    namespace_hash = base_hash(prefix) >> (IN_NAMESPACE_BITS + 1)  # 39 of the 64 bits
+    first_hash = namespace_hash << IN_NAMESPACE_BITS
 
     # XXH3 is much faster than BLAKE2, but scan cursors may reveal its seed. So each namespace has
     # its own seed, and the namespaces that all applications share do not use XXH3 with a secret.
-    if prefix in SHARED or not secret:
+    if prefix in SHARED_PREFIXES or not secret:
         return first_hash, base_hash
     seed = base_hash(prefix + b"seed")
     return first_hash, lambda key: xxh3_64_intdigest(key, seed)

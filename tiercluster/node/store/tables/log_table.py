@@ -135,7 +135,7 @@ class LogTable:
             column.extend([0] * count)
 
         # Record how large the segment with these blocks can be. That replaces all smaller bounds.
-        segment_bytes = min(_segment_bytes(self._budget.log_room), self._margin_bytes)
+        segment_bytes = min(_segment_bytes(self._budget.log_limit_bytes), self._margin_bytes)
         larger_segments = [
             (serial, size) for serial, size in self._segments if size > segment_bytes
         ]
@@ -341,7 +341,7 @@ class LogTable:
     @property
     def _margin_bytes(self) -> int:
         """An upper bound on the bytes of one write, and of a newly written segment."""
-        room = self._budget.log_room
+        room = self._budget.log_limit_bytes
         return min(max(_segment_bytes(room), self._budget.longest_write_bytes), room // 8)
 
     @property
@@ -353,16 +353,18 @@ class LogTable:
         budget = self._budget
         margin = self._margin_bytes
         lead_bytes = max(margin, budget.next_write_bytes) + max(margin, budget.old_segment_bytes)
-        return self.ahead_bytes + lead_bytes - budget.log_room
+        return self.ahead_bytes + lead_bytes - budget.log_limit_bytes
 
     def has_room(self, size_bytes: int) -> bool:
         """Return whether ``size_bytes`` more live data fit in CROWDED_SHARE of the log's limit."""
-        return self._budget.live_log_bytes + size_bytes < self._budget.log_room * CROWDED_SHARE
+        return (
+            self._budget.live_log_bytes + size_bytes < self._budget.log_limit_bytes * CROWDED_SHARE
+        )
 
     @property
     def is_full(self) -> bool:
         """Whether the log is within two writes of its size limit, counting dead entries too."""
-        return self._budget.log_bytes + 2 * self._margin_bytes > self._budget.log_room
+        return self._budget.log_bytes + 2 * self._margin_bytes > self._budget.log_limit_bytes
 
     @property
     def is_crowded(self) -> bool:
@@ -377,7 +379,7 @@ class LogTable:
         if budget.next_write_bytes > margin_bytes and not self.has_room(budget.next_write_bytes):
             return True
 
-        room_bytes = budget.log_room
+        room_bytes = budget.log_limit_bytes
         max_live_bytes = min(room_bytes * CROWDED_SHARE, room_bytes - 3 * margin_bytes)
         return budget.live_log_bytes >= max_live_bytes or budget.log_bytes > room_bytes
 

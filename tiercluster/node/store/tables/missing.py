@@ -16,13 +16,13 @@ from dataclasses import dataclass, field
 from math import inf
 
 from tiercluster.node.store.ledger.batches import ROW_BITS
-from tiercluster.node.store.ledger.worths import RowWorths, band_in, bytes_in
+from tiercluster.node.store.ledger.worths import RowWorths, band_of_worth, bytes_of_worth
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.operations.parts import Part
 from tiercluster.operations.ranking import is_valuable
 from tiercluster.tiermap import Loss
 
-from .key_hashes import ALL_KEY_HASHES, TAG_BITS, KeyHashes
+from .key_hashes import ALL_KEY_HASHES, IN_NAMESPACE_BITS, KeyHashes
 from .packed_index import PackedIndex
 
 MAX_MISSING = 2**18  # parts, and evicted keys; further ones are not counted if they are lost
@@ -80,10 +80,10 @@ class Missing:
 
     def note_row(self, slot: int, key_hash: int, worth: int, expires: float, cause: Loss) -> None:
         """Record a row as missing, if it is valuable."""
-        if is_valuable(band_in(worth)):
+        if is_valuable(band_of_worth(worth)):
             self.slots[slot].by_key_hash[key_hash] = cause, expires
 
-    def note_given_up(self, index: PackedIndex, worths: RowWorths) -> None:
+    def note_discarded_ledger(self, index: PackedIndex, worths: RowWorths) -> None:
         """Record all entries of a discarded ledger as missing.
 
         This object takes ownership of ``worths``, and modifies it.
@@ -135,17 +135,17 @@ class Missing:
             for key_hash, row_number, expires in index.entries(slot, ALL_KEY_HASHES):
                 examined_count += 1
                 worth = worths.get((slot << ROW_BITS) | row_number)
-                if worth and is_valuable(band_in(worth)):
+                if worth and is_valuable(band_of_worth(worth)):
                     candidates.append((Loss.GIVEN_UP, key_hash, expires))
 
         causes = Counter[Loss]()
         for cause, key_hash, expires in candidates:
-            namespace_hash = key_hash >> TAG_BITS
+            namespace_hash = key_hash >> IN_NAMESPACE_BITS
             if expires > now and namespace_hash not in missing_rows.cleared:
                 causes[cause] += 1
         return causes, examined_count
 
-    def lose_rows(self, slot: int, causes: Counter[Loss]) -> None:
+    def count_lost_rows(self, slot: int, causes: Counter[Loss]) -> None:
         """Count a slot's missing entries as lost for good, by the result of `rows_in`."""
         self.lost += causes
         del self.slots[slot]
@@ -187,14 +187,14 @@ class Missing:
             self._copied_bytes -= size_bytes
             return is_valuable(band)
 
-        # An ordinary eviction of a valuable value makes up for a forced one; see `lose`.
+        # An ordinary eviction of a valuable value makes up for a forced one; see `count_loss`.
         if is_valuable(band):
             self.excused += 1
         return False
 
     def note_evicted(self, key: bytes, worth: int, expires: float, now: float) -> None:
         """Count an eviction, and track a valuable row as possibly lost if it was forced out."""
-        is_forced = self.count_eviction(bytes_in(worth), band_in(worth), now)
+        is_forced = self.count_eviction(bytes_of_worth(worth), band_of_worth(worth), now)
         if is_forced and len(self.evicted) < MAX_MISSING:
             self.evicted[key] = expires
 
@@ -202,7 +202,7 @@ class Missing:
         """Stop excusing forced evictions, because none is in doubt any more."""
         self.excused = 0
 
-    def lose(self, cause: Loss) -> None:
+    def count_loss(self, cause: Loss) -> None:
         """Count a value as permanently lost, by cause.
 
         A forced eviction is not counted if clients' writes have since evicted another valuable

@@ -11,7 +11,7 @@ Each index entry takes 29 bytes:
     expiry:   monotonic seconds. It is stored nowhere else, so a touch needs no disk.
               UNCHECKED hides an index entry, as if it had expired, until its owner gives it a time
               again.
-    size:     of key and value, to within 3.2 %, as a position in SIZES. For usage and quotas.
+    size:     of key and value, to within 3.2 %, as a size class. For usage and quotas.
     stem:     a hash of the key's stem (`operations/stems.py`), by which walks pass over entries. It
               is not saved, so after a restart it is unknown until a walk has read the entry.
 
@@ -43,7 +43,7 @@ INDEX_ENTRY_BYTES = 31  # includes the arrays' spare capacity
 LEAF_BYTES = 400
 MAX_LEAF_ENTRIES = 2048  # in a leaf: an insertion moves half of them
 SIZES_PER_DOUBLING = 11  # chosen so that the largest entry falls into the last size class
-SIZES = tuple(2 ** (size_class / SIZES_PER_DOUBLING) for size_class in range(256))
+BYTES_BY_SIZE_CLASS = tuple(2 ** (size_class / SIZES_PER_DOUBLING) for size_class in range(256))
 
 _ADDRESS_MASK = (1 << ADDRESS_BITS) - 1
 _UNKNOWN_STEM = 0
@@ -71,8 +71,8 @@ def _unknown_stems(count: int) -> array[int]:
     return array("I", [_UNKNOWN_STEM]) * count
 
 
-def size_of(size_bytes: int) -> int:
-    """Return the size class of an entry: the index of the nearest size in SIZES."""
+def size_class_of(size_bytes: int) -> int:
+    """Return the size class of an entry: the index of the nearest size in BYTES_BY_SIZE_CLASS."""
     return round(SIZES_PER_DOUBLING * math.log2(size_bytes))
 
 
@@ -130,7 +130,7 @@ class Leaf:
         self.stems = self.stems[:]
 
 
-class Picked(NamedTuple):
+class LeafMatches(NamedTuple):
     """The index entries that a search has picked from one leaf.
 
     Attributes:
@@ -223,7 +223,7 @@ class PackedIndex:
         leaf.key_hashes.insert(position, key_hash)
         leaf.locations.insert(position, location)
         leaf.expiries.insert(position, expires)
-        leaf.sizes.insert(position, size_of(size_bytes))
+        leaf.sizes.insert(position, size_class_of(size_bytes))
         leaf.stems.insert(position, _hash_stem(stem_of(key)))
         self.count += 1
 
@@ -346,7 +346,7 @@ class PackedIndex:
 
     def pick(
         self, slot: int, key_hashes: range, address_bit: int, namespace: range
-    ) -> Iterator[Picked]:
+    ) -> Iterator[LeafMatches]:
         """Search a range of key hashes, a leaf at a time. The index must not change meanwhile.
 
         An index entry is picked if its address has ``address_bit`` set, or its key hash is in
@@ -360,7 +360,7 @@ class PackedIndex:
             namespace_stop = bisect_left(leaf.key_hashes, namespace.stop, namespace_start, stop)
             positions.update(range(namespace_start, namespace_stop))
 
-            yield Picked(
+            yield LeafMatches(
                 first_hash=leaf.key_hashes[start],
                 searched=stop - start,
                 entries=self._entries_at(leaf, sorted(positions)),

@@ -52,7 +52,7 @@ class ReportedLimit(NamedTuple):
 
 
 # Reported in place of the real limit, so that the other nodes keep the value and resend it.
-NOT_TO_FOLLOW = ReportedLimit(0, is_short=True)
+RESEND_VALUE = ReportedLimit(0, is_short=True)
 
 
 def highest_evicted(band: int, evicts: int) -> int:
@@ -84,9 +84,9 @@ class DiskBudget:
         segment_bytes: The largest size that an existing segment of the log was allowed.
         ledger_bytes: The size of the ledger at its last commit.
         pending_bytes: The size of the rows that the ledger has yet to write.
-        file_bytes: The size of all parts, from their reservation on.
+        part_bytes: The size of all parts, from their reservation on.
         largest_value_bytes: The size of the largest value's parts.
-        wanted_bytes: The size of a part that waits for room; see `want`.
+        requested_bytes: The size of a part that waits for room; see `request_space`.
     """
 
     def __init__(self, capacity_bytes: int) -> None:
@@ -104,9 +104,9 @@ class DiskBudget:
 
         self.ledger_bytes = 0
         self.pending_bytes = 0
-        self.file_bytes = 0
+        self.part_bytes = 0
         self.largest_value_bytes = 0
-        self.wanted_bytes = 0
+        self.requested_bytes = 0
         # The size of the whole value that the waiting part belongs to.
         self._waiting_value_bytes = 0
         self._largest_newcomer = 0, 0  # the stamp and the size of the largest recent value
@@ -123,7 +123,7 @@ class DiskBudget:
         return self.capacity < self.configured_bytes
 
     @property
-    def is_short(self) -> bool:
+    def is_short_of_space(self) -> bool:
         """Whether a failed write or a small file system limits the tier to less than configured."""
         return self.limit < self.configured_bytes
 
@@ -175,7 +175,7 @@ class DiskBudget:
         self.pending_bytes += size_bytes
 
     def note_parts(self, size_bytes: int, largest_value_bytes: int) -> None:
-        self.file_bytes = size_bytes
+        self.part_bytes = size_bytes
         self.largest_value_bytes = largest_value_bytes
 
     # --- loans ------------------------------------------------------------------------------------
@@ -190,7 +190,7 @@ class DiskBudget:
         self._highest_loan_limit = max(max_bytes, self._highest_loan_limit)
         self.borrow()
 
-    def restored(self) -> None:
+    def cover_adopted_content(self) -> None:
         """Raise the capacity to cover the content that was adopted from the previous process.
 
         The upper bound is the largest size that `lend` has ever allowed, even if that allowance has
@@ -233,21 +233,21 @@ class DiskBudget:
 
     @property
     def ranked_bytes(self) -> int:
-        return self.file_bytes + self.ledger_bytes
+        return self.part_bytes + self.ledger_bytes
 
     @property
     def is_shared(self) -> bool:
         """Whether parts or rows use, or wait for, some of the disk's space."""
-        return bool(self.file_bytes or self.wanted_bytes or self.ledger_bytes)
+        return bool(self.part_bytes or self.requested_bytes or self.ledger_bytes)
 
-    def want(self, size_bytes: int, value_bytes: int) -> None:
+    def request_space(self, size_bytes: int, value_bytes: int) -> None:
         """Record that a large value's part is waiting for disk space to be freed.
 
         Args:
             size_bytes: The size of the part; 0 if none is waiting.
             value_bytes: The size of its large value on this disk, including this part.
         """
-        self.wanted_bytes = size_bytes
+        self.requested_bytes = size_bytes
         self._waiting_value_bytes = value_bytes
 
     def log_share(self, value_bytes: int = 0) -> int:
@@ -292,10 +292,10 @@ class DiskBudget:
     @property
     def log_target(self) -> int:
         """The size to which the log may grow, or has to shrink."""
-        return max(self.limit - self.ranked_bytes - self.wanted_bytes, self.log_share())
+        return max(self.limit - self.ranked_bytes - self.requested_bytes, self.log_share())
 
     @property
-    def log_room(self) -> int:
+    def log_limit_bytes(self) -> int:
         """The log's current size limit, which falls to `log_target` only as the log shrinks.
 
         Lowering the limit in one step would evict the oldest blocks with all their live entries.
@@ -304,14 +304,14 @@ class DiskBudget:
             return self.limit
         return max(self.log_target, min(self.log_bytes, self.limit))
 
-    def ranked_room(self, value_bytes: int = 0) -> int:
+    def max_ranked_bytes(self, value_bytes: int = 0) -> int:
         """Return the disk space that rows and parts may use together.
 
         A large value of ``value_bytes`` that is being written may take space from the log's share.
         """
         return self.limit - self.log_share(value_bytes)
 
-    def kept_room(self) -> int:
+    def max_kept_bytes(self) -> int:
         """Return the disk space that rows and parts may keep between writes.
 
         A failed write alone is no reason to evict, but a file system that other programs have
@@ -337,24 +337,24 @@ class DiskBudget:
 
     @property
     def _free_bytes(self) -> int:
-        return self.ranked_room() - self.ranked_bytes - self.pending_bytes
+        return self.max_ranked_bytes() - self.ranked_bytes - self.pending_bytes
 
     @property
     def valuable_bytes(self) -> int:
         """The disk space that valuable rows and parts take."""
-        return self.ranking.parts.valuable + self.room_of_rows(self.ranking.rows.valuable)
+        return self.ranking.parts.valuable + self.disk_bytes_of_rows(self.ranking.rows.valuable)
 
     @property
     def spare_bytes(self) -> int:
         """The disk space that is available without evicting any valuable value."""
-        return max(self.ranked_room() - self.valuable_bytes, 0)
+        return max(self.max_ranked_bytes() - self.valuable_bytes, 0)
 
     def _bytes_up_to(self, highest: int) -> int:
         """Return the disk space used by the values in bands up to ``highest``."""
         ranking = self.ranking
-        return ranking.parts.up_to(highest) + self.room_of_rows(ranking.rows.up_to(highest))
+        return ranking.parts.up_to(highest) + self.disk_bytes_of_rows(ranking.rows.up_to(highest))
 
-    def room_of_rows(self, row_bytes: int) -> int:
+    def disk_bytes_of_rows(self, row_bytes: int) -> int:
         """Estimate the disk space for rows of this raw size, at the ledger's compression ratio."""
         if not row_bytes:
             return 0
@@ -368,7 +368,7 @@ class DiskBudget:
             band: The value's worth band.
             evicts: Which stored values may be evicted to make room for it, as an `Evicts`.
         """
-        if self.crowds_newcomers(size_bytes, band, evicts):
+        if self.would_use_write_reserve(size_bytes, band, evicts):
             return False
         may_evict_any_band = evicts > Evicts.LESSER
         if may_evict_any_band or size_bytes <= self._free_bytes:
@@ -377,7 +377,7 @@ class DiskBudget:
         highest_band = highest_evicted(band, evicts)
         return evicts != Evicts.NEVER and size_bytes <= self._room_up_to(highest_band)
 
-    def crowds_newcomers(self, size_bytes: int, band: int, evicts: int) -> bool:
+    def would_use_write_reserve(self, size_bytes: int, band: int, evicts: int) -> bool:
         """Return whether an incoming copy would use up the space that is reserved for new writes.
 
         This applies only to a valuable value that is safe on another disk (``evicts`` is CHEAP).
@@ -415,21 +415,23 @@ class DiskBudget:
         # rows, which have overhead, or if one of them is very large.
         recent_bytes = self.limit // NEWCOMERS_SHARE
         recent_row_bytes = min(row_bytes, recent_bytes)
-        recent_disk_bytes = self.room_of_rows(recent_row_bytes) + recent_bytes - recent_row_bytes
+        recent_disk_bytes = (
+            self.disk_bytes_of_rows(recent_row_bytes) + recent_bytes - recent_row_bytes
+        )
         protected_bytes = max(
             recent_bytes, recent_disk_bytes, min(self._largest_newcomer_bytes, part_bytes)
         )
 
         return self._free_bytes + max(self._bytes_up_to(highest_band) - protected_bytes, 0)
 
-    def extra_room(self, band: int) -> int:
+    def room_for_extra_copies(self, band: int) -> int:
         """Return the bytes that can be written before the extra copies of this band must go.
 
         An extra copy never takes the place of a very costly value. It takes that of a valuable one
         only if that is worth much less.
         """
-        precious_bands = self.ranking.rows.precious + self.ranking.parts.precious
-        lowest_protected_band = min([max(band, MUCH_LESS), *precious_bands])
+        very_costly_bands = self.ranking.rows.very_costly + self.ranking.parts.very_costly
+        lowest_protected_band = min([max(band, MUCH_LESS), *very_costly_bands])
         return self._room_up_to(highest_lesser(lowest_protected_band))
 
     @property
@@ -437,12 +439,12 @@ class DiskBudget:
         """The space that extra copies leave free, because sizes are only estimates."""
         return self.limit // MARGIN_DIVISOR
 
-    def admits_extra(self, size_bytes: int, band: int) -> bool:
+    def admits_extra_copy(self, size_bytes: int, band: int) -> bool:
         """Return whether there is lasting room for a copy that stands in for another disk.
 
         The margin counts twice, so that a copy which was just evicted is not admitted again.
         """
-        return size_bytes + 2 * self.margin_bytes <= self.extra_room(band)
+        return size_bytes + 2 * self.margin_bytes <= self.room_for_extra_copies(band)
 
     def should_also_evict(self, band: int, their_limit: int, is_short: bool) -> bool:
         """Return whether to evict a value because another node's disk has evicted its copy.
@@ -472,10 +474,10 @@ class DiskBudget:
         return free_bytes + low_priority_bytes < self.limit // SPARE_DIVISOR
 
     @property
-    def standing(self) -> ReportedLimit:
+    def reported_limit(self) -> ReportedLimit:
         """This disk's limit, as it is reported with each notice of an eviction."""
         limit_bytes = 0 if self.is_shrunk else self.limit
-        return ReportedLimit(limit_bytes, self.is_short)
+        return ReportedLimit(limit_bytes, self.is_short_of_space)
 
 
 class WholeDisk:

@@ -1,7 +1,7 @@
 """The hot tier, which keeps each entry uncompressed in memory, in a few parallel arrays.
 
 An entry is one *position* in those arrays, not an object. That saves 60 to 90 bytes each, and
-leaves the garbage collector nothing to track. `Directory` finds the position of a key.
+leaves the garbage collector nothing to track. `HotIndex` finds the position of a key.
 
 A slot with very many keys is *crowded*: scans divide its keys into *buckets* by hash.
 """

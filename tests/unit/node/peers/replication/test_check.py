@@ -300,7 +300,7 @@ def test_a_second_stop_in_the_middle_keeps_the_disk() -> None:
     cluster.start()
     cluster.tick(0.1, 3)
     assert 0 < len(cluster.shown) < len(cluster.mine)
-    cluster["n1"].shard.seal()
+    cluster["n1"].shard.freeze()
     cluster.change("n1", state=NodeState.DOWN)
     cluster.run_until_stable()
     cluster.stop()

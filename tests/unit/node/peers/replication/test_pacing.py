@@ -109,7 +109,7 @@ def test_each_step_is_progress_but_a_repeated_backfill_is_none(cluster: Cluster)
     for _ in range(2):
         cluster.run_until_stable()
         store = cluster["n3"].shard.store
-        store.completeness.lose(store.kept_slots)
+        store.completeness.mark_incomplete(store.kept_slots)
         cluster.run_until_stable()
         counts.append((progress.steps, copied(cluster)))
     (steps, entries), (later_steps, later_entries) = counts

@@ -154,7 +154,7 @@ def test_a_clear_removes_only_the_entries_of_its_owner() -> None:
     world = ReceiverUnderTest()
     mine, theirs = world.key_of("n1", "n3"), world.key_of("n3", "n1")
     world.take(1, [mine])
-    assert world.shard.store.directory.get(mine, slot_of(mine)) is not None
+    assert world.shard.store.hot_index.get(mine, slot_of(mine)) is not None
     world.take(2, prefix=b"\0k", cleared=(slot_of(mine),), cleared_version=2)
     assert world.value(mine) is None
     world.take(3, [mine])

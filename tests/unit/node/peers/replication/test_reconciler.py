@@ -26,7 +26,7 @@ from tiercluster.node.common.tier_index import GONE
 from tiercluster.node.peers.replication import backfill, intake, offers
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.reads import MAX_SLOW_READS, SAMPLED_READS, RecentReads
-from tiercluster.node.store.ledger.worths import hits_in
+from tiercluster.node.store.ledger.worths import hits_of_worth
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S
 from tiercluster.tiermap import AdminState, Health, NodeState, Tier
 from tiercluster.values.serialization import PERSISTENT
@@ -172,7 +172,7 @@ def test_a_value_that_is_read_gets_its_second_copy_though_its_owner_has_no_disk(
     cluster.tick(0.25, 4)
     for node in "n1", "n3":
         cluster[node].shard.store.forget(name, slot_of(name))
-    cluster["n1"].shard.store.drop(slot_of(name), cluster.now)
+    cluster["n1"].shard.store.note_dropped(slot_of(name), cluster.now)
     for _ in range(5):
         read(cluster, [name], times=1)
     cluster.tick(0.25, 4)
@@ -242,7 +242,7 @@ def test_in_a_namespace_with_a_quota_a_new_holder_learns_the_hits_of_a_row() -> 
     cluster.tick(0.05, 4)
     cluster.release()
     cluster.tick(0.05, 4)
-    assert hits_in(cluster["n3"].shard.store.ledger_index.worth(name, slot_of(name))) == 10
+    assert hits_of_worth(cluster["n3"].shard.store.ledger_index.worth(name, slot_of(name))) == 10
 
 
 @pytest.mark.slow
@@ -282,7 +282,7 @@ def test_a_returning_member_gives_a_backfilled_row_the_hits_that_were_offered_be
     cluster.tick(0.05, 2)
     cluster.release()
     cluster.tick(0.05, 2)
-    assert hits_in(cluster["n2"].shard.store.ledger_index.worth(name, slot_of(name))) == 10
+    assert hits_of_worth(cluster["n2"].shard.store.ledger_index.worth(name, slot_of(name))) == 10
 
 
 def test_a_row_keeps_its_hits_when_a_new_owner_resends_the_copy_that_it_has_just_got() -> None:
@@ -294,7 +294,7 @@ def test_a_row_keeps_its_hits_when_a_new_owner_resends_the_copy_that_it_has_just
     cluster.holds = lambda message: message.node == "n1"
     cluster.run()
     cluster.change("n1", state=NodeState.DOWN)
-    assert hits_in(cluster["n3"].shard.store.ledger_index.worth(name, slot_of(name))) == 10
+    assert hits_of_worth(cluster["n3"].shard.store.ledger_index.worth(name, slot_of(name))) == 10
 
 
 def test_a_row_keeps_its_hits_when_its_write_is_resent_but_not_when_it_is_overwritten() -> None:
@@ -304,9 +304,9 @@ def test_a_row_keeps_its_hits_when_its_write_is_resent_but_not_when_it_is_overwr
     cluster.tick(0.3, 5)  # until the replicas have heard of the reads
     ledger = cluster["n3"].shard.store.ledger_index
     cluster.change("n1", state=NodeState.DOWN)
-    assert hits_in(ledger.worth(name, slot_of(name))) == 10
+    assert hits_of_worth(ledger.worth(name, slot_of(name))) == 10
     write(cluster, [name])
-    assert hits_in(ledger.worth(name, slot_of(name))) == 0
+    assert hits_of_worth(ledger.worth(name, slot_of(name))) == 0
 
 
 def test_an_entry_that_waits_in_memory_for_its_disk_keeps_the_hits_that_it_is_told_of() -> None:
@@ -317,7 +317,7 @@ def test_an_entry_that_waits_in_memory_for_its_disk_keeps_the_hits_that_it_is_to
     cluster.holds = lambda message: message.kind is Kind.OFFER_ROWS
     cluster.recover("n2", Tier.COLD, keep=True)
     cluster.tick(0.1, 5)
-    assert hits_in(cluster["n2"].shard.store.ledger_index.worth(name, slot_of(name))) == 10
+    assert hits_of_worth(cluster["n2"].shard.store.ledger_index.worth(name, slot_of(name))) == 10
 
 
 @pytest.mark.slow

@@ -349,7 +349,7 @@ def test_a_replica_withholds_a_value_if_the_holders_change_while_it_reads_its_di
     (name,) = persistent_values.write(cluster, cluster.keys_of("n1", "n2"))
     cluster.tick(0.3)
     replica = cluster["n2"]
-    replica.shard.store.directory.remove(name, slot_of(name))  # only the disk has it now
+    replica.shard.store.hot_index.remove(name, slot_of(name))  # only the disk has it now
     replica.holds_cold = True
     request_id = cluster.send("n2", ReplicaGet((name,)))
     assert request_id not in cluster.answers

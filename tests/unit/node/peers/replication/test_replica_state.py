@@ -256,11 +256,11 @@ def test_a_slot_is_counted_as_lost_once_until_it_is_complete_again(is_backfilled
     replica_state.use_map(map_of(1, *ALL))
     shared = slots_where(replica_state, "n3", "n1")
     completeness.complete(range(SLOTS))
-    completeness.lose(shared)
+    completeness.mark_incomplete(shared)
     replica_state.count_lost(shared)
     if is_backfilled:
         completeness.complete(shared)
-        completeness.lose(shared)
+        completeness.mark_incomplete(shared)
     replica_state.use_map(map_of(2, down(N1, 2), N2, N3, N4))
     assert replica_state.slots_lost == len(shared) * (1 + is_backfilled) > 0
 

@@ -321,7 +321,7 @@ def test_a_replica_that_may_only_have_too_much_keeps_a_slot_from_counting_as_los
     (name,) = cluster.keys_of("n1", "n2", "n3")
     cluster.holds = lambda message: message.node == "n2"
     cluster.store(name, b"only n3 gets this")
-    cluster["n2"].shard.store.lose((slot_of(name),), "unreadable")
+    cluster["n2"].shard.store.record_loss((slot_of(name),), "unreadable")
     dies(cluster, "n1")
     assert cluster.incomplete == {"n2": 1, "n3": 1}
     cluster.run_until_stable()

@@ -41,7 +41,7 @@ def test_a_read_that_meets_the_first_eviction_of_a_small_disk_asks_the_large_one
     (name,) = write(cluster, cluster.keys_of("n2", "n1"), HOUR)
     store = cluster["n2"].shard.store
     slot = slot_of(name)
-    store.directory.remove(name, slot)
+    store.hot_index.remove(name, slot)
     found = store.ledger_index.find(name, slot)
     assert found
     store.ledger_index.is_evicting = True
@@ -55,7 +55,7 @@ def test_an_owner_asks_for_a_value_that_was_too_large_for_its_ledger() -> None:
     store = cluster["n2"].shard.store
     store.budget.largest = SIZE // 2
     store.forget(name, slot_of(name))
-    store.completeness.lose((slot_of(name),))
+    store.completeness.mark_incomplete((slot_of(name),))
     cluster.run_until_stable()
     store.forget(name, slot_of(name))  # as the log does
     assert cluster.get(name)

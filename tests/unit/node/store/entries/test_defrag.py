@@ -11,7 +11,7 @@ from tests.unit.node.shard_world import MiB, ShardUnderTest, key, settings
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.store.entries.defrag import MIN_UNCOPIED_BYTES, defragment
 
-SIZES = 0, 1, 100, 479, 480, 3000, 50_000
+BYTES_BY_SIZE_CLASS = 0, 1, 100, 479, 480, 3000, 50_000
 
 
 def small_world() -> ShardUnderTest:
@@ -25,7 +25,11 @@ def test_requests_between_the_steps_find_what_they_would_have_found() -> None:
         assert moved.store(name, b"first") == plain.store(name, b"first")
     for _ in range(4):
         for _ in defragment(moved.shard.store):
-            name, value, verb = rng.randrange(600), rng.randbytes(rng.choice(SIZES)), rng.random()
+            name, value, verb = (
+                rng.randrange(600),
+                rng.randbytes(rng.choice(BYTES_BY_SIZE_CLASS)),
+                rng.random(),
+            )
             if verb < 0.6:
                 assert moved.store(name, value) == plain.store(name, value)
             elif verb < 0.7:
@@ -57,7 +61,7 @@ def test_no_old_object_of_an_entry_stays_behind_unless_its_value_is_large() -> N
     sizes = {"small": 100, "medium": 3000, "large": MIN_UNCOPIED_BYTES}
     for name, size in sizes.items():
         world.store(name, bytes(size))
-    hot, directory = world.shard.store.hot, world.shard.store.directory
+    hot, directory = world.shard.store.hot, world.shard.store.hot_index
     rows = [directory.positions[slot_of(key(name))][key(name)] for name in sizes]
     old = [*rows, *(hot.policy.keys[row] for row in rows), *(hot.values[row] for row in rows)]
     del rows
@@ -82,15 +86,15 @@ def test_the_blocks_of_warm_are_moved() -> None:
 def test_the_tables_of_keys_that_have_left_become_small() -> None:
     store = small_world().shard.store
     keys = [key(number) for number in range(2000)]
-    store.directory.positions[5].update(dict.fromkeys(keys, 0))
+    store.hot_index.positions[5].update(dict.fromkeys(keys, 0))
     for one in keys:
         store.packed.index.put(one, 5, 1, 0.0)
     for one in keys:
         store.packed.index.remove(one, 5)
-        del store.directory.positions[5][one]
+        del store.hot_index.positions[5][one]
     list(defragment(store))
     (leaf,) = store.packed.index.leaves[5]
     assert (
-        max(map(sys.getsizeof, (store.directory.positions[5], leaf.key_hashes, leaf.expiries)))
+        max(map(sys.getsizeof, (store.hot_index.positions[5], leaf.key_hashes, leaf.expiries)))
         < 300
     )

@@ -19,7 +19,7 @@ def test_expired_entries_are_swept() -> None:
     world.now += 0.001
     assert world.get("k") is None
     world.tick(0.02, 300)
-    assert world.shard.store.directory.count == 0
+    assert world.shard.store.hot_index.count == 0
 
 
 def test_blocks_whose_entries_have_all_expired_are_never_written() -> None:

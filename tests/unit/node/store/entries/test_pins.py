@@ -126,7 +126,7 @@ def test_a_manifest_below_hot_returns_when_it_is_asked_for(
     flood(world, 50)
     store, name = world.shard.store, key("manifest")
     put(world, *PINNED["manifest"])
-    entry = store.directory.get(name, slot_of(name))
+    entry = store.hot_index.get(name, slot_of(name))
     assert entry
     store.forget(name, slot_of(name))
     store.packed.add(entry.record, slot_of(name), entry.expires)

@@ -241,7 +241,7 @@ def being_read() -> ShardUnderTest:
 
 def retime(world: ShardUnderTest) -> None:
     """As a replica does for a touch."""
-    world.shard.store.retime(key("last"), slot_of(key("last")), world.now + 1)
+    world.shard.store.set_expiry(key("last"), slot_of(key("last")), world.now + 1)
 
 
 def write_to_warm(world: ShardUnderTest) -> None:

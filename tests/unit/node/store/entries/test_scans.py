@@ -98,7 +98,7 @@ def test_a_page_of_a_crowded_slot_hashes_few_keys_and_misses_none_that_moves(
         assert hash_of.call_count < 60
         keys, cursor = keys + list(page.keys), page.cursor
         for name in random.sample(crowd, 10):  # down, or up again
-            if entry := store.directory.get(key(name), slot):
+            if entry := store.hot_index.get(key(name), slot):
                 world.shard.tiering.demote(entry, slot, world.now)
             else:
                 world.store(name, b"v")
@@ -110,11 +110,11 @@ def test_a_prefix_of_a_crowded_slot_is_deleted_and_the_parts_are_freed(crowd: li
     for name in crowd:
         world.store(name, b"v")
     world.tick()
-    rows = world.shard.store.directory.positions[slot_of(key("{tag}"))]
+    rows = world.shard.store.hot_index.positions[slot_of(key("{tag}"))]
     assert isinstance(rows, hot.CrowdedSlot)
     world.ask(DeletePrefix(key("{tag}1"), 0))
     world.tick(hot.KEPT_S, times=3)
-    assert not world.shard.store.clears.count
+    assert not world.shard.store.tombstones.count
     assert rows.keys() == {key(name) for name in crowd if name[5] != "1"}
     assert not rows._buckets  # noqa: SLF001 - only memory shows it
 
@@ -148,7 +148,7 @@ def test_a_key_that_leaves_hot_while_its_page_waits_for_the_disk_is_listed(what:
         world.tick(times=3)
     else:
         world.ask(Touch((key("k"),), 60.0))
-        entry = world.shard.store.directory.get(key("k"), slot := slot_of(key("k")))
+        entry = world.shard.store.hot_index.get(key("k"), slot := slot_of(key("k")))
         assert entry is not None
         world.shard.tiering.demote(entry, slot, world.now)
         world.now += 0.2
@@ -310,4 +310,4 @@ def test_a_prefix_delete_counts_only_entries_that_could_be_read() -> None:
         assert isinstance(counted, Count)
         count, cursor = count + counted.count, counted.cursor
     assert count == 200
-    assert world.shard.store.directory.count == 0
+    assert world.shard.store.hot_index.count == 0

@@ -130,7 +130,7 @@ def test_entries_from_before_another_node_owned_the_slot_are_gone_in_every_tier(
     assert [world.get(number) for number in range(100)] == [None] * 100
     assert world.store("n", b"v") >> VERSION_SHIFT == 5
     world.tick(0.02, 600)
-    assert world.shard.store.directory.count == 1
+    assert world.shard.store.hot_index.count == 1
     assert world.shard.store.packed.index.count == 0
     assert world.shard.store.warm.size_bytes == 0
     assert world.get("n") == b"v"

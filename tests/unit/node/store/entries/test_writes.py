@@ -26,7 +26,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.node.failover.disk_activity import MAX_SILENCE_S
 from tiercluster.node.store.entries import verbs
 from tiercluster.node.store.entries.entry_store import VERSION_SHIFT
-from tiercluster.node.store.entries.verbs import Gathering
+from tiercluster.node.store.entries.verbs import PartialAnswer
 from tiercluster.tiermap import TIERS, Tier
 
 BIG = 2**63 - 1
@@ -204,7 +204,7 @@ def test_a_counter_written_while_its_old_value_was_read_counts_from_the_new() ->
 
 def test_an_answer_never_has_a_body_above_the_limit() -> None:
     huge = b"x" * (8 * 2**20)
-    gathering = Gathering(False, [len(huge)] * 9, [0] * 9, [huge] * 9)  # type: ignore[arg-type]
+    gathering = PartialAnswer(False, [len(huge)] * 9, [0] * 9, [huge] * 9)  # type: ignore[arg-type]
     _, values, body = gathering.answer(0.0, verbs.MAX_READ_BYTES)
     assert len(body) == 2 * len(huge)
     assert values.sizes == (len(huge),) * 2 + (LEFT_OUT,) * 7  # type: ignore[union-attr]

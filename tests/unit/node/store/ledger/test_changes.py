@@ -238,4 +238,4 @@ def test_an_outage_with_a_change_takes_the_ledger_through_its_states(node: Node)
     states.append(writer.state)
     node.resume()
     states.append(writer.state)
-    assert [state.name for state in states] == ["VALID", "FAILING", "VOID", "BEHIND", "VALID"]
+    assert [state.name for state in states] == ["VALID", "FAILING", "INVALID", "BEHIND", "VALID"]

@@ -142,7 +142,7 @@ def test_a_manifest_stays_while_its_parts_may_come_back(three: Nodes, away: str)
     lose_all(three)
     three.wait(SOON_S)
     assert peeked(three, "k").ttls == [None]
-    three.table(three.cluster.owner("k")).end(three.sent_parts()[0].id)  # as by an eviction
+    three.table(three.cluster.owner("k")).mark_dead(three.sent_parts()[0].id)  # as by an eviction
     three.wait(SOON_S)
     assert three.count("orphans_retired") == 1
 

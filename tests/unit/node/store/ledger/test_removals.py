@@ -1,4 +1,4 @@
-"""Clears, expiry and eviction take a small part of each turn and commit, so nobody waits long."""
+"""Tombstones, expiry and eviction take a small part of each turn and each commit."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_a_clear_counts_each_key_once_and_hides_no_other_row(node: WatchedNode) 
 
     node.hangs = (ColdCommit,)
     node.send(DeletePrefix(NAMESPACE, 0))
-    (tombstone,) = node.core.engine.store.clears
+    (tombstone,) = node.core.engine.store.tombstones
     assert node.call(Get((other,))).body == b"kept"
     node.resume()
     node.wait(5)
@@ -147,7 +147,7 @@ def test_a_clear_does_not_wait_for_a_failed_disk(node: WatchedNode) -> None:
     node.send(DeletePrefix(NAMESPACE, 0))
     node.fail(Tier.COLD)
     node.wait(2)
-    assert not any(tombstone.ledger_cut for tombstone in node.core.engine.store.clears)
+    assert not any(tombstone.ledger_cut for tombstone in node.core.engine.store.tombstones)
 
 
 @pytest.mark.parametrize("wait_s", [0.3, 5])

@@ -46,7 +46,7 @@ def test_a_row_that_changes_while_it_is_suspended_never_returns(node: Node, chan
         case "delete":
             node.call(Delete((CHANGED,)))
         case "touch":
-            node.core.engine.store.retime(CHANGED, SLOT, NEVER)
+            node.core.engine.store.set_expiry(CHANGED, SLOT, NEVER)
         case "prefix":
             node.call(DeletePrefix(key("{a}ch"), 0))
         case "pattern":

@@ -22,7 +22,7 @@ def test_the_hand_comes_to_rest_in_the_room_that_files_leave(shards: int, dead_b
     budget.capacity //= shards
     budget.live_log_bytes = 1000
     budget.log_bytes = 1000 + dead_bytes
-    budget.file_bytes = budget.capacity - budget.log_share()
+    budget.part_bytes = budget.capacity - budget.log_share()
     assert log.due_bytes <= 0
 
 

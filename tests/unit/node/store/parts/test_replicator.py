@@ -555,8 +555,8 @@ def test_the_total_at_risk_follows_reads_removals_and_the_end_of_a_value(three: 
     table.note_hits(stored, 100)
     table.remove(first)
     assert table.at_risk.amount == (1, part_table.disk_bytes_of(second.part))
-    table.end(stored.id)
-    assert table.at_risk.amount == table.worth_keeping.amount == (0, 0)
+    table.mark_dead(stored.id)
+    assert table.at_risk.amount == table.valuable_values.amount == (0, 0)
 
 
 @pytest.mark.slow

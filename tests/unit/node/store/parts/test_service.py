@@ -227,7 +227,7 @@ def test_a_part_waits_for_the_room_of_a_ledger_that_is_not_void_yet() -> None:
     shard = Shard()
     store = shard.shard.store
     store.ledger_index.is_used = True
-    store.budget.ledger_bytes = store.budget.limit - store.budget.file_bytes
+    store.budget.ledger_bytes = store.budget.limit - store.budget.part_bytes
     store.ledger_index.abandon()
     assert shard.ask(*write(ABSENT)).state == PartState.BUSY
     shard.tick(0.1)
@@ -361,7 +361,7 @@ def test_any_requests_are_answered_and_leave_no_stray_file(seed: int) -> None:
         if random.random() < 0.003:
             shard.fail(Tier.COLD)
             shard.recover(Tier.COLD, keep=random.random() < 0.7)
-        assert budget.file_bytes == sum(map(disk_bytes_of, shard.table.held_parts)) <= MiB
+        assert budget.part_bytes == sum(map(disk_bytes_of, shard.table.held_parts)) <= MiB
     shard.hold_cold, shard.cold.failing = False, None
     shard.run()
     DISKS["back"][0](shard)

@@ -221,8 +221,8 @@ def test_tiny_parts_cannot_fill_the_memory_and_their_eviction_is_told_in_batches
 def test_only_the_newest_ends_are_remembered() -> None:
     table = Disk(1).table
     for number in range(MAX_TOMBSTONES + 1):
-        table.end(number.to_bytes(16))
-    assert [table.has_ended(number.to_bytes(16)) for number in range(2)] == [False, True]
+        table.mark_dead(number.to_bytes(16))
+    assert [table.is_dead(number.to_bytes(16)) for number in range(2)] == [False, True]
 
 
 def test_a_limited_number_of_writers_wait_for_a_silent_collector_for_a_limited_time(
@@ -263,7 +263,7 @@ def change(table: PartTable, model: dict[Part, bool], verb: str, part: Part) -> 
         case "finish":
             table.note_finished(value)
         case "end":
-            table.end(part.id)
+            table.mark_dead(part.id)
         case "remove" if held:
             table.remove(held)
             gone = [part]
@@ -293,7 +293,7 @@ def test_the_table_adds_up_after_any_changes(seed: int) -> None:
         values = set(table.values.values())
         sizes = [value.size_bytes for value in values]
         assert {part: held.is_stored for part, held in table.held_parts.items()} == model
-        assert budget.file_bytes == sum(map(disk_bytes_of, model)) == sum(sizes)
+        assert budget.part_bytes == sum(map(disk_bytes_of, model)) == sum(sizes)
         assert budget.largest_value_bytes in (0, *sizes)
         assert table.values.keys() == {part.id for part in model}
         assert {held.part for held in table.arriving} == {one for one in model if not model[one]}
@@ -328,6 +328,6 @@ def test_a_loop_hits_on_an_old_disk_where_measured_costs_leave_no_ties() -> None
 def test_a_huge_cheap_value_is_room_for_extra_copies_only_once_it_is_no_newcomer() -> None:
     disk = Disk(10)
     disk.write("huge", cost_s=0.0, size=8 * SIZE)
-    assert not disk.budget.admits_extra(3 * SIZE, band=0)
+    assert not disk.budget.admits_extra_copy(3 * SIZE, band=0)
     disk.write("next", cost_s=0.0)
-    assert disk.budget.admits_extra(3 * SIZE, band=0)
+    assert disk.budget.admits_extra_copy(3 * SIZE, band=0)

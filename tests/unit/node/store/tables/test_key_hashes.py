@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.node.store.tables.key_hashes import MAX_NAMESPACES, SHARED, TAG_BITS, KeyHashes
+from tiercluster.node.store.tables.key_hashes import (
+    IN_NAMESPACE_BITS,
+    MAX_NAMESPACES,
+    SHARED_PREFIXES,
+    KeyHashes,
+)
 from tiercluster.values.keys import namespaced_key
 
-KEYS = b"\0k", b"\2cik", *(prefix + b"6369:k" for prefix in SHARED)
+KEYS = b"\0k", b"\2cik", *(prefix + b"6369:k" for prefix in SHARED_PREFIXES)
 
 
 def keyed(secret: bytes) -> KeyHashes:
@@ -21,7 +26,8 @@ def keyed(secret: bytes) -> KeyHashes:
 def test_each_part_of_a_hash_depends_on_the_secret(key: bytes) -> None:
     found = [keyed(secret).hash_and_check(key) for secret in (b"", b"a", b"b")]
     parts = zip(
-        *((*divmod(key_hash, 1 << TAG_BITS), check) for key_hash, check in found), strict=True
+        *((*divmod(key_hash, 1 << IN_NAMESPACE_BITS), check) for key_hash, check in found),
+        strict=True,
     )
     assert [len(set(part)) for part in parts] == [3, 3, 3]
 

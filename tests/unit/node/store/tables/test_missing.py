@@ -16,4 +16,4 @@ def test_a_shrunk_disk_forces_as_many_bytes_of_evictions_as_it_lacks_from_the_fi
         forced = [store.missing.count_eviction(1000, COSTLY, 0.0) for _ in range(3)]
         assert forced == [True, True, False]
         store.budget.capacity += 2000
-        store.watch_tiers()
+        store.note_tier_changes()
