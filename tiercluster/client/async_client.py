@@ -329,9 +329,9 @@ class AsyncClient(BaseClient[AsyncConnection]):
 
     async def clear(self) -> int:
         """Delete all keys of this client's namespace. See `Client.clear`."""
-        from tiercluster.memoize.catalog import catalog  # noqa: PLC0415
+        from tiercluster.memoize.catalog.clearing import delete_namespace  # noqa: PLC0415
 
-        return await self._run_with_fallback(catalog.delete_namespace(self._api), fallback=0)
+        return await self._run_with_fallback(delete_namespace(self._api), fallback=0)
 
     # --- cached functions -----------------------------------------------------------------------
 

@@ -781,9 +781,9 @@ class Client(BaseClient[Connection]):
         Returns:
             The number of keys deleted, as for `delete_prefix`.
         """
-        from tiercluster.memoize.catalog import catalog  # noqa: PLC0415
+        from tiercluster.memoize.catalog.clearing import delete_namespace  # noqa: PLC0415
 
-        return self._run_with_fallback(catalog.delete_namespace(self._api), fallback=0)
+        return self._run_with_fallback(delete_namespace(self._api), fallback=0)
 
     # --- cached functions -----------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ import pytest
 from tiercluster.calls import scans
 from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.memoize.catalog.catalog import Catalog
+from tiercluster.memoize.catalog.clearing import clear_results
 from tiercluster.memoize.catalog.pruning import Pruning
 from tiercluster.node.store.ledger.suspended import MAX_PREFIXES
 from tiercluster.operations.selectors import EVERYTHING
@@ -69,7 +70,7 @@ def test_nothing_returns_after_a_delete_of_everything(make: Make, outage: str) -
 def test_what_must_list_the_catalog_fails(make: Make, outage: str) -> None:
     cluster = begin(make, outage)
     assert isinstance(cluster.call(Pruning(cluster.api, "f").run(0, is_dry=False)), Unavailable)
-    assert isinstance(cluster.call(Catalog(cluster.api, "f").clear_results()), Unavailable)
+    assert isinstance(cluster.call(clear_results(Catalog(cluster.api, "f"))), Unavailable)
 
 
 @pytest.mark.parametrize("replicas", [1, 2])

@@ -25,6 +25,7 @@ from tiercluster.memoize.calls import former_names, single_flight
 from tiercluster.memoize.calls.variants import MAX_VARIANTS
 from tiercluster.memoize.catalog import versions
 from tiercluster.memoize.catalog.catalog import Catalog
+from tiercluster.memoize.catalog.clearing import clear_results
 from tiercluster.memoize.code.origins import portable_path
 from tiercluster.memoize.code.projects import home_at
 
@@ -241,7 +242,7 @@ def test_a_running_process_notices_the_deletions_of_another_checkout(
     else:
         theirs([2])
         prefix = theirs.results()[0].key.partition("{")[0]
-        runner_of(cache)(Catalog(api_of(cache), prefix).clear_results())
+        runner_of(cache)(clear_results(Catalog(api_of(cache), prefix)))
     assert draw([1]) != old
 
 

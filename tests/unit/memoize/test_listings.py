@@ -13,7 +13,9 @@ import tiercluster
 from tests.harness.records import put_record
 from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.memoize.catalog import catalog, listings
+from tiercluster.memoize.catalog import entries as catalog_entries
+from tiercluster.memoize.catalog import listings
+from tiercluster.memoize.catalog import stored as catalog_stored
 from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.memoize.catalog.records import unverified_stored_at
 
@@ -32,18 +34,18 @@ def rare() -> int:
 def _short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tiercluster.calls.scans.PAGE_KEYS", 3)
     monkeypatch.setattr(listings, "MAX_BUFFERED_KEYS", 4)
-    monkeypatch.setattr(catalog, "BATCH_SIZE", 3)
+    monkeypatch.setattr(catalog_entries, "BATCH_SIZE", 3)
 
 
 @pytest.fixture
 def records_read(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    class Noted(catalog.ShortGetOp):
+    class Noted(catalog_entries.ShortGetOp):
         def __init__(self, keys: list[bytes]) -> None:
             super().__init__(keys)
             found.extend(key for key in keys if b":r{" in key)
 
     found: list[bytes] = []
-    monkeypatch.setattr(catalog, "ShortGetOp", Noted)
+    monkeypatch.setattr(catalog_entries, "ShortGetOp", Noted)
     return found
 
 
@@ -68,7 +70,7 @@ def test_what_has_gone_does_not_count(
     cache: Client, monkeypatch: pytest.MonkeyPatch, key: Any, has_sizes: bool
 ) -> None:
     if not has_sizes:
-        monkeypatch.setattr(catalog, "value_sizes", lambda *_: catalog.Sizes(0, 0))
+        monkeypatch.setattr(catalog_stored, "value_sizes", lambda *_: catalog_stored.Sizes(0, 0))
     cached = cache.cached(key=key, tags=["t{size_bytes}"])(zeros)
     results = list(map(cached, range(COUNT)))
     cached.invalidate(0)

@@ -18,7 +18,7 @@ from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.get_or_set import get_or_set
-from tiercluster.memoize.catalog.catalog import ShortGetOp
+from tiercluster.memoize.catalog.entries import ShortGetOp
 from tiercluster.operations.operations import (
     DeleteOp,
     FillOp,

@@ -15,7 +15,7 @@ import pytest
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.inputs import environment, files
 from tiercluster.memoize.inputs.traces import STATE_BYTES, Input, Kind, Root, Trace
 

@@ -18,7 +18,8 @@ from tiercluster.cli.progress import progress_bar
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.common.clock import monotonic
-from tiercluster.memoize.catalog import catalog
+from tiercluster.memoize.catalog.clearing import clear_results, delete_namespace
+from tiercluster.memoize.catalog.entries import api_for
 from tiercluster.memoize.catalog.listings import ListedFunction
 from tiercluster.memoize.catalog.reports import escape_unprintable
 from tiercluster.operations.selectors import EVERYTHING
@@ -148,7 +149,7 @@ def _describe_function(function: ListedFunction) -> str:
 
 
 def _clear_function(client: Client, function: ListedFunction, on_keys: scans.OnKeys) -> int:
-    return int(runner_of(client)(function.catalog.clear_results(on_keys)))
+    return int(runner_of(client)(clear_results(function.catalog, on_keys)))
 
 
 def _clear_namespace(client: Client, namespace: bytes, on_keys: scans.OnKeys) -> int:
@@ -158,10 +159,10 @@ def _clear_namespace(client: Client, namespace: bytes, on_keys: scans.OnKeys) ->
     invalidated. Tokens never expire, so they would otherwise remain.
     """
     run = runner_of(client)
-    api = catalog.api_for(api_of(client), namespace)
-    count: int = run(catalog.delete_namespace(api, on_keys))
+    api = api_for(api_of(client), namespace)
+    count: int = run(delete_namespace(api, on_keys))
 
-    tags_api = catalog.api_for(api, api.space.tags().name)
+    tags_api = api_for(api, api.space.tags().name)
     run(scans.delete_prefix(tags_api, "", on_keys))
     return count
 

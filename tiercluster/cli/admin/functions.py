@@ -25,6 +25,7 @@ from tiercluster.memoize.catalog.reports import (
     format_row,
     short_names,
 )
+from tiercluster.memoize.catalog.result_lists import list_results
 from tiercluster.values.labels import DEFAULT
 
 
@@ -172,7 +173,7 @@ def _print_results(client: Client, name: str, *, everywhere: bool, as_json: bool
         matches = select_by_name(name, run(listing.names()))
         on_keys = bar.counter("reading")
         for function in matches:
-            for result in run(function.catalog.list_results(on_keys=on_keys)):
+            for result in run(list_results(function.catalog, on_keys=on_keys)):
                 results.append((function, result))
 
     if as_json:

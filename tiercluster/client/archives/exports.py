@@ -21,7 +21,9 @@ from tiercluster.calls.api import READ_TRIES, Api
 from tiercluster.client.client import Client, RunProcedure
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import SerializationError, UnknownRef
-from tiercluster.memoize.catalog import catalog, entry_keys
+from tiercluster.memoize.catalog import entry_keys
+from tiercluster.memoize.catalog.entries import ShortGetOp, api_for, in_batches
+from tiercluster.memoize.catalog.exported import read_serialized_records
 from tiercluster.memoize.catalog.listings import ListedFunction, Listing, matches_name
 from tiercluster.memoize.catalog.records import MAX_ENTRY_BYTES
 from tiercluster.memoize.inputs.traces import MAX_TRACE_BYTES
@@ -215,8 +217,8 @@ class _NamespacePlanner:
             return
 
         record_keys = [key for keys in record_keys_by_version.values() for key in keys]
-        for batch in catalog.in_batches(record_keys):
-            records = yield from catalog.read_serialized_records(self._api, batch)
+        for batch in in_batches(record_keys):
+            records = yield from read_serialized_records(self._api, batch)
             for result_key, record in records.items():
                 if wants_all_results or result_key in self._records_by_key:
                     self._records_by_key[result_key] = record
@@ -251,7 +253,7 @@ def _require_known_functions(names: Iterable[str], plans: Iterable[_NamespacePla
 # --- copying values -------------------------------------------------------------------------------
 
 
-class _ExportRead(catalog.ShortGetOp):
+class _ExportRead(ShortGetOp):
     """A read of several keys that also fetches each entry's TTL, cost and persistence."""
 
     def __init__(self, keys: Sequence[bytes]) -> None:
@@ -395,7 +397,7 @@ class _Exporter:
     ) -> list[_NamespacePlan]:
         plans = []
         for namespace in sorted(set(namespaces)):
-            planner = _NamespacePlanner(catalog.api_for(self._api, namespace), selection)
+            planner = _NamespacePlanner(api_for(self._api, namespace), selection)
             plans.append(self._run(planner.make_plan()))
         return plans
 

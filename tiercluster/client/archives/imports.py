@@ -41,8 +41,11 @@ from tiercluster.errors import (
 )
 from tiercluster.memoize.calls import variants
 from tiercluster.memoize.calls.claims import MAX_ATTACHED_BYTES
-from tiercluster.memoize.catalog import catalog, entry_keys
+from tiercluster.memoize.catalog import entry_keys
+from tiercluster.memoize.catalog.entries import api_for
+from tiercluster.memoize.catalog.exported import attachment_of
 from tiercluster.memoize.catalog.records import Record, parse_entry
+from tiercluster.memoize.catalog.stored import peek_results
 from tiercluster.memoize.inputs import traces
 from tiercluster.memoize.inputs.traces import SIGNATURE_BYTES
 from tiercluster.memoize.keys.trust import signed_trace
@@ -295,7 +298,7 @@ class Importer:
 
         # A full cache makes room for a value by evicting another, possibly from this same import.
         for namespace, imported_keys in self._imported_by_namespace.items():
-            self._recount_vanished_values(catalog.api_for(self._api, namespace), imported_keys)
+            self._recount_vanished_values(api_for(self._api, namespace), imported_keys)
 
         self._progress("importing", 1.0)
         return self._summarize()
@@ -320,7 +323,7 @@ class Importer:
     def _import_batch(self, batch: Batch) -> None:
         """Import one batch of the archive, and count the outcome of each of its values."""
         namespace = batch.namespace if self._target_namespace is None else self._target_namespace
-        api = catalog.api_for(self._api, namespace)
+        api = api_for(self._api, namespace)
 
         items = [_ImportItem(entry, api.space.encode_key(entry.key)) for entry in batch.entries]
         for item in items:
@@ -671,7 +674,7 @@ class Importer:
         for start in range(0, len(imported_keys), container.MAX_ENTRIES):
             batch = imported_keys[start : start + container.MAX_ENTRIES]
             keys = [imported.encoded_key for imported in batch]
-            _peek, existence_flags = self._run(catalog.peek_results(api, keys))
+            _peek, existence_flags = self._run(peek_results(api, keys))
 
             for imported, still_exists in zip(batch, existence_flags, strict=True):
                 if still_exists:
@@ -768,7 +771,7 @@ def _skip_existing_keys(api: Api, items: Sequence[_ImportItem]) -> Procedure[Non
         return
 
     keys = [item.encoded_key for item in items]
-    existing, has_all_parts = yield from catalog.peek_results(api, keys)
+    existing, has_all_parts = yield from peek_results(api, keys)
 
     # A value's tags are in its header. A value without a header cannot have been invalidated.
     headers_by_index = {
@@ -803,7 +806,7 @@ def _make_catalog_record(api: Api, item: _ImportItem) -> Attachment | None:
         key=item.encoded_key.removeprefix(api.space.prefix),
         tokens=in_envelope(b"", RAW, metadata_without_trace),
     )
-    return catalog.attachment_of(record, item.entry.retention.remaining_ttl_s)
+    return attachment_of(record, item.entry.retention.remaining_ttl_s)
 
 
 def _add_if_absent(api: Api, item: _ImportItem, data: bytes | Large) -> Procedure[int]:

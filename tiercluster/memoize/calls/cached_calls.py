@@ -46,6 +46,7 @@ from tiercluster.memoize.catalog.reports import (
     Table,
     escape_unprintable,
 )
+from tiercluster.memoize.catalog.result_lists import list_results
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
@@ -1014,7 +1015,7 @@ class CachedCalls:
 
     def results(self) -> Procedure[list[CachedResult]]:
         """List the function's stored results."""
-        results = yield from self._catalog.list_results(self._keys.scheme.version())
+        results = yield from list_results(self._catalog, self._keys.scheme.version())
         former_names = yield from self._former_names.find()
         for former in self._as_previously_named(former_names):
             results += yield from former.results()

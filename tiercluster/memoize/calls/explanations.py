@@ -15,7 +15,7 @@ from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.call_tags import CallTags
-from tiercluster.memoize.catalog.catalog import Catalog, peek_stored_results, shorten_digests
+from tiercluster.memoize.catalog.catalog import Catalog, shorten_digests
 from tiercluster.memoize.catalog.records import NO_TOKENS, NO_VERSION, Digests, Record
 from tiercluster.memoize.catalog.reports import (
     NETWORK_NOTE,
@@ -23,6 +23,7 @@ from tiercluster.memoize.catalog.reports import (
     Reason,
     escape_unprintable,
 )
+from tiercluster.memoize.catalog.stored import peek_stored_results
 from tiercluster.memoize.catalog.versions import python_release_of
 from tiercluster.memoize.code.origins import readable_paths
 from tiercluster.memoize.inputs.traces import unpack_trace

@@ -23,9 +23,10 @@ from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize.catalog.catalog import LAST_USE_TTL_S, MAX_WRITE_S, Catalog, read_entries
+from tiercluster.memoize.catalog.catalog import LAST_USE_TTL_S, MAX_WRITE_S, Catalog
+from tiercluster.memoize.catalog.entries import read_entries
 from tiercluster.memoize.catalog.entry_keys import NAME_OWNER, catalog_keys_for
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.projects import MAX_HOMES, Home, possible_homes
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.operations.operations import DeleteOp, Mode, OnceStoreOp, StoreOp

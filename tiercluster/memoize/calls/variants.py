@@ -19,7 +19,8 @@ from typing import Final, NamedTuple
 
 from tiercluster.calls.api import Api
 from tiercluster.errors import SerializationError, TierclusterError
-from tiercluster.memoize.catalog.catalog import ShortGetOp, peek_results
+from tiercluster.memoize.catalog.entries import ShortGetOp
+from tiercluster.memoize.catalog.stored import peek_results
 from tiercluster.memoize.inputs.traces import Trace, unpack_trace
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.function_keys import FunctionKeys

@@ -8,18 +8,18 @@ code version  the hash of a function's code and globals, which is a part of each
 default key   a key that tiercluster derives, as opposed to a *custom key* from ``key=``
 row           the result for one item of a batched function; most quick rows have no record
 
-catalog      reads and writes the entries of one function
+catalog       reads and writes the entries of one function
 entries      parses, reads and writes entries of any function
 clearing     deletes the results of one function
 stored       checks which results still exist
 result_lists lists the results of one function
 exported     the records in archives
-entry_keys   the keys of those entries
-call_tags    the tags by which an invalidation reaches the callers of a function
-records      the entry that describes one result
-hits         counts hits in memory until they are written
-listings     lists all cached functions
-pruning      deletes the results of code that is no longer used
-versions     the part of a key that identifies the function's code
-reports      the types that users see
+entry_keys    the keys of those entries
+call_tags     the tags by which an invalidation reaches the callers of a function
+records       the entry that describes one result
+hits          counts hits in memory until they are written
+listings      lists all cached functions
+pruning       deletes the results of code that is no longer used
+versions      the part of a key that identifies the function's code
+reports       the types that users see
 """

@@ -26,19 +26,21 @@ from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import CATALOG, decode_text, encode_text, scope_prefix
 from tiercluster.values.result_keys import ResultKey
 
-from . import catalog
-from .catalog import (
-    Catalog,
-    StoredRecord,
+from .catalog import Catalog
+from .entries import (
     Uncached,
     api_for,
+    code_version_in,
     in_batches,
+    parse_uncached,
     read_entries,
     read_records,
+    read_synthetic_records,
 )
 from .entry_keys import UNCACHED_REASON, function_prefix_of, version_of_entry
 from .records import NO_VERSION, Record, unverified_stored_at
 from .reports import FunctionStats, compressed_size, without_hash
+from .stored import StoredRecord, filter_stored, peek_stored_results
 from .versions import current_versions
 
 MAX_LISTED_FUNCTIONS: Final = 50  # in `Listing.limited_stats`; each takes a few round trips
@@ -142,7 +144,7 @@ class ListedFunction:
         version_keys = _keys_starting_with(self._versions_prefix, catalog_keys)
         known_versions = self._default_key_versions
         unknown_keys = [key for key in version_keys if version_of_entry(key) not in known_versions]
-        for synthetic_record in (yield from catalog.read_synthetic_records(unknown_keys)):
+        for synthetic_record in (yield from read_synthetic_records(unknown_keys)):
             self._remember_synthetic_record(synthetic_record)
 
         # If those records were deleted or damaged, go on until one of the others has the name.
@@ -168,7 +170,7 @@ class ListedFunction:
                 else:
                     # Only its record tells the custom key of a result.
                     records = yield from self._read_records(batch)
-                    stored_records = yield from catalog.filter_stored(self.api, records)
+                    stored_records = yield from filter_stored(self.api, records)
                     self._add_to_totals(stored_records)
 
     def count_rows(self, max_keys: int | None = None) -> Procedure[None]:
@@ -185,8 +187,8 @@ class ListedFunction:
             page = yield from scan.encoded_keys()
             scanned_count += len(page)
 
-            for row in (yield from catalog.peek_stored_results(self.api, page)):
-                version = catalog.code_version_in(row.encoded_key)
+            for row in (yield from peek_stored_results(self.api, page)):
+                version = code_version_in(row.encoded_key)
                 if version in self._batched_versions and not row.is_invalidated:
                     self._result_count += 1
                     self._bytes_by_version[version] += row.size_bytes or self.typical_bytes
@@ -253,7 +255,7 @@ class ListedFunction:
             self.api = api_for(self.api, entry.namespace)
 
     def _read_last_uncached_call(self) -> Procedure[None]:
-        entries = yield from read_entries([self._uncached_key], catalog.parse_uncached)
+        entries = yield from read_entries([self._uncached_key], parse_uncached)
         entry = entries[self._uncached_key]
         if entry is not None:
             self._last_uncached_call = entry
@@ -306,7 +308,7 @@ class ListedFunction:
         """
         prefix = self.api.space.starting_with(f"{self.name}:")
         result_keys = [prefix + key.removeprefix(self._records_prefix) for key in record_keys]
-        results = yield from catalog.peek_stored_results(self.api, result_keys)
+        results = yield from peek_stored_results(self.api, result_keys)
 
         keys_of_unknown_size = []
         for result in results:

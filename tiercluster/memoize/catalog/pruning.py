@@ -19,7 +19,7 @@ from tiercluster.operations.operations import DeleteOp
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import CATALOG
 
-from .catalog import api_for, code_version_in, parse_count, parse_synthetic_record, read_entries
+from .entries import api_for, code_version_in, parse_count, parse_synthetic_record, read_entries
 from .entry_keys import catalog_keys_for, is_key_of_code_version, version_of_entry
 from .records import unverified_stored_at
 from .versions import python_release_of

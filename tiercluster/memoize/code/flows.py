@@ -13,17 +13,9 @@ from functools import lru_cache
 from types import CodeType
 from typing import NamedTuple
 
-from .bytecode import (
-    LOADS,
-    MAX_CODES,
-    STATEMENT_ENDS,
-    Access,
-    Instruction,
-    Use,
-    analyze,
-    instructions_of,
-    trace_use,
-)
+from .bytecode import analyze
+from .instructions import LOADS, MAX_CODES, STATEMENT_ENDS, Instruction, instructions_of
+from .variable_uses import Access, Use, trace_use
 
 _LOG_METHODS = ("debug", "info", "warning", "error")
 _PAUSES_AND_PROGRESS = ("sleep", "set_description", "set_postfix")

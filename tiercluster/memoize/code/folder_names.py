@@ -15,7 +15,8 @@ from functools import lru_cache
 from types import CodeType
 from typing import Any, Final, NamedTuple
 
-from .bytecode import MAX_CODES, Instruction, analyze, instructions_of, operand_spans
+from .bytecode import analyze
+from .instructions import MAX_CODES, Instruction, instructions_of, operand_spans
 
 ANY_DEPTH: Final = 1000
 

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.platforms.paths import os_path
 
-from .bytecode import digest_of
+from .digests import digest_of
 from .origins import MAX_MODULES, globals_in, is_user_package
 
 PYTHON: Final = "Python"  # used as a library's name to mean the interpreter

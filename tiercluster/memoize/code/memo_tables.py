@@ -15,7 +15,7 @@ from enum import Enum, auto
 from types import CodeType
 from typing import NamedTuple
 
-from .bytecode import SUBSCRIPT, Instruction, instructions_of
+from .instructions import SUBSCRIPT, Instruction, instructions_of
 
 _VARIABLE_LOADS = ("LOAD_GLOBAL", "LOAD_DEREF")
 _KEY_PARTS = ("LOAD_FAST", "LOAD_DEREF", "LOAD_CONST", "LOAD_ATTR", "BUILD_TUPLE")

@@ -14,16 +14,16 @@ from functools import lru_cache
 from types import CodeType
 from typing import Any, NamedTuple
 
-from .bytecode import (
+from .instructions import (
     MAX_CODES,
     SUBSCRIPT,
     Instruction,
     Span,
-    indexes_of_f_string_text,
     instructions_of,
     operand_spans,
     unassigned_parameters,
 )
+from .strings import indexes_of_f_string_text
 
 _NAME_LOADS = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR")
 _CALLS = ("PRECALL", "CALL")

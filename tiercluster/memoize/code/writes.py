@@ -15,7 +15,9 @@ from functools import lru_cache
 from types import CodeType
 from typing import Final, NamedTuple
 
-from .bytecode import MAX_CODES, SUBSCRIPT, Access, Use, analyze, statements_of
+from .bytecode import analyze, statements_of
+from .instructions import MAX_CODES, SUBSCRIPT
+from .variable_uses import Access, Use
 
 # Methods of containers that change them. The first kind reveals nothing about their contents.
 WRITE_ONLY_METHODS: Final = ("append", "appendleft", "extend", "add", "update", "clear")

@@ -18,15 +18,10 @@ from functools import cached_property, lru_cache
 from types import CodeType, FunctionType
 from typing import Any, Final
 
-from tiercluster.memoize.code.bytecode import (
-    SUBSCRIPT,
-    Access,
-    Event,
-    Use,
-    analyze,
-    instructions_of,
-)
+from tiercluster.memoize.code.bytecode import Event, analyze
+from tiercluster.memoize.code.instructions import SUBSCRIPT, instructions_of
 from tiercluster.memoize.code.origins import is_user_code
+from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.code.writes import Write, checks_before_writing, writes_in
 from tiercluster.values.classes import MAX_CLASSES, package_of
 from tiercluster.values.library_shapes import library_name

@@ -27,7 +27,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from tiercluster.common.patterns import lazy_pattern
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.values.classes import (
     MAX_CLASSES,

@@ -20,7 +20,7 @@ from types import EllipsisType, NoneType
 from typing import Any, Final, NamedTuple
 from weakref import finalize
 
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.values.digests import checksum, digest, remembered
 from tiercluster.values.library_shapes import library_name
 

@@ -44,7 +44,8 @@ from typing import Any, Final, NamedTuple
 from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.common.patching import unpatched
 from tiercluster.memoize.bugs import call_user_code
-from tiercluster.memoize.code.bytecode import analyze, digest_of
+from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import (
     class_identity,
     globals_in,

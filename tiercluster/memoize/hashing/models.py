@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.clock import IMPORTED_AT_NS
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.platforms.paths import os_path
 from tiercluster.platforms.portable import system
 from tiercluster.values.classes import (

@@ -13,7 +13,7 @@ from types import FunctionType
 from typing import Any, Final
 
 from tiercluster.common.interrupts import raise_wrapped_interrupt
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.values.classes import module_of
 
 from .cache_attributes import cache_roles

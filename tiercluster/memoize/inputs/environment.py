@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from tiercluster.common.patterns import lazy_pattern
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.platforms.paths import os_path
 

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from blake3 import blake3
 
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import is_in_adopted_package
 from tiercluster.platforms.files import is_null_device
 from tiercluster.platforms.hashing_process import DIGEST_BYTES

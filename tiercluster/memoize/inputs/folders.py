@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from tiercluster.common.file_stamps import Stamp, is_settled, stamp_of
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.platforms.paths import os_path
 
 from . import files

@@ -20,7 +20,7 @@ from functools import cache, lru_cache, partial
 from importlib import import_module
 from typing import Any, Final, NamedTuple, cast
 
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import read_or_empty
 from tiercluster.memoize.code.origins import file_of, globals_in, is_in_library
 

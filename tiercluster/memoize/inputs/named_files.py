@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.common.lazy import lazy_property
 from tiercluster.common.patterns import lazy_pattern
-from tiercluster.memoize.code.bytecode import PARAMETER, analyze
+from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS, may_name_file
 from tiercluster.memoize.code.path_uses import (
     Role,
@@ -30,6 +30,7 @@ from tiercluster.memoize.code.path_uses import (
     find_roles,
     replacements_in,
 )
+from tiercluster.memoize.code.strings import PARAMETER
 from tiercluster.platforms.paths import SHARED_TEMP, is_remote, os_path, slashed
 from tiercluster.values.classes import attributes
 

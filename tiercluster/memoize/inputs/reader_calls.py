@@ -12,7 +12,7 @@ from types import CodeType
 from typing import NamedTuple
 
 from tiercluster.common.patterns import lazy_pattern
-from tiercluster.memoize.code.bytecode import LOADS, STATEMENT_ENDS, instructions_of
+from tiercluster.memoize.code.instructions import LOADS, STATEMENT_ENDS, instructions_of
 
 READER = lazy_pattern(r"(read|scan)_\w+|imread")
 

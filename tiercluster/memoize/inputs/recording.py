@@ -13,10 +13,12 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.common.lazy import lazy_property
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.code.bytecode import Use, analyze, digest_of
+from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.libraries import is_installed_module
 from tiercluster.memoize.code.projects import user_home_prefixes
+from tiercluster.memoize.code.variable_uses import Use
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hidden_inputs import HiddenInput, untracked_option
 from tiercluster.platforms.paths import HOME_VARIABLE, is_remote, os_path

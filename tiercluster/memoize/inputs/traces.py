@@ -25,7 +25,7 @@ from typing import Annotated, Any, Final, NamedTuple, assert_never
 from tiercluster.common import codec
 from tiercluster.common.codec import Size
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import PYTHON, is_installed_module, library_version
 from tiercluster.memoize.code.origins import portable_path
 from tiercluster.memoize.code.projects import user_home_prefixes

@@ -9,7 +9,8 @@ from pathlib import Path, PurePath
 from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.caveats import Caveat
-from tiercluster.memoize.code.bytecode import analyze, digest_of
+from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import innermost, portable_path
 from tiercluster.memoize.hashing.changes import (
     Fingerprint,

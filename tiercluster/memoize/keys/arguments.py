@@ -10,7 +10,7 @@ from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
 from tiercluster.memoize.bugs import call_user_code
-from tiercluster.memoize.code.bytecode import shifts_arguments
+from tiercluster.memoize.code.forwarding import shifts_arguments
 from tiercluster.memoize.code.origins import VARIADIC, signature_of
 from tiercluster.memoize.hashing.stand_ins import StandsFor
 from tiercluster.memoize.reach.variables import closure_of

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.versions import version_of
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import is_user_code, module_name
 from tiercluster.memoize.hashing.changes import USE_CONSTANT
 from tiercluster.memoize.hashing.constants import release_unused

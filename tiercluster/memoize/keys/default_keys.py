@@ -26,7 +26,7 @@ from weakref import ref
 
 from tiercluster.common.clock import cpu_time, monotonic
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import globals_in
 from tiercluster.memoize.code.pythons import NEWEST_TESTED, RUNNING
 from tiercluster.memoize.hashing.columns import PRIMITIVES

@@ -7,7 +7,7 @@ from copy import copy
 from typing import Any
 
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import portable_path
 from tiercluster.memoize.hashing.fingerprints import Description
 from tiercluster.memoize.hashing.labels import Labels

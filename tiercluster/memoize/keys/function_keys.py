@@ -19,7 +19,8 @@ from typing import Any
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.bugs import call_user_code
 from tiercluster.memoize.caveats import Caveats
-from tiercluster.memoize.code.bytecode import analyze, digest_of
+from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
 from tiercluster.memoize.inputs.traces import DEFAULT_CHECKER, InputChecker

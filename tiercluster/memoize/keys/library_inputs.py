@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import is_library
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.reach import global_settings

@@ -14,7 +14,7 @@ from typing import Final
 
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import is_library, required_versions
 from tiercluster.memoize.inputs.traces import (
     MAX_LIBRARIES,

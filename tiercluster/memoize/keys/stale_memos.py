@@ -12,7 +12,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from tiercluster.common.recent import Recent
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.hashing.fingerprints import LRU_CACHE_WRAPPER
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs.files import MAX_FILES

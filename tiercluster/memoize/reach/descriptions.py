@@ -19,7 +19,7 @@ from itertools import repeat
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import is_user_code, portable_directories, portable_path
 from tiercluster.memoize.hashing import secrets
 from tiercluster.memoize.hashing.cache_attributes import AttributeRole

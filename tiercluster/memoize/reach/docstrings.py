@@ -12,7 +12,7 @@ from functools import lru_cache
 from types import CodeType, FunctionType
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import MAX_CODES
+from tiercluster.memoize.code.instructions import MAX_CODES
 from tiercluster.memoize.code.libraries import is_library
 from tiercluster.memoize.code.origins import is_user_code, module_name
 from tiercluster.memoize.symbols import SymbolKind

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from types import FunctionType
 from typing import Any, NamedTuple
 
-from tiercluster.memoize.code.bytecode import LookupChain
+from tiercluster.memoize.code.variable_uses import LookupChain
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hidden_inputs import HiddenInput

@@ -32,7 +32,7 @@ from importlib.util import find_spec, resolve_name
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
-from tiercluster.memoize.code.bytecode import Access, Import, Use, analyze
+from tiercluster.memoize.code.bytecode import Import, analyze
 from tiercluster.memoize.code.libraries import read_or_empty
 from tiercluster.memoize.code.origins import (
     file_of,
@@ -40,6 +40,7 @@ from tiercluster.memoize.code.origins import (
     is_user_code,
     is_user_package,
 )
+from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.values.classes import SCRIPT
 
 from .packages import user_package_of

@@ -13,7 +13,8 @@ from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.recent import Recent
-from tiercluster.memoize.code.bytecode import LookupChain, digest_of
+from tiercluster.memoize.code.digests import digest_of
+from tiercluster.memoize.code.variable_uses import LookupChain
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.states import is_record
 from tiercluster.memoize.symbols import Symbol, SymbolKind

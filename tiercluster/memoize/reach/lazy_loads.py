@@ -17,7 +17,8 @@ from itertools import pairwise
 from types import CodeType, FunctionType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
-from tiercluster.memoize.code.bytecode import analyze, instructions_of
+from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.instructions import instructions_of
 from tiercluster.memoize.code.memo_tables import is_memo_table
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.code.writes import checks_before_writing, writes_in

@@ -14,8 +14,9 @@ from itertools import dropwhile, islice
 from types import CodeType, FunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any, NamedTuple
 
-from tiercluster.memoize.code.bytecode import MAX_CODES, Lookup, Selector, instructions_of
+from tiercluster.memoize.code.instructions import MAX_CODES, instructions_of
 from tiercluster.memoize.code.origins import is_user_code
+from tiercluster.memoize.code.variable_uses import Lookup, Selector
 from tiercluster.memoize.hashing.clients import may_be_client
 from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS
 from tiercluster.memoize.hashing.states import is_proxy

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 from blake3 import blake3
 
 from tiercluster.common.file_stamps import stamp_of
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import locations_of, read_or_empty
 from tiercluster.memoize.code.origins import (
     file_of,

@@ -11,9 +11,10 @@ from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.patterns import lazy_pattern
-from tiercluster.memoize.code.bytecode import Use, analyze, statements_of
+from tiercluster.memoize.code.bytecode import analyze, statements_of
 from tiercluster.memoize.code.flows import only_pauses_or_prints
 from tiercluster.memoize.code.origins import innermost, is_user_code
+from tiercluster.memoize.code.variable_uses import Use
 from tiercluster.memoize.inputs.generators import OPAQUE_GENERATORS
 
 from .string_references import RANDOM_MODULES, library_uses

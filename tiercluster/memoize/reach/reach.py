@@ -19,7 +19,9 @@ from functools import cached_property
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
-from tiercluster.memoize.code.bytecode import analyze, digest_of, parameters_of
+from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.digests import digest_of
+from tiercluster.memoize.code.instructions import parameters_of
 from tiercluster.memoize.code.origins import checkout_of, module_name, portable_path
 from tiercluster.memoize.hashing.fingerprints import Description
 from tiercluster.memoize.hashing.labels import Labels, MergingLabels

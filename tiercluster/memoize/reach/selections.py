@@ -13,8 +13,9 @@ from operator import length_hint
 from types import FunctionType, NoneType
 from typing import Any, Final, NamedTuple
 
-from tiercluster.memoize.code.bytecode import Lookup, LookupChain, digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import is_user_code
+from tiercluster.memoize.code.variable_uses import Lookup, LookupChain
 from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS, SLICE_CHARS
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.hashing.states import is_compared_by_identity

@@ -15,9 +15,10 @@ from pathlib import Path
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final, get_args
 
-from tiercluster.memoize.code.bytecode import Import, Use, analyze
+from tiercluster.memoize.code.bytecode import Import, analyze
 from tiercluster.memoize.code.libraries import locations_of
 from tiercluster.memoize.code.origins import globals_in, is_user_code, is_user_package, module_name
+from tiercluster.memoize.code.variable_uses import Use
 from tiercluster.memoize.hashing.states import is_proxy, peek_attribute
 from tiercluster.platforms.paths import os_path
 

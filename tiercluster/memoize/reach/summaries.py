@@ -34,7 +34,8 @@ from types import (
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.recent import Recent
-from tiercluster.memoize.code.bytecode import analyze, digest_of
+from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.file_names import may_name_file
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_package, module_name
 from tiercluster.memoize.code.pythons import resolve_lazy_imports

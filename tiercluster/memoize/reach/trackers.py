@@ -17,8 +17,10 @@ from itertools import pairwise
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import SUBSCRIPT, Access, Use, analyze, loads_literal
+from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.instructions import SUBSCRIPT, loads_literal
 from tiercluster.memoize.code.origins import is_user_code
+from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.code.writes import WRITE_ONLY_METHODS
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import is_inert

@@ -12,8 +12,10 @@ from functools import lru_cache, partial
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import SUBSCRIPT, Access, CodeAnalysis, Use, analyze
+from tiercluster.memoize.code.bytecode import CodeAnalysis, analyze
+from tiercluster.memoize.code.instructions import SUBSCRIPT
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_code
+from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.code.writes import WRITE_ONLY_METHODS
 from tiercluster.memoize.hashing.cache_attributes import is_written
 from tiercluster.memoize.hashing.secrets import is_secret

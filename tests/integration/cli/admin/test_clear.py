@@ -20,7 +20,7 @@ from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.session.operations import DeletePrefixOp
 from tiercluster.cluster.session.session import Pool
 from tiercluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.memoize.catalog import catalog
+from tiercluster.memoize.catalog.entries import api_for
 from tiercluster.operations.operations import Operation
 from tiercluster.values.keys import CATALOG, scope_prefix
 
@@ -42,7 +42,7 @@ def test_at_a_terminal_it_asks_before_it_clears_a_function(
 
 
 def keys_in(client: Client, namespace: bytes, prefix: str = "") -> list[bytes]:
-    api = catalog.api_for(api_of(client), namespace)
+    api = api_for(api_of(client), namespace)
     return list(runner_of(client)(scans.all_keys(api, prefix)))
 
 
@@ -117,7 +117,7 @@ def test_a_result_with_a_custom_key_is_cleared_although_its_record_is_gone(
 ) -> None:
     cached = client.cached(key=key)(report)
     cached(2025)
-    runner_of(client)(scans.delete_prefix(catalog.api_for(api_of(client), CATALOG), ""))
+    runner_of(client)(scans.delete_prefix(api_for(api_of(client), CATALOG), ""))
     cached(2026)
     client.set("report:2025:notes", 1)
     assert run("clear", "report", "--namespace", client.namespace).code == 0

@@ -8,7 +8,7 @@ from functools import partial
 from types import CodeType, FunctionType
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import Access, CodeAnalysis, Use, analyze, statements_of
+from tiercluster.memoize.code.bytecode import CodeAnalysis, analyze, statements_of
 from tiercluster.memoize.code.flows import bookkeeping_globals
 from tiercluster.memoize.code.origins import (
     file_of,
@@ -19,6 +19,7 @@ from tiercluster.memoize.code.origins import (
     portable_path,
 )
 from tiercluster.memoize.code.pythons import resolve_lazy_imports
+from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.code.writes import MUTATING_METHODS
 from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.memoize.reach.findings import VariableRef

@@ -7,8 +7,9 @@ from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import CodeAnalysis, Import, Use
+from tiercluster.memoize.code.bytecode import CodeAnalysis, Import
 from tiercluster.memoize.code.origins import globals_in, is_user_package
+from tiercluster.memoize.code.variable_uses import Use
 from tiercluster.memoize.reach.imports import absolute_name, first_unimported_module, source_files
 from tiercluster.memoize.reach.tracking import Context
 from tiercluster.memoize.reach.uses import leads_to_program_input

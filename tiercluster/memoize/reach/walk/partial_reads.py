@@ -10,7 +10,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import LookupChain, Use
+from tiercluster.memoize.code.variable_uses import LookupChain, Use
 from tiercluster.memoize.reach.findings import IndexedVariable, VariableRef
 from tiercluster.memoize.reach.selections import WHOLE
 from tiercluster.memoize.reach.string_references import globals_named_in

@@ -6,7 +6,8 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from types import FunctionType
 
-from tiercluster.memoize.code.bytecode import Use, analyze
+from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.variable_uses import Use
 from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.memoize.reach import messages
 from tiercluster.memoize.reach.findings import QueryRunner

@@ -9,7 +9,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import Access, Use
 from tiercluster.memoize.code.origins import (
     file_of,
     globals_in,
@@ -18,6 +17,7 @@ from tiercluster.memoize.code.origins import (
     module_name,
 )
 from tiercluster.memoize.code.pythons import resolve_lazy_imports
+from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.reach import messages
 from tiercluster.memoize.reach.findings import VariableRef

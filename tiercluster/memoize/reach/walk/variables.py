@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from tiercluster.memoize.code.bytecode import LookupChain
+from tiercluster.memoize.code.variable_uses import LookupChain
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import Scope

@@ -6,7 +6,7 @@ from collections.abc import Hashable
 from types import FunctionType
 from typing import Any
 
-from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import globals_in, innermost
 from tiercluster.memoize.hashing.fingerprints import LRU_CACHE_WRAPPER
 from tiercluster.memoize.inputs import memo_values

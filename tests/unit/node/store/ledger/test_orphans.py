@@ -14,6 +14,7 @@ from tiercluster.cluster.protocol.messages import Retire
 from tiercluster.memoize.calls import claims
 from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.records import NO_TOKENS, Record
+from tiercluster.memoize.catalog.result_lists import list_results
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.ledger import orphans
 from tiercluster.operations.operations import Attachment, PeekOp
@@ -51,7 +52,7 @@ def store_result(nodes: Nodes, name: str, data: bytes, namespace: bytes = b"") -
 
 
 def listed(nodes: Nodes) -> list[str]:
-    return [one.key for one in nodes.run(catalog.Catalog(nodes.api, "f:").list_results(""))]
+    return [one.key for one in nodes.run(list_results(catalog.Catalog(nodes.api, "f:"), ""))]
 
 
 def peeked(nodes: Nodes, name: str) -> PeekOp:

@@ -1,0 +1,111 @@
+"""Lists the stored results of one cached function, from their *records* in the catalog."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from tiercluster.calls import scans
+from tiercluster.calls.scans import OnKeys, ignore_keys
+from tiercluster.operations.steps import Procedure
+from tiercluster.values.keys import (
+    decode_text,
+)
+
+from .catalog import Catalog
+from .entries import code_version_in, in_batches, read_records, read_synthetic_records
+from .records import (
+    NO_VERSION,
+    Record,
+)
+from .reports import CachedResult, compressed_size
+from .stored import StoredRecord, cost_in, filter_stored, peek_stored_results
+from .versions import current_versions
+
+
+def list_results(
+    catalog: Catalog, current_version: str | None = None, *, on_keys: OnKeys = ignore_keys
+) -> Procedure[list[CachedResult]]:
+    """Describe a function's stored results, newest first.
+
+    Args:
+        catalog: The function's catalog.
+        current_version: The version of the function's code, if the caller knows it.
+        on_keys: Called with the number of keys in each step, to show progress.
+    """
+    catalog_keys = yield from scans.all_keys(catalog.catalog_api, catalog.keys.prefix)
+    records_prefix = catalog.catalog_api.space.starting_with(catalog.keys.records_prefix)
+    record_keys = [key for key in catalog_keys if key.startswith(records_prefix)]
+
+    # A record outlives its result, so not all records describe a stored result.
+    all_records = yield from read_synthetic_records(catalog_keys)
+    stored_records: list[StoredRecord] = []
+    for batch in in_batches(record_keys):
+        records = yield from read_records(batch)
+        all_records += records
+        stored_records += yield from filter_stored(catalog.api, records)
+        on_keys(len(batch))
+
+    # Most results of a batched function have no record, and must be found by their keys.
+    if any(record.is_row for record in all_records):
+        stored_records += yield from _describe_unlisted_rows(
+            catalog, all_records, stored_records, on_keys
+        )
+
+    current = current_versions(all_records, current_version)
+    stored_records.sort(key=lambda stored: stored.record.stored_at, reverse=True)
+    return [
+        CachedResult(
+            key=decode_text(record.key),
+            arguments=record.arguments,
+            size_bytes=record.size_bytes,
+            age_s=record.age_s,
+            cost_s=record.cost_s,
+            is_current=record.version in current,
+            used_network_without_ttl=record.used_network_without_ttl,
+            compressed_bytes=compressed_size(record.size_bytes, saved_bytes),
+        )
+        for record, saved_bytes in stored_records
+    ]
+
+
+def _describe_unlisted_rows(
+    catalog: Catalog,
+    all_records: Sequence[Record],
+    stored_records: Sequence[StoredRecord],
+    on_keys: OnKeys,
+) -> Procedure[list[StoredRecord]]:
+    """Make up records for the results (rows) of a batched function that were stored without.
+
+    Each is a copy of the newest record of its code version, with the row's own key and size.
+
+    Args:
+        catalog: The function's catalog.
+        all_records: All records of the function.
+        stored_records: Those of them that describe a stored result.
+        on_keys: Called with the number of keys in each step, to show progress.
+    """
+    oldest_first = sorted(all_records, key=lambda record: record.stored_at)
+    newest_by_version = {record.version: record for record in oldest_first}
+
+    recorded_keys = {catalog.api.space.encode_key(record.key) for record, _ in stored_records}
+    all_keys = yield from scans.all_keys(catalog.api, catalog.result_prefix + "{")
+    unrecorded_keys = [key for key in all_keys if key not in recorded_keys]
+
+    descriptions = []
+    for batch in in_batches(unrecorded_keys):
+        for row in (yield from peek_stored_results(catalog.api, batch)):
+            newest = newest_by_version.get(code_version_in(row.encoded_key) or NO_VERSION)
+            if newest is None or row.is_invalidated:
+                continue
+
+            description = replace(
+                newest,
+                key=row.encoded_key.removeprefix(catalog.api.space.prefix),
+                arguments="",
+                size_bytes=row.size_bytes or newest.size_bytes,
+                cost_s=cost_in(row.header) or newest.cost_s,
+            )
+            descriptions.append(StoredRecord(description, row.saved_bytes))
+        on_keys(len(batch))
+    return descriptions

@@ -1,0 +1,91 @@
+"""Hashes nested lists of primitive values, and bytecode, alike in every process."""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import marshal
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from types import CodeType
+from typing import Any
+
+from blake3 import blake3
+
+from .instructions import Instruction
+
+_HASHED_FLAGS = (
+    inspect.CO_VARARGS
+    | inspect.CO_VARKEYWORDS
+    | inspect.CO_GENERATOR
+    | inspect.CO_COROUTINE
+    | inspect.CO_ASYNC_GENERATOR
+)
+
+
+def digest_of(described: Any) -> bytes:
+    """Hash nested lists and tuples of primitive values to 16 bytes."""
+    # Not xxhash: arguments may be untrusted input, and an attacker could find two that collide.
+    # Later versions of marshal also encode object identity.
+    return blake3(marshal.dumps(described, 2)).digest(16)
+
+
+def hash_code(
+    code: CodeType, instructions: Sequence[Instruction], hash_nested: Callable[[CodeType], bytes]
+) -> bytes:
+    """Hash a code object's signature, instructions and exception handlers.
+
+    ``hash_nested`` returns the hash of an inner function, lambda or comprehension.
+    """
+    # Patch releases of Python 3.13 place GET_ITER differently, which must not change the hash.
+    instructions = [instruction for instruction in instructions if instruction.name != "GET_ITER"]
+    offsets = [instruction.offset for instruction in instructions]
+
+    body = []
+    for instruction in instructions:
+        if instruction.is_jump:
+            # Hash the target's index, since its byte offset also counts ignored instructions.
+            target_index = bisect_left(offsets, instruction.argument)
+            body.append((instruction.name, target_index))
+        else:
+            body.append((instruction.name, _normalize_constant(instruction.argument, hash_nested)))
+
+    parameter_counts = (code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount)
+    names = (code.co_name, code.co_varnames, code.co_freevars)
+    handlers = _exception_handlers(code, offsets)
+    return digest_of((parameter_counts, code.co_flags & _HASHED_FLAGS, names, body, handlers))
+
+
+def _exception_handlers(code: CodeType, offsets: Sequence[int]) -> dict[int, tuple[int, bool]]:
+    """Map each instruction inside a ``try`` or ``with`` to the handler of its exceptions.
+
+    Instructions are identified by their index in ``offsets``, the list of their byte offsets.
+    """
+    handlers = {}
+    for entry in dis.Bytecode(code).exception_entries:  # type: ignore[attr-defined]
+        start = bisect_left(offsets, entry.start)
+        end = bisect_left(offsets, entry.end)
+        handler_index = bisect_left(offsets, entry.target)
+        for index in range(start, end):
+            handlers[index] = (handler_index, entry.lasti)
+    return handlers
+
+
+def _normalize_constant(value: Any, hash_nested: Callable[[CodeType], bytes]) -> Any:
+    """Convert a constant in bytecode to a form that `marshal` writes alike in every process."""
+    match value:
+        case CodeType():
+            return ["code", hash_nested(value)]
+        case tuple():
+            return tuple(_normalize_constant(item, hash_nested) for item in value)
+        case frozenset():  # its order depends on the hash seed
+            member_digests = [
+                digest_of(_normalize_constant(member, hash_nested)) for member in value
+            ]
+            return ["set", *sorted(member_digests)]
+        case slice():
+            return [
+                "slice",
+                _normalize_constant((value.start, value.stop, value.step), hash_nested),
+            ]
+    return value

@@ -1,0 +1,69 @@
+"""Tells from bytecode whether a decorator's wrapper passes ``*args`` on in the same positions."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from types import CodeType
+
+from .instructions import LOADS, STORES, Instruction, arguments_of, instructions_of
+
+
+def shifts_arguments(
+    code: CodeType, args_name: str, leading_count: int, wrapped_names: Collection[str]
+) -> bool:
+    """Return whether a decorator's wrapper may change the positions of the arguments it forwards.
+
+    For example, ``def wrapper(*args): return f(session, *args)`` moves each one place to the right.
+
+    Args:
+        code: The wrapper's code.
+        args_name: The name of its ``*args`` parameter.
+        leading_count: How many arguments precede ``*args``: 1 for ``def wrapper(self, *args)``.
+        wrapped_names: The wrapper's names for the wrapped function.
+    """
+    instructions = list(instructions_of(code))
+    is_args_reassigned = args_name in arguments_of(instructions, STORES)
+    if is_args_reassigned:
+        return True
+
+    for index, instruction in enumerate(instructions):
+        loads_args = instruction.name in LOADS and instruction.argument == args_name
+        if loads_args and _is_shifting_load(instructions, index, leading_count, wrapped_names):
+            return True
+
+    # The wrapper may leave the call to an inner function that has ``args`` in its closure.
+    inner_functions = [op.argument for op in instructions if type(op.argument) is CodeType]
+    return any(
+        shifts_arguments(inner, args_name, leading_count, wrapped_names)
+        for inner in inner_functions
+        if args_name in inner.co_freevars
+    )
+
+
+def _is_shifting_load(
+    instructions: Sequence[Instruction],
+    index: int,
+    leading_count: int,
+    wrapped_names: Collection[str],
+) -> bool:
+    """Return whether the expression that loads ``args`` at ``index`` moves its items.
+
+    ``(session,) + args`` always does. ``f(a, b, *args)`` does, except in a wrapper that itself
+    takes two arguments before ``*args``. ``leading_count`` is the number of such arguments.
+    """
+    following = instructions[index + 1]
+    if following.matches("BINARY_OP", "+"):
+        return True
+
+    # ``f(a, b, *args)`` compiles to: load a, load b, BUILD_LIST 2, load args, LIST_EXTEND.
+    build_list = instructions[index - 1]
+    if build_list.name != "BUILD_LIST" or following.name != "LIST_EXTEND":
+        return False
+
+    # ``retry(function, *args)`` shifts nothing, since it will call ``function(*args)``.
+    before_args = instructions[index - 2]
+    if before_args.name != "LOAD_CONST" and before_args.argument in wrapped_names:
+        return False
+
+    passed_count: int = build_list.argument
+    return passed_count != leading_count
