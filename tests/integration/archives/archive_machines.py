@@ -21,8 +21,11 @@ import os, sys, numpy, tiercluster
 is_remote = "TIERCLUSTER_CLUSTER" in os.environ and sys.argv[1:] != ["local"]
 cache = tiercluster.Client.from_env(timeout=60) if is_remote else tiercluster.local()
 
+def numbers(size):  # They do not compress, so they fill a quota.
+    return numpy.random.default_rng(size).integers(2**63, size=size)
+
 class Model:
-    def __init__(self, size): self.weights = numpy.arange(size)
+    def __init__(self, size): self.weights = numbers(size)
 
 @cache.cached(tags=["models"])
 def fit(size):
@@ -32,11 +35,11 @@ def fit(size):
 @cache.cached(ttl=3600)
 def load(size):
     print("computed", size)
-    return numpy.arange(size)
+    return numbers(size)
 
 for size in (10, 300_000, 5_000_000):
-    assert (fit(size).weights == load(size)).all() and load(size)[-1] == size - 1
-assert [one.results for one in cache.functions()] == [3, 3]
+    assert (fit(size).weights == load(size)).all() and load(size)[-1] == numbers(size)[-1]
+assert [function.results for function in cache.functions()] == [3, 3]
 """
 MEASURED = """
 import re, sys, tiercluster
