@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.harness.memory_cluster import failed
+from tests.harness.memory_cluster import failed, joined
 from tests.integration.cli.conftest import Run
 from tests.integration.cli.staged import NODES, StagedCluster, drained, stopped
 from tiercluster.cli.admin import goals, proposals
@@ -181,15 +181,22 @@ def test_the_table_has_a_step_for_every_intent_and_condition() -> None:
     assert {len(row) for row in goals.VOTE_TABLE.values()} == {len(goals.VoteIntent)}
 
 
-VOTE_COMMANDS = ("add n2", "remove n2", "replace n1 n2", "replace n2 n3", "recover n2 --force")
-# The exit codes in that order, whether n2 has a vote or not.
+VOTE_COMMANDS = (
+    "add n2",
+    "remove n2",
+    "replace n1 n2",
+    "replace n2 n3",
+    "replace n2 n4",
+    "recover n2 --force",
+)
+# The exit codes in that order, by whether n2 has a vote. n1 and n3 have one, and n4 has none.
 VOTE_CODES = {
-    "up": "00006",
-    "unable to vote": "50506",
-    "silent": "10101",
-    "stopped": "10101",
-    "removed": "10101",
-    "without a quorum": "33335",
+    "up": {False: "000006", True: "006606"},
+    "unable to vote": {False: "505006", True: "506606"},
+    "silent": {False: "101001", True: "106601"},
+    "stopped": {False: "101001", True: "106601"},
+    "removed": {False: "101001", True: "106601"},
+    "without a quorum": {False: "333335", True: "336635"},
 }
 
 
@@ -200,6 +207,8 @@ VOTE_CODES = {
 def test_a_command_about_votes_exits_0_only_if_it_is_done(
     run: Run, cluster: StagedCluster, state: str, has_vote: bool, command: str
 ) -> None:
+    if "n4" in command:
+        cluster.commit(replace(joined("n4"), raft=""))
     begin(cluster, state, has_vote)
     if state == "unable to vote":
         cluster.said = {"n2": {"voting": False}}
@@ -211,7 +220,7 @@ def test_a_command_about_votes_exits_0_only_if_it_is_done(
     has_got = verb == "remove" or nodes[verb == "replace"] in voters - unable
     has_lost = verb in ("add", "recover") or nodes[0] not in voters
     assert ran.code or (has_got and has_lost), ran.out
-    assert ran.code == int(VOTE_CODES[state][VOTE_COMMANDS.index(command)]), ran.err
+    assert ran.code == int(VOTE_CODES[state][has_vote][VOTE_COMMANDS.index(command)]), ran.err
     assert not cluster.map.voter_change.since
 
 
