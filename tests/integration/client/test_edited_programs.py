@@ -17,7 +17,7 @@ import pytest
 
 from tests.harness.process import WAIT_TIMEOUT_S, environment
 from tests.harness.program_parts import HEAD, OUTSIDE_PARTS, PARTS, Part, filled
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 from tests.harness.seeds import seeds
 from tiercluster import Client
 
@@ -32,11 +32,14 @@ OUTCOME = "(RUNS.clear(), f(), bool(RUNS), f.__wrapped__())[1:]"
 @pytest.fixture
 def caches(cluster_address: str, namespace: str) -> str:
     """The source of the module ``caches``."""
-    client = f"Client({cluster_address!r}, namespace={namespace!r}, timeout={WAIT_TIMEOUT_S})"
-    quiet = (
-        f"logging.getLogger('tiercluster').addFilter(lambda r: {EXPECTED!r} not in r.getMessage())"
-    )
-    return f"import logging\nfrom tiercluster import Client\ncache = {client}\n{quiet}\n"
+    source = f"""
+        import logging
+        from tiercluster import Client
+
+        cache = Client({cluster_address!r}, namespace={namespace!r}, timeout={WAIT_TIMEOUT_S})
+        logging.getLogger("tiercluster").addFilter(lambda r: {EXPECTED!r} not in r.getMessage())
+    """
+    return fill(source)
 
 
 def run_script(script: Path, *args: str, hash_seed: int = 0) -> str:
@@ -104,21 +107,32 @@ class Piece:
         return {self.name}.union(*(one.reach() for one in self.below))
 
 
+CACHED_FUNCTION = """
+    RUNS = []
+
+    @cache.cached
+    def f():
+        NOTE
+        RUNS.append(1)
+        return repr((VALUE, BELOW))
+"""
+
+
 class Program:
     """Ten pieces that read earlier ones, and the cached function ``f``."""
 
     def __init__(self, seed: int) -> None:
-        self.chance, self.pieces = (chance := random.Random(seed)), list[Piece]()
-        for at, part in enumerate(chance.choices(DRAWN, k=10)):
+        self.chance = random.Random(seed)
+        self.pieces: list[Piece] = []
+        for at, part in enumerate(self.chance.choices(DRAWN, k=10)):
             count = min(at, 2) if "BELOW" in part.definition else 0
-            self.pieces.append(Piece(f"p{at}", part, chance.sample(self.pieces, count)))
-        top = "RUNS = []\n@cache.cached\ndef f():\n"
-        top += " NOTE\n RUNS.append(1)\n return repr((VALUE, BELOW))"
-        self.pieces.append(Piece("f", Part(top, ""), chance.sample(self.pieces[4:], 3)))
+            self.pieces.append(Piece(f"p{at}", part, self.chance.sample(self.pieces, count)))
+        read_by_f = self.chance.sample(self.pieces[4:], 3)
+        self.pieces.append(Piece("f", Part(CACHED_FUNCTION, ""), read_by_f))
 
     def files(self) -> tuple[str, dict[str, str]]:
         """The main file, and the module that has the first half of the pieces."""
-        sources = [one.source for one in self.pieces]
+        sources = [piece.source for piece in self.pieces]
         main = "\n".join([HEAD, "from lower import *", *sources[5:]])
         return main, {"lower.py": "\n".join([HEAD, *sources[:5]])}
 
@@ -130,7 +144,7 @@ class Program:
             if is_number:
                 piece.value = number
             else:
-                piece.note = self.chance.choice([one for one in NOTES if one != piece.note])
+                piece.note = self.chance.choice([note for note in NOTES if note != piece.note])
             matters = is_number and piece.name in self.pieces[-1].reach()
             cached, has_run, plain = run(piece, is_number)
             assert (cached, has_run, cached != before) == (plain, matters, matters), piece.source
@@ -201,87 +215,131 @@ def test_random_edits_of_notebooks(seed: int, caches: str, tmp_path: Path) -> No
 # --- notebooks and workers ------------------------------------------------------------------------
 
 
+AUTORELOAD = """
+    %load_ext autoreload
+    %autoreload 2
+"""
+
+
 @pytest.mark.slow
 def test_a_notebook_counts_by_its_directory_and_follows_autoreload(
     caches: str, tmp_path: Path
 ) -> None:
-    source = caches + "import os\n@cache.cached\ndef f(): return {}\n"
+    template = """
+        $caches
+        import os
+
+        @cache.cached
+        def f():
+            return $result
+    """
+    source = fill(template, caches=caches)
     told = []
     for name in "aba":
-        (home := tmp_path / name).mkdir(exist_ok=True)
-        (home / "steps.py").write_text(source.format(1))
+        home = tmp_path / name
+        home.mkdir(exist_ok=True)
+        (home / "steps.py").write_text(fill(source, result=1))
         with kernel(home) as cell:
-            told.append(cell(source.format("os.getpid()") + "print(f())"))
-            assert (
-                cell("%load_ext autoreload\n%autoreload 2\nfrom steps import f\nprint(f())")
-                == "1\n"
-            )
+            cell(fill(source, result="os.getpid()"))
+            told.append(cell("print(f())"))
+
+            cell(fill(AUTORELOAD))
+            assert cell("from steps import f; print(f())") == "1\n"
             cell("pass")
-            (home / "steps.py").write_text(source.format(22))
+            (home / "steps.py").write_text(fill(source, result=22))
             assert cell("print(f())") == "22\n"
     assert told[0] == told[2] != told[1]
-
-
-RELOADED = """
-import dataclasses, functools
-def logged(function):
-    @functools.wraps(function)
-    def wrapper(): return function()
-    return wrapper
-@logged
-def helper(): return {helper}
-@dataclasses.dataclass
-class Job:
-    {decorator}
-    def run(self): return {method}
-{decorator}
-def f(job, x={default}): return {body}, x, helper(), job.run()
-"""
 
 
 @pytest.mark.slow
 def test_imported_names_follow_every_kind_of_edit_under_autoreload(
     caches: str, tmp_path: Path
 ) -> None:
+    steps = """
+        $caches
+        import dataclasses, functools
+
+        def logged(function):
+            @functools.wraps(function)
+            def wrapper(): return function()
+            return wrapper
+
+        @logged
+        def helper(): return $helper
+
+        @dataclasses.dataclass
+        class Job:
+            $decorator
+            def run(self): return $method
+
+        $decorator
+        def f(job, x=$default): return $body, x, helper(), job.run()
+    """
+    caller = """
+        from steps import Job, cache, f
+
+        @cache.cached
+        def outer():
+            return f(Job())
+
+        outer()
+    """
     numbers = dict.fromkeys(("body", "default", "helper", "method"), 0)
-    file, wrong = tmp_path / "steps.py", []
-    file.write_text(caches + RELOADED.format(decorator="@cache.cached", **numbers))
+    file = tmp_path / "steps.py"
+    file.write_text(fill(steps, caches=caches, decorator="@cache.cached", **numbers))
+    wrong = []
     with kernel(tmp_path) as cell:
-        cell("%load_ext autoreload\n%autoreload 2\nfrom steps import Job, cache, f")
-        cell("@cache.cached\ndef outer(): return f(Job())\nouter()")
+        cell(fill(AUTORELOAD))
+        cell(fill(caller))
         for decorator in ("@cache.cached", "@cache.cached(version=2)", "", "@cache.cached"):
             for edited in ("helper", "body", "helper", "default", "method"):
                 numbers[edited] += 1
                 later = file.stat().st_mtime + 2  # a .pyc goes by whole seconds
-                file.write_text(caches + RELOADED.format(decorator=decorator, **numbers))
+                file.write_text(fill(steps, caches=caches, decorator=decorator, **numbers))
                 os.utime(file, (later, later))
+
                 now = tuple(numbers.values())
                 told = cell("print(f(Job()), outer(), hasattr(f, 'explain'))")
-                wrong += [(decorator, edited, told)] * (told != f"{now} {now} {bool(decorator)}\n")
+                if told != f"{now} {now} {bool(decorator)}\n":
+                    wrong.append((decorator, edited, told))
     assert not wrong
-
-
-METHODS = """
-import dataclasses, types
-@dataclasses.dataclass
-class Job:
-    @cache.cached
-    def run(self): return {0}
-    @classmethod
-    @cache.cached
-    def make(cls): return {0}
-    bound = types.MethodType(cache.cached(lambda self: {0}), 0)
-"""
 
 
 @pytest.mark.slow
 def test_bound_methods_follow_autoreload(caches: str, tmp_path: Path) -> None:
-    (file := tmp_path / "steps.py").write_text(caches + METHODS.format(1))
+    steps = """
+        $caches
+        import dataclasses, types
+
+        @dataclasses.dataclass
+        class Job:
+            @cache.cached
+            def run(self): return $n
+
+            @classmethod
+            @cache.cached
+            def make(cls): return $n
+
+            bound = types.MethodType(cache.cached(lambda self: $n), 0)
+    """
+    caller = """
+        from steps import Job, cache
+
+        run = Job().run
+
+        @cache.cached
+        def outer():
+            return run()
+
+        outer()
+    """
+    file = tmp_path / "steps.py"
+    file.write_text(fill(steps, caches=caches, n=1))
     with kernel(tmp_path) as cell:
-        cell("%load_ext autoreload\n%autoreload 2\nfrom steps import Job, cache\nrun = Job().run")
-        cell("@cache.cached\ndef outer(): return run()\nouter()")
+        cell(fill(AUTORELOAD))
+        cell(fill(caller))
         for number in (22, 333):
-            file.write_text(caches + METHODS.format(number))
+            file.write_text(fill(steps, caches=caches, n=number))
             told = cell("print(run(), outer(), Job.make(), Job.bound())")
             assert told.split() == [str(number)] * 4
 
@@ -290,21 +348,39 @@ def test_bound_methods_follow_autoreload(caches: str, tmp_path: Path) -> None:
 def test_a_worker_that_gets_copies_of_a_script_derives_the_same_keys(
     caches: str, tmp_path: Path
 ) -> None:
+    script = """
+        $head
+        import cloudpickle, subprocess, sys
+
+        tasks = []
+        $tasks
+        subprocess.run([sys.executable, "-c", $worker], input=cloudpickle.dumps(tasks))
+    """
+    task = """
+        $definition
+
+        @cache.cached
+        def fX(): return $read
+
+        tasks.append(($kind, fX, fX.key_for()))
+    """
+    worker = """
+        import pickle, sys
+
+        tasks = pickle.load(sys.stdin.buffer)
+        print([kind for kind, f, key in tasks if f.key_for() != key])
+    """
     unpicklable = ("beside a lock", "lru_cache", "singledispatch", "cached_property", "subclass")
     parts = {kind: part for kind, part in PARTS.items() if kind not in unpicklable}
-    lines = [HEAD, "import cloudpickle, subprocess, sys", "tasks = []"]
+    tasks = ""
     for at, (kind, part) in enumerate(parts.items()):
-        task = f"{part.definition}\n@cache.cached\ndef fX(): return {part.read}\n"
-        lines.append(filled(task + f"tasks.append(({kind!r}, fX, fX.key_for()))", f"p{at}", 1))
-    worker = (
-        "import pickle, sys; tasks = pickle.load(sys.stdin.buffer); "
-        "print([kind for kind, f, key in tasks if f.key_for() != key])"
-    )
-    lines.append(
-        f"subprocess.run([sys.executable, '-c', {worker!r}], input=cloudpickle.dumps(tasks))"
-    )
+        source = fill(task, definition=part.definition, read=part.read, kind=repr(kind))
+        tasks += filled(source, f"p{at}", 1)
+
     (tmp_path / "caches.py").write_text(caches)
-    (tmp_path / "run.py").write_text("\n".join(lines))
+    (tmp_path / "run.py").write_text(
+        fill(script, head=HEAD, tasks=tasks, worker=repr(fill(worker)))
+    )
     assert run_script(tmp_path / "run.py") == "[]\n"
 
 
@@ -406,18 +482,29 @@ def main():
     "steps", [PANDAS, POLARS, SCIKIT_LEARN], ids=["pandas", "polars", "sklearn"]
 )
 def test_a_pipeline_hits_from_another_checkout(steps: str, caches: str, tmp_path: Path) -> None:
-    head = "import logging\nfrom pathlib import Path\nlogger = logging.getLogger(__name__)\n"
-    told = []
+    module = """
+        $caches
+        from pathlib import Path
+
+        logger = logging.getLogger(__name__)
+        $steps
+    """
+    script = """
+        import steps
+        print(steps.main(), steps.main())
+    """
+    outputs = []
     for at, rows in enumerate((40, 40, 41)):
-        (home := tmp_path / f"checkout{at}").joinpath("data").mkdir(parents=True)
+        home = tmp_path / f"checkout{at}"
+        (home / "data").mkdir(parents=True)
         people = [f"{'fm'[n % 2]},{2 * n + 1},{n * 1.5},{n % 3 % 2}\n" for n in range(rows)]
         (home / "data/people.csv").write_text("sex,age,fare,survived\n" + "".join(people))
-        (home / "steps.py").write_text(caches + head + steps)
-        (home / "run.py").write_text("import steps\nprint(steps.main(), steps.main())")
-        told.append(run_script(home / "run.py", hash_seed=at))
+        (home / "steps.py").write_text(fill(module, caches=caches, steps=steps))
+        (home / "run.py").write_text(fill(script))
+        outputs.append(run_script(home / "run.py", hash_seed=at))
     count = steps.count("@cache.cached")
-    assert [one.count("ran\n") for one in told] == [count, 0, count]
-    assert told[0].endswith(told[1])
+    assert [output.count("ran\n") for output in outputs] == [count, 0, count]
+    assert outputs[0].endswith(outputs[1])
 
 
 UNORDERED = """
@@ -461,25 +548,31 @@ def test_no_key_follows_the_hash_seed(tmp_path: Path, caches: str) -> None:
     assert runs == ["ran\n", "", ""]
 
 
-WITH_PLUGIN = """
-import importlib, sys
-from caches import cache
-import config
-config.N = sys.argv[1]
-
-@cache.cached
-def f(name):
-    print("ran")
-    return importlib.import_module(name).apply()
-
-print(f("plugin"))
-"""
-
-
 @pytest.mark.slow
 def test_a_variable_counts_that_the_script_sets_for_a_plugin(tmp_path: Path, caches: str) -> None:
-    files = {"plugin.py": "import config\ndef apply(): return config.N", "config.py": "N = 0"}
-    for name, text in (files | {"caches.py": caches, "job.py": WITH_PLUGIN}).items():
-        (tmp_path / name).write_text(text)
+    files = {
+        "job.py": """
+            import importlib, sys
+            from caches import cache
+            import config
+
+            config.N = sys.argv[1]
+
+            @cache.cached
+            def f(name):
+                print("ran")
+                return importlib.import_module(name).apply()
+
+            print(f("plugin"))
+        """,
+        "plugin.py": """
+            import config
+            def apply(): return config.N
+        """,
+        "config.py": "N = 0",
+        "caches.py": caches,
+    }
+    for name, text in files.items():
+        (tmp_path / name).write_text(fill(text))
     runs = [run_script(tmp_path / "job.py", n) for n in "121"]
     assert runs == ["ran\n1\n", "ran\n2\n", "1\n"]

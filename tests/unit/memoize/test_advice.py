@@ -15,7 +15,7 @@ import pytest
 
 from tests.harness.memory_node import Memory
 from tests.harness.process import WAIT_TIMEOUT_S
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 from tests.harness.served_cluster import ServedCluster
 from tests.harness.small_parts import small_parts
 from tiercluster import Client, constant
@@ -25,7 +25,6 @@ from tiercluster.memoize import caveats
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S
 
-from .programs import program
 from .timed import JUDGED, Machine, machine
 
 __all__ = ["machine"]
@@ -35,23 +34,41 @@ Log = pytest.LogCaptureFixture
 Patch = pytest.MonkeyPatch
 OPTION = re.compile(r"\b(\w+)=(?!=)|(constant)\(\)|(__cache_key__)")
 QUIET = "tiercluster.calls.failures.QUIET_S"  # in which a client does not repeat a warning
+PROGRAM = """
+    import os, pathlib, threading, time, tiercluster
+    from caches import RUNS, cache
+
+    $definitions
+
+    @cache.cached($options)
+    def f(x=0):
+        RUNS.append(x)
+        $body
+"""
 SESSION = """
-import time
-class Session:
-    def __init__(self): self.host, self.last, self.pool = "a", 0.0, {pool}
-    def get(self):
-        self.gaps = [self.last]
-        self.last = time.perf_counter()
-        return self.host
-S = {wrap}(Session())
+    class Session:
+        def __init__(self):
+            self.host, self.last, self.pool = "a", 0.0, $pool
+
+        def get(self):
+            self.gaps = [self.last]
+            self.last = time.perf_counter()
+            return self.host
+
+    S = $session
 """
 COUNTER = """
-class Meter:
-    calls = 0
-    def __init__(self): self.calls = 0
-    def read(self):
-        self.calls += 1
-        return 1
+    class Meter:
+        calls = 0
+
+        def __init__(self):
+            self.calls = 0
+
+        def read(self):
+            self.calls += 1
+            return 1
+
+    M = Meter()
 """
 KIT = {
     "kit/__init__.py": """
@@ -65,84 +82,122 @@ class StoreClient:
     "duckdb.py": "def sql(query): pass",
     "kit-1.dist-info/RECORD": "kit/__init__.py,,\nduckdb.py,,\n",
 }
-INNER = "@cache.cached(depends_on=[lambda n: n])\ndef inner(n): return n"
-OF_DATA = "depends_on=[lambda: 1]"
-CONSTANT = "import tiercluster\n"
+
+
+def program(definitions: str, body: str, options: str = "") -> str:
+    return fill(PROGRAM, definitions=definitions, body=body, options=options)
+
+
+class Fix(NamedTuple):
+    """How a program follows some advice: with options of the decorator, or other definitions."""
+
+    options: str = ""
+    definitions: str | None = None
 
 
 class Case(NamedTuple):
-    """A program that gets a warning, and for each option that it names, the program that has it."""
+    """A program that gets a warning, and the fix for each option that the warning names."""
 
-    above: str
+    definitions: str
     read: str
-    advice: dict[str, str]  # the options of the decorator, or else code in place of ``above``
+    advice: dict[str, Fix]
     argument: str = "0"
     options: str = ""  # with which it gets the warning
 
 
-def declared(name: str, options: str = OF_DATA) -> dict[str, str]:
+def declared(name: str, options: str = "depends_on=[lambda: 1]") -> dict[str, Fix]:
     """Return the advice about a hidden input, whose two options go together."""
-    return dict.fromkeys(("depends_on", "untracked"), f"{options}, untracked=[{name!r}]")
+    return dict.fromkeys(("depends_on", "untracked"), Fix(f"{options}, untracked=[{name!r}]"))
 
 
+CONSTANT_SESSION = fill(SESSION, pool=None, session="tiercluster.constant(Session())")
 CASES = {
     "a session that is partly hidden": Case(
-        SESSION.format(pool="threading.local()", wrap=""),
+        fill(SESSION, pool="threading.local()", session="Session()"),
         "S.get()",
         {
-            "hash_by": "hash_by={Session: lambda session: session.host}",
-            "untracked": "untracked=['S']",
+            "hash_by": Fix("hash_by={Session: lambda session: session.host}"),
+            "untracked": Fix("untracked=['S']"),
         },
     ),
     "a session that changes": Case(
-        SESSION.format(pool="None", wrap=""),
+        fill(SESSION, pool=None, session="Session()"),
         "S.get()",
-        {"constant": CONSTANT + SESSION.format(pool="None", wrap="tiercluster.constant")},
+        {"constant": Fix(definitions=CONSTANT_SESSION)},
     ),
     "a global that counts": Case(
-        f"{COUNTER}M = Meter()", "M.read()", {"untracked": "untracked=['Meter.calls']"}
+        COUNTER, "M.read()", {"untracked": Fix("untracked=['Meter.calls']")}
     ),
     "an argument that counts": Case(
-        COUNTER, "x.read()", {"untracked": "untracked=['Meter.calls']"}, "Meter()"
+        COUNTER, "x.read()", {"untracked": Fix("untracked=['Meter.calls']")}, argument="Meter()"
     ),
     "an argument that changes": Case(
-        SESSION.format(pool="None", wrap=""),
+        fill(SESSION, pool=None, session="Session()"),
         "x.get()",
-        {"constant": CONSTANT + SESSION.format(pool="None", wrap="tiercluster.constant")},
-        "S",
+        {"constant": Fix(definitions=CONSTANT_SESSION)},
+        argument="S",
     ),
     "an argument without a key": Case(
-        "class H:\n def __init__(self): self.rows = iter([])",
+        """
+        class Reader:
+            def __init__(self): self.rows = iter([])
+        """,
         "1",
         {
-            "hash_by": "hash_by={H: lambda held: 1}",
-            "ignore": "ignore=['x']",
-            "__cache_key__": "class H:\n def __cache_key__(self): return 1",
+            "hash_by": Fix("hash_by={Reader: lambda reader: 1}"),
+            "ignore": Fix("ignore=['x']"),
+            "__cache_key__": Fix(
+                definitions="""
+                    class Reader:
+                        def __cache_key__(self): return 1
+                """
+            ),
         },
-        "H()",
+        argument="Reader()",
     ),
     "a lookup": Case("N = 1", "globals()['N']", declared("globals", "depends_on=[lambda: N]")),
-    "a lookup in an argument": Case("def g(): return eval('1')", "x()", declared("eval"), "g"),
+    "a lookup in an argument": Case(
+        "def g(): return eval('1')", "x()", declared("eval"), argument="g"
+    ),
     "a table": Case("import duckdb", "x and duckdb.sql('select * from stock')", declared("stock")),
     "fields": Case(
-        "import kit\nclass C(kit.Model): age = kit.Field()", "C().age", {"version": "version=1"}
+        """
+        import kit
+        class Person(kit.Model): age = kit.Field()
+        """,
+        "Person().age",
+        {"version": Fix("version=1")},
     ),
-    "an inner dependency": Case(INNER, "inner(1)", declared("depends_on:app.inner")),
+    "an inner dependency": Case(
+        """
+        @cache.cached(depends_on=[lambda n: n])
+        def inner(n): return n
+        """,
+        "inner(1)",
+        declared("depends_on:app.inner"),
+    ),
     "a pickle": Case(
-        "import pickle\nclass C: pass\nDATA = pickle.dumps(C())",
+        """
+        import pickle
+        class C: pass
+        DATA = pickle.dumps(C())
+        """,
         "bool(pickle.loads(DATA))",
-        {"depends_on": "depends_on=[C]"},
+        {"depends_on": Fix("depends_on=[C]")},
     ),
     "an unwatched import": Case(
         "import importlib",
         "importlib.import_module('math').pi",
-        declared("importlib.import_module", f"watch=False, {OF_DATA}"),
+        declared("importlib.import_module", "watch=False, depends_on=[lambda: 1]"),
         options="watch=False",
     ),
     "a pool whose initializer is hidden": Case(
-        "import concurrent.futures\nP = concurrent.futures.Executor()",
-        "P.shutdown()",
-        declared("P"),
+        """
+        import concurrent.futures
+        POOL = concurrent.futures.Executor()
+        """,
+        "POOL.shutdown()",
+        declared("POOL"),
     ),
 }
 
@@ -169,22 +224,20 @@ def warnings_of(project: Project, caplog: Log, source: str, argument: str) -> tu
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("name", CASES)
 def test_each_option_that_a_warning_names_ends_it(project: Project, caplog: Log, name: str) -> None:
-    above, read, advice, argument, options = CASES[name]
-    warnings_of(project, caplog, program(above, f"return {read}", options), argument)
-    assert advised(caplog) == advice.keys()
-    for change in dict.fromkeys(advice.values()):
-        is_code = "\n" in change
-        source = program(change if is_code else above, f"return {read}", "" if is_code else change)
-        assert warnings_of(project, caplog, source, argument) == ([], 1)
-        assert warnings_of(project, caplog, source, argument) == ([], 0)
+    case = CASES[name]
+    body = f"return {case.read}"
+    warnings_of(project, caplog, program(case.definitions, body, case.options), case.argument)
+    assert advised(caplog) == case.advice.keys()
+
+    for fix in dict.fromkeys(case.advice.values()):
+        source = program(fix.definitions or case.definitions, body, fix.options)
+        assert warnings_of(project, caplog, source, case.argument) == ([], 1)
+        assert warnings_of(project, caplog, source, case.argument) == ([], 0)
 
 
 def assert_silent_hit(project: Project, caplog: Log, source: str, argument: str = "0") -> None:
     assert warnings_of(project, caplog, source, argument)[0] == []
     assert warnings_of(project, caplog, source, argument) == ([], 0)
-
-
-HIDDEN = "class H:\n def __init__(self): self.rows = iter([])\n"
 
 
 @pytest.mark.parametrize("make_iterator", [iter, partial(map, int), lambda ns: (n for n in ns)])
@@ -201,19 +254,35 @@ def test_a_list_in_place_of_an_iterator_ends_the_warning(
 
 
 def test_hash_by_gives_a_closure_a_key(project: Project, caplog: Log) -> None:
-    source = program(f"{HIDDEN}def make(held): return lambda x: RUNS.append(held)", "pass")
-    warnings_of(project, caplog, f"{source}\nf = cache.cached(make(H()))", "0")
+    source = """
+        from caches import RUNS, cache
+
+        class Reader:
+            def __init__(self): self.rows = iter([])
+
+        def make(held):
+            return lambda x: RUNS.append(held)
+
+        f = cache.cached($options)(make(Reader()))
+    """
+    warnings_of(project, caplog, fill(source, options=""), "0")
     assert advised(caplog, "its variable 'held' cannot be hashed") == {"hash_by"}
-    assert_silent_hit(
-        project, caplog, f"{source}\nf = cache.cached(hash_by={{H: bool}})(make(H()))"
-    )
+    assert_silent_hit(project, caplog, fill(source, options="hash_by={Reader: bool}"))
 
 
 def test_hash_by_replaces_a_constant_without_effect(project: Project, caplog: Log) -> None:
-    source = program(f"{CONSTANT}{HIDDEN}V = tiercluster.constant(H())", "pass")
+    definitions = """
+        class Reader:
+            def __init__(self): self.rows = iter([])
+
+        V = $value
+    """
+    source = program(fill(definitions, value="tiercluster.constant(Reader())"), "pass")
     warnings_of(project, caplog, source, "0")
     assert advised(caplog, "Do not wrap") == {"hash_by"}
-    assert_silent_hit(project, caplog, program(f"{HIDDEN}V = H()", "V.rows", "hash_by={H: bool}"))
+
+    source = program(fill(definitions, value="Reader()"), "V.rows", "hash_by={Reader: bool}")
+    assert_silent_hit(project, caplog, source)
 
 
 # --- files ----------------------------------------------------------------------------------------
@@ -274,13 +343,20 @@ def test_the_advice_about_files_ends_the_warning(
 def test_either_option_ends_the_doubt_about_an_argument_of_a_batch(
     project: Project, caplog: Log, option: str
 ) -> None:
-    source = (
-        program("", "pass") + "\n@cache.batched({})\ndef g(xs, ys): return RUNS.extend(xs) or xs"
-    )
-    source += "\ndef f(x): return g([1, 2], [3, 4])"
-    warnings_of(project, caplog, source.format(""), "0")
+    source = """
+        from caches import RUNS, cache
+
+        @cache.batched($options)
+        def g(xs, ys):
+            RUNS.extend(xs)
+            return xs
+
+        def f(x):
+            return g([1, 2], [3, 4])
+    """
+    warnings_of(project, caplog, fill(source, options=""), "0")
     assert advised(caplog, f"{option}=['ys']") == {"split", "shared"}
-    assert_silent_hit(project, caplog, source.format(f"{option}=['ys']"))
+    assert_silent_hit(project, caplog, fill(source, options=f"{option}=['ys']"))
 
 
 def test_untracked_keeps_a_result_from_before_an_upgrade(project: Project, caplog: Log) -> None:

@@ -12,32 +12,41 @@ from typing import Any
 import pydantic
 import pytest
 
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 from tiercluster.memoize.hashing import clients, secrets
 from tiercluster.memoize.hashing.fingerprints import is_inert
 from tiercluster.memoize.hashing.states import state_of
 from tiercluster.memoize.pickles import pickling
-
-from .programs import program
 
 pytestmark = pytest.mark.slow
 
 Log = pytest.LogCaptureFixture
 Start = Callable[..., Any]
 
-IMPORTS = """
-import os, sqlite3, threading, time, httpx2, openai, redis, requests
-KEY = os.environ['OPENAI_API_KEY']
-def session(**headers):
- made = requests.Session()
- made.headers.update(headers)
- return made
-class Wrapper:
- def __init__(self, model):
-  self.model = model
-  self.api_key = os.environ['OPENAI_API_KEY']
-  self.lock = threading.Lock()
-  self.client = openai.OpenAI()
+PROGRAM = """
+    import functools, os, sqlite3, threading, time, httpx2, openai, redis, requests
+    from caches import RUNS, cache
+
+    KEY = os.environ["OPENAI_API_KEY"]
+
+    def session(**headers):
+        made = requests.Session()
+        made.headers.update(headers)
+        return made
+
+    class Wrapper:
+        def __init__(self, model):
+            self.model = model
+            self.api_key = os.environ["OPENAI_API_KEY"]
+            self.lock = threading.Lock()
+            self.client = openai.OpenAI()
+
+    $definitions
+
+    @cache.cached($options)
+    def f(x=0):
+        RUNS.append(x)
+        $body
 """
 ANY_KEY = "untracked=['secret:*']"
 CLIENTS = (
@@ -53,13 +62,13 @@ CLIENTS = (
 
 @pytest.fixture
 def start(project: Project, monkeypatch: pytest.MonkeyPatch) -> Start:
-    """Return a function that loads a program as a new process would, with a new API key."""
+    """Return a function that loads the program as a new process would, with a new API key."""
 
-    def load(above: str, body: str = "return 1", options: str = "", **variables: str) -> Any:
+    def load(definitions: str, body: str = "return 1", options: str = "", **variables: str) -> Any:
         monkeypatch.setattr(secrets, "_firsts", {})
         for name, value in ({"OPENAI_API_KEY": f"sk-{uuid.uuid4()}"} | variables).items():
             monkeypatch.setenv(name, value)
-        return project.load(program(IMPORTS + above, body, options))
+        return project.load(PROGRAM, definitions=definitions, body=body, options=options)
 
     return load
 
@@ -127,8 +136,12 @@ def test_a_key_that_is_not_from_the_environment_counts(start: Start) -> None:
     ],
 )
 def test_users_share_no_results_even_as_the_first_of_a_process(start: Start, client: str) -> None:
+    definitions = """
+        USER = "$user"
+        C = $client
+    """
     for user in ("ann-1", "bob-2"):
-        app = start(f"USER = {user!r}\nC = {client}")
+        app = start(fill(definitions, user=user, client=client))
         assert runs(app, app.C, app.C) == 1
 
 
@@ -162,22 +175,22 @@ def test_a_setting_with_the_name_of_a_secret_counts(start: Start, name: str) -> 
 
 
 @pytest.mark.parametrize(
-    "above",
+    "definitions",
     [
-        "C = sqlite3.connect(':memory:')\nC.close()",
+        "C = sqlite3.connect(':memory:'); C.close()",
         "C = redis.Redis()",
-        "C = session()\nC.pool = sqlite3.connect(':memory:')\nC.pool.close()",
+        "C = session(); C.pool = sqlite3.connect(':memory:'); C.pool.close()",
     ],
 )
 @pytest.mark.usefixtures("lenient")
-def test_a_database_warns_even_inside_a_client(start: Start, caplog: Log, above: str) -> None:
-    start(above, "return bool(C)").f()
+def test_a_database_warns_even_inside_a_client(start: Start, caplog: Log, definitions: str) -> None:
+    start(definitions, "return bool(C)").f()
     assert "the global app.C" in caplog.text
 
 
 @pytest.mark.parametrize("client", ["session()", "httpx2.Client()"])
 def test_only_cookies_from_outside_a_run_count(start: Start, url: str, client: str) -> None:
-    app = start(f"C = {client}\nD = {client}", f"return x.get('{url}/who').status_code")
+    app = start(f"C, D = {client}, {client}", f"return x.get('{url}/who').status_code")
     with app.C, app.D:
         assert runs(app, app.C, app.C, app.D) == 1
         app.C.get(f"{url}/who")
@@ -188,8 +201,13 @@ def test_only_cookies_from_outside_a_run_count(start: Start, url: str, client: s
 def test_a_run_hides_the_cookies_of_only_its_own_clients_from_overlapping_calls(
     start: Start, url: str
 ) -> None:
-    function = "@cache.cached(ignore=['job'])\ndef g(client, job=None): job()"
-    app = start(f"C = session()\nD = session()\n{function}")
+    app = start("""
+        C, D = session(), session()
+
+        @cache.cached(ignore=["job"])
+        def g(client, job=None):
+            job()
+    """)
     before = app.g.key_for(app.D)
 
     def meanwhile() -> None:
@@ -207,20 +225,29 @@ def test_a_login_during_a_run_is_a_change(start: Start, url: str) -> None:
     assert runs(app, app.session(), app.session()) == 2
 
 
-@pytest.mark.parametrize(
-    "above",
-    [
-        "def get(): return openai.OpenAI()",
-        "@functools.cache\ndef get(): return openai.OpenAI()",
-        "C = None\ndef get():\n global C\n C = C or openai.OpenAI()\n return C",
-    ],
-)
+GETTERS = {
+    "a new client": "def get(): return openai.OpenAI()",
+    "a memoized client": """
+        @functools.cache
+        def get(): return openai.OpenAI()
+    """,
+    "a global": """
+        C = None
+        def get():
+            global C
+            C = C or openai.OpenAI()
+            return C
+    """,
+}
+
+
+@pytest.mark.parametrize("getter", GETTERS)
 def test_the_variables_of_a_client_count_for_all_calls_that_use_the_client(
-    start: Start, caplog: Log, above: str
+    start: Start, caplog: Log, getter: str
 ) -> None:
     for host, expected in (("a", 2), ("a", 0), ("b", 2)):
         variables = {"OPENAI_BASE_URL": f"http://{host}", "https_proxy": f"http://p{expected}"}
-        app = start(above, "return get().base_url.host", ANY_KEY, **variables)
+        app = start(GETTERS[getter], "return get().base_url.host", ANY_KEY, **variables)
         assert (app.f(1), app.f(2), len(app.RUNS)) == (host, host, expected)
     assert "app.C" not in caplog.text
 
@@ -260,7 +287,13 @@ def test_a_variable_that_equals_a_setting_changes_no_key(
 def test_a_received_cookie_counts_for_other_functions_unless_it_only_routes(
     start: Start, url: str, cookie: str, expected: int
 ) -> None:
-    app = start(f"@cache.cached\ndef g(user):\n s = session()\n s.get('{url}/{cookie}')\n f(s)")
+    app = start(f"""
+        @cache.cached
+        def g(user):
+            client = session()
+            client.get("{url}/{cookie}")
+            f(client)
+    """)
     app.g("ann")
     app.g("bob")
     assert len(app.RUNS) == expected
@@ -292,26 +325,28 @@ def test_a_preview_hides_a_secret_under_any_name(start: Start) -> None:
 
 
 METER = """
-class Meter:
- def __init__(self, model, used):
-  self.model = model
-  self.used = used
- def ask(self):
-  self.used += 1
-  return self.model
- def __enter__(self): time.sleep(0 * self.used)
- def __exit__(self, *error): self.used += 1
-M = Meter({!r}, {})
+    class Meter:
+        def __init__(self, model, used):
+            self.model = model
+            self.used = used
+
+        def ask(self):
+            self.used += 1
+            return self.model
+
+        def __enter__(self): time.sleep(0 * self.used)
+        def __exit__(self, *error): self.used += 1
+
+    M = Meter("$model", $used)
 """
 
 
 @pytest.mark.parametrize("name", ["x", "M"])
 def test_the_warning_about_a_counter_names_a_remedy_that_works(
-    project: Project, caplog: Log, name: str
+    start: Start, caplog: Log, name: str
 ) -> None:
     def run(model: str, used: int, options: str) -> int:
-        source = program(METER.format(model, used), f"return {name}.ask()", options)
-        app = project.load(source)
+        app = start(fill(METER, model=model, used=used), f"return {name}.ask()", options)
         return runs(app, app.M if name == "x" else 0)
 
     remedy = "untracked=['Meter.used']"
@@ -323,28 +358,41 @@ def test_the_warning_about_a_counter_names_a_remedy_that_works(
 
 
 def test_a_context_manager_may_keep_books(start: Start, caplog: Log) -> None:
-    assert [runs(start(METER.format("a", used), "with M: return 1")) for used in (0, 5)] == [1, 0]
+    for used, expected in ((0, 1), (5, 0)):
+        assert runs(start(fill(METER, model="a", used=used), "with M: return 1")) == expected
     assert not caplog.text
 
 
 BOOKS = """
-class Books:
- def __init__(self, total, step):
-  self.total = total
-  self.step = step
-  self.lock = threading.Lock()
- def note(self, row, put):
-  with self.lock: self.count()
-  {}
- def count(self): self.total += max(self.step, time.time() * 0)
-B = Books({}, {})
+    class Books:
+        def __init__(self, total, step):
+            self.total = total
+            self.step = step
+            self.lock = threading.Lock()
+
+        def note(self, row, put):
+            with self.lock:
+                self.count()
+            $leak
+
+        def count(self):
+            self.total += max(self.step, time.time() * 0)
+
+    B = Books($total, $step)
 """
-KEEPS_BOOKS = "row = [0]\n return B.note(row, row.append), row"
+
+
+def start_with_books(start: Start, total: int, step: int = 1, leak: str = "") -> Any:
+    body = """
+        row = [0]
+        return B.note(row, row.append), row
+    """
+    return start(fill(BOOKS, total=total, step=step, leak=leak), body)
 
 
 def test_a_tally_does_not_count_and_the_rest_of_its_object_does(start: Start, caplog: Log) -> None:
     for total, step, expected in ((0, 1, 2), (5, 1, 0), (5, 2, 2)):
-        assert runs(start(BOOKS.format("", total, step), KEEPS_BOOKS), 1, 2) == expected
+        assert runs(start_with_books(start, total, step), 1, 2) == expected
     assert "app.B" not in caplog.text
 
 
@@ -361,7 +409,7 @@ def test_a_tally_does_not_count_and_the_rest_of_its_object_does(start: Start, ca
     ],
 )
 def test_a_tally_counts_if_the_caller_can_see_its_value(start: Start, leak: str) -> None:
-    first, second = (start(BOOKS.format(leak, total, 1), KEEPS_BOOKS).f() for total in (0, 5))
+    first, second = (start_with_books(start, total, leak=leak).f() for total in (0, 5))
     assert first != second
 
 

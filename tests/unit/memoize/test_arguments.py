@@ -27,7 +27,7 @@ from sklearn.neighbors import KNeighborsRegressor
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer, OneHotEncoder
 
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client, cached_off, cached_refresh
 from tiercluster.contrib.settings import client_arguments
@@ -161,11 +161,18 @@ def test_an_ignored_argument_does_not_count(cache: Client, is_wrapped: bool) -> 
 
 @pytest.mark.parametrize("option", ["ignore=['self']", "hash_by={object: lambda _: 0}"])
 def test_the_code_of_self_counts_even_if_its_state_does_not(project: Project, option: str) -> None:
-    source = (
-        f"from caches import cache\nclass Shop:\n @cache.cached({option})\n"
-        " def price(self): return self.net()\n def net(self): return "
-    )
-    assert [project.load(f"{source}{n}").Shop().price() for n in (1, 2)] == [1, 2]
+    program = """
+        from caches import cache
+
+        class Shop:
+            @cache.cached($option)
+            def price(self):
+                return self.net()
+
+            def net(self):
+                return $n
+    """
+    assert [project.load(program, option=option, n=n).Shop().price() for n in (1, 2)] == [1, 2]
 
 
 def test_hash_by_says_what_identifies_an_object(cache: Client, tmp_path: Path) -> None:
@@ -257,11 +264,17 @@ def test_the_switches(cache: Client, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_ignore_under_a_decorator_of_a_library(
     cache: Client, wrapper: str, is_shifted: bool
 ) -> None:
+    source = """
+        def decorate(f):
+            $wrapper
+            return w
+    """
+
     def query(session: int, number: int = 0) -> int:
         return number
 
     library: dict[str, Any] = {"__name__": "db", "__file__": "/site-packages/db.py"}
-    exec(f"def decorate(f):\n {wrapper}\n return w", library)  # noqa: S102
+    exec(fill(source, wrapper=wrapper), library)  # noqa: S102
     decorated = functools.wraps(query)(library["decorate"](query))
     key = cache.cached(ignore=["session"])(decorated).key_for
     assert (key(1) != key(2)) == is_shifted

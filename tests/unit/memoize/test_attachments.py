@@ -13,18 +13,26 @@ import pytest
 from tests.harness.projects import Project
 from tiercluster import Client
 
-from .programs import program
-
 pytestmark = pytest.mark.filterwarnings("ignore:registration of accessor")
 
-ACCESSOR = """
-@pd.api.extensions.register_dataframe_accessor("shop")
-class Shop:
-    def __init__(self, frame): self.frame = frame
-    def gross(self): return RATE
+PROGRAM = """
+    import fractions, functools, pandas as pd
+    from caches import RUNS, cache
+
+    RATE = $rate
+    $attachment
+
+    @cache.cached($options)
+    def f(x=0):
+        RUNS.append(x)
+        $body
 """
-HEAD = "import fractions, pandas as pd\nRATE = %d\n"
-FRAME = "pd.DataFrame({'a': [1]})"
+ACCESSOR = """
+    @pd.api.extensions.register_dataframe_accessor("shop")
+    class Shop:
+        def __init__(self, frame): self.frame = frame
+        def gross(self): return RATE
+"""
 GROUPS = type(pd.DataFrame({"a": [1]}).groupby("a"))
 
 
@@ -40,20 +48,26 @@ def restored_classes() -> Iterator[None]:
                 setattr(kind, name, originals[name])
 
 
+def load(
+    project: Project, body: str, attachment: str = "", rate: int = 2, options: str = ""
+) -> Any:
+    return project.load(PROGRAM, body=body, attachment=attachment, rate=rate, options=options)
+
+
 @pytest.mark.parametrize(
     ("attachment", "read"),
     [
-        (ACCESSOR, f"{FRAME}.shop.gross()"),
-        ("pd.DataFrame.gross = lambda self: RATE", f"{FRAME}.gross()"),
-        ("pd.DataFrame.gross = property(lambda self: RATE)", f"{FRAME}.gross"),
-        ("pd.DataFrame.sum = lambda self: RATE", f"{FRAME}.sum()"),
+        pytest.param(ACCESSOR, "pd.DataFrame({'a': [1]}).shop.gross()", id="an accessor"),
+        ("pd.DataFrame.gross = lambda self: RATE", "pd.DataFrame({'a': [1]}).gross()"),
+        ("pd.DataFrame.gross = property(lambda self: RATE)", "pd.DataFrame({'a': [1]}).gross"),
+        ("pd.DataFrame.sum = lambda self: RATE", "pd.DataFrame({'a': [1]}).sum()"),
         (
             "pd.DataFrame.gross = functools.partialmethod(lambda self, rate: rate, RATE)",
-            f"{FRAME}.gross()",
+            "pd.DataFrame({'a': [1]}).gross()",
         ),
         (
             "pd.api.typing.DataFrameGroupBy.gross = lambda self: RATE",
-            f"{FRAME}.groupby('a').gross()",
+            "pd.DataFrame({'a': [1]}).groupby('a').gross()",
         ),
         ("fractions.Fraction.__neg__ = lambda self: RATE", "-fractions.Fraction(x)"),
     ],
@@ -61,7 +75,7 @@ def restored_classes() -> Iterator[None]:
 def test_an_edit_of_attached_code_recomputes(project: Project, attachment: str, read: str) -> None:
     outcomes = []
     for rate in (2, 3, 3):
-        app = project.load(program(HEAD % rate + attachment, f"return {read}"))
+        app = load(project, f"return {read}", attachment, rate)
         outcomes.append((app.f(), len(app.RUNS)))
     assert outcomes == [(2, 1), (3, 1), (3, 0)]
 
@@ -69,14 +83,23 @@ def test_an_edit_of_attached_code_recomputes(project: Project, attachment: str, 
 def test_the_class_may_come_from_an_argument_an_item_or_another_library(
     project: Project, cache: Client
 ) -> None:
+    program = """
+        import pandas as pd, pyarrow
+        from caches import cache
+
+        RATE = $rate
+        $accessor
+
+        @cache.cached
+        def of_library():
+            return pyarrow.table({"a": [1]}).to_pandas().shop.gross()
+    """
     frame = pd.DataFrame({"a": [1]})
     of_argument = cache.cached(lambda table: table.shop.gross())
     of_items = cache.batched(lambda tables: [table.shop.gross() for table in tables])
-    above = "import pyarrow"
     for rate in (2, 3):
-        body = "return pyarrow.table({'a': [1]}).to_pandas().shop.gross()"
-        app = project.load(program(HEAD % rate + ACCESSOR + above, body))
-        assert [of_argument(frame), *of_items([frame]), app.f()] == [rate] * 3
+        app = project.load(program, rate=rate, accessor=ACCESSOR)
+        assert [of_argument(frame), *of_items([frame]), app.of_library()] == [rate] * 3
 
 
 def test_a_method_that_is_replaced_between_calls_is_noticed(
@@ -92,31 +115,31 @@ def test_a_method_that_is_replaced_between_calls_is_noticed(
 
 
 def test_a_result_is_not_stored_under_a_key_that_lacks_an_attachment(project: Project) -> None:
-    app = project.load(program(HEAD % 2, f"return {FRAME}.groupby('a').gross()"))
+    app = load(project, "return pd.DataFrame({'a': [1]}).groupby('a').gross()")
     app.f.key_for()
     for rate in (2, 3, 3):
-        GROUPS.gross = project_function(app, f"lambda self: {rate}")
+        GROUPS.gross = eval(f"lambda self: {rate}", vars(app))  # noqa: S307 - as the project's code
         assert app.f() == rate
     assert len(app.RUNS) == 2
 
 
-def project_function(app: Any, source: str) -> Any:
-    return eval(source, vars(app))  # noqa: S307
-
-
 def test_a_function_that_attaches_its_own_code_is_stored(project: Project) -> None:
-    body = f"pd.DataFrame.gross = lambda self: RATE\n return {FRAME}.gross()"
-    app = project.load(program(HEAD % 2, body))
+    body = """
+        pd.DataFrame.gross = lambda self: RATE
+        return pd.DataFrame({"a": [1]}).gross()
+    """
+    app = load(project, body)
     assert app.f() == 2
     del pd.DataFrame.gross
     assert (app.f(), len(app.RUNS)) == (2, 1)
 
 
 @pytest.mark.parametrize(
-    ("body", "options"), [("return x", ""), (f"return {FRAME}", "untracked=['DataFrame.shop']")]
+    ("body", "options"),
+    [("return x", ""), ("return pd.DataFrame({'a': [1]})", "untracked=['DataFrame.shop']")],
 )
 def test_an_attachment_that_cannot_matter_is_not_in_the_key(
     project: Project, body: str, options: str
 ) -> None:
-    sources = [program(HEAD % 2 + extra, body, options) for extra in ("", ACCESSOR)]
-    assert len({project.load(source).f.key_for() for source in sources}) == 1
+    key_without = load(project, body, options=options).f.key_for()
+    assert load(project, body, ACCESSOR, options=options).f.key_for() == key_without

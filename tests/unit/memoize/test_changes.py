@@ -15,8 +15,6 @@ from tiercluster import Client
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.hashing import changes
 
-from .programs import program
-
 Log = pytest.LogCaptureFixture
 SHOP = """
 import functools, random, time
@@ -58,10 +56,22 @@ def no_fills(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def shop(project: Project, use: str, *, is_library: bool = False) -> Any:
-    others = {"kit.py": SHOP} | ({"kit.dist-info/RECORD": "kit.py,,"} if is_library else {})
-    source = program("import kit\ngiven = kit.Shop()", f"{use}\n return n")
-    source = source.replace("x=0", "x, n").replace("RUNS.append(x)", "RUNS.append(n)")
-    return project.load(source, others)
+    program = """
+        import kit
+        from caches import RUNS, cache
+
+        given = kit.Shop()
+
+        @cache.cached
+        def f(x, n):
+            RUNS.append(n)
+            $use
+            return n
+    """
+    files = {"kit.py": SHOP}
+    if is_library:
+        files["kit.dist-info/RECORD"] = "kit.py,,"
+    return project.load(program, files, use=use)
 
 
 @pytest.mark.slow_after_first
@@ -192,15 +202,36 @@ UNSORTED = "sparse.csr_array(([1.0, 2.0], [1, 0], [0, 2]))"
 def test_scipy_s_objects_hit_after_a_use(
     project: Project, caplog: Log, value: str, use: str
 ) -> None:
-    above = f"from scipy import sparse, spatial\ndef made(): return {value}"
-    app = project.load(program(above, f"{use}\n return 0"))
-    for one in [app.made(), app.made()]:
-        app.f(one)
+    program = """
+        from scipy import sparse, spatial
+        from caches import RUNS, cache
+
+        first, second = $value, $value
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            $use
+            return 0
+    """
+    app = project.load(program, value=value, use=use)
+    app.f(app.first)
+    app.f(app.second)
     assert (len(app.RUNS), caplog.messages) == (1, [])
 
 
 def test_the_order_within_a_sparse_matrix_counts_and_is_left_alone(project: Project) -> None:
-    app = project.load(program(f"from scipy import sparse\ngiven = {UNSORTED}", "return 0"))
+    program = """
+        from scipy import sparse
+        from caches import cache
+
+        given = $matrix
+
+        @cache.cached
+        def f(x):
+            return 0
+    """
+    app = project.load(program, matrix=UNSORTED)
     held = set(vars(app.given))
     before = app.f.key_for(app.given)
     assert (set(vars(app.given)), list(app.given.indices)) == (held, [1, 0])

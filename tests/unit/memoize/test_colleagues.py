@@ -15,7 +15,7 @@ import cloudpickle
 import pytest
 from click.testing import CliRunner
 
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cli.main import cli
@@ -480,12 +480,21 @@ def test_any_number_of_experiment_folders_keep_their_results(run: Run, tmp_path:
 def test_a_notebook_is_known_by_its_directory_in_the_project(
     cache: Client, tmp_path: Path, monkeypatch: Patch
 ) -> None:
+    cell = """
+        @cache.cached
+        def f():
+            return 1
+
+        hit = bool(f.explain())
+        f()
+    """
+
     def hits_in(folder: str) -> bool:
         write(tmp_path / folder.partition("/")[0], NAMED)
         monkeypatch.chdir(write(tmp_path / folder, {"notes.ipynb": ""}))
-        cells = {"__name__": "__main__", "cache": cache}
-        exec("@cache.cached\ndef f(): return 1\nhit = bool(f.explain())\nf()", cells)  # noqa: S102
-        return bool(cells["hit"])
+        variables = {"__name__": "__main__", "cache": cache}
+        exec(fill(cell), variables)  # noqa: S102
+        return bool(variables["hit"])
 
     assert [*map(hits_in, ("ada/books", "bob/books", "bob/other"))] == [False, True, False]
 
@@ -524,9 +533,17 @@ def test_two_projects_neither_share_nor_prune_the_results_of_their_scripts(
 def test_another_python_is_named_as_the_reason_for_a_miss_and_keeps_its_results(
     project: Project, served: ServedCluster, cache: Client, monkeypatch: Patch
 ) -> None:
+    program = """
+        from caches import cache
+
+        @cache.cached
+        def f(x):
+            return x * $factor
+    """
+
     def load(python: str, factor: int) -> Any:
         monkeypatch.setattr(versions, "PYTHON", python)
-        return project.load(f"from caches import *\n@cache.cached\ndef f(x): return x * {factor}").f
+        return project.load(program, factor=factor).f
 
     load("0311", 1)(1)
     load("0311", 2)(1)
@@ -534,7 +551,7 @@ def test_another_python_is_named_as_the_reason_for_a_miss_and_keeps_its_results(
     assert f.explain(1).changed == ("the version of Python (from 3.11 to 3.13)",)
     f(1)
     assert load("0311", 4).explain(1).changed == ("function app.f",)
-    assert [one.is_current for one in f.results()] == [True, True, False]
+    assert [result.is_current for result in f.results()] == [True, True, False]
     assert [f.prune(older_than=0), prune(served, cache), prune(served, cache)] == [0, "1", "0"]
     assert load("0311", 2).explain(1)
     assert load("0313", 3).explain(1)

@@ -1,7 +1,10 @@
 """A result depends on the plugins that its run loaded: the user's modules with computed names.
 
 Most tests load a program several times, as if in new processes, and edit something in between.
-``app.f`` is the program's cached function, and ``app.RUNS`` has an item for each of its misses.
+A program spells a name backwards, as in ``"nigulp"[::-1]``, so that the key cannot find it.
+Pydantic's ``ImportString`` stands for a library that loads what a string names, as Hydra does.
+The function ``import_optional_dependency`` of pandas stands for a library that asks for a module
+but for nothing in it, as `torch.compile` does.
 """
 
 from __future__ import annotations
@@ -15,32 +18,33 @@ from typing import Any
 
 import pytest
 
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 from tiercluster.memoize.calls import plugins
-
-from .programs import program
 
 Log = pytest.LogCaptureFixture
 
 
-def hidden(text: str) -> str:
-    """Return an expression that computes a string at run time, so the key cannot find it."""
-    return f"{text[::-1]!r}[::-1]"
+PROGRAM = """
+    import functools, importlib.util, os, pydoc, runpy, types
+    from caches import RUNS, cache
 
+    def file_of(name):
+        return os.path.join(os.path.dirname(__file__), name + "yp."[::-1])
 
-HELPERS = f"""
-import importlib.util, pydoc, runpy, types
+    def from_file(name):
+        spec = importlib.util.spec_from_file_location(name, file_of(name))
+        module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+        return module
 
-def file_of(name):
-    return os.path.join(os.path.dirname(__file__), name + {hidden(".py")})
+    MEMO = functools.cache(from_file)
 
-def from_file(name):
-    spec = importlib.util.spec_from_file_location(name, file_of(name))
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+    @cache.cached($options)
+    def f(x=0):
+        RUNS.append(x)
+        name = "nigulp"[::-1]
+        return $loader.apply(x)
 """
-# Expressions that load the module called ``name``.
 LOADERS = {
     "import_module": "importlib.import_module(name)",
     "__import__": "__import__(name)",
@@ -51,21 +55,17 @@ LOADERS = {
     "a memo": "functools.reduce(lambda _, load: load(name), [MEMO], 0)",
 }
 FILES = {
-    "plugin.py": "import base\ndef apply(x): return x + base.N + 10",
+    "plugin.py": """
+        import base
+        def apply(x): return x + base.N + 10
+    """,
     "base.py": "N = 1",
     "unused.py": "",
 }
-# A library function that loads what a string such as "plugin:apply" names, as Hydra does.
-IMPORT_STRING = "pydantic.TypeAdapter(pydantic.ImportString).validate_python"
-PLUGIN = hidden("plugin")
-PLUGIN_APPLY = hidden("plugin:apply")
 
 
 def load_app(project: Project, loader: str, files: dict[str, str], options: str = "") -> Any:
-    """Load a program whose ``f(x)`` gets the plugin with a loader, and returns its ``apply(x)``."""
-    above = f"{HELPERS}MEMO = functools.cache(from_file)"
-    body = f"name = {PLUGIN}\n return {LOADERS[loader]}.apply(x)"
-    return project.load(program(above, body, options), FILES | files)
+    return project.load(PROGRAM, FILES | files, loader=LOADERS[loader], options=options)
 
 
 @pytest.mark.slow_after_first
@@ -100,38 +100,72 @@ def test_a_module_counts_that_was_imported_before_the_call(project: Project) -> 
 def test_what_a_module_reads_during_its_import_counts(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    base = """
+        import os
+        N = int(os.getenv("OFFSET"))
+    """
     for n in (1, 2):
         monkeypatch.setenv("OFFSET", str(n))
-        app = load_app(
-            project, "import_module", {"base.py": "import os\nN = int(os.getenv('OFFSET'))"}
-        )
+        app = load_app(project, "import_module", {"base.py": base})
         assert (app.f(0), app.f(1)) == (10 + n, 11 + n)
 
 
 def test_a_plugin_counts_that_was_loaded_for_another_function(project: Project) -> None:
+    program = """
+        import functools, importlib.util, os
+        from caches import cache
+
+        @functools.cache
+        def load(name):
+            path = os.path.join(os.path.dirname(__file__), name + "yp."[::-1])
+            spec = importlib.util.spec_from_file_location(name, path)
+            module = importlib.util.module_from_spec(spec)
+            spec.loader.exec_module(module)
+            return module
+
+        @cache.cached
+        def first(name):
+            return bool(load(name))
+
+        @cache.cached
+        def second():
+            return load("nigulp"[::-1]).apply()
+    """
     for n in (10, 20):
-        above = f"{HELPERS}MEMO = functools.cache(from_file)\n"
-        above += "first = cache.cached(lambda name: bool(MEMO(name)))"
-        source = program(above, f"return MEMO({PLUGIN}).apply(x)")
-        app = project.load(source, {"plugin.py": f"def apply(x): return {n}"})
-        assert (app.first("plugin"), app.f()) == (True, n)
+        app = project.load(program, {"plugin.py": "def apply(): return $n"}, n=n)
+        assert (app.first("plugin"), app.second()) == (True, n)
 
 
 def test_a_plugin_counts_that_a_library_has_loaded_for_another_function(project: Project) -> None:
-    """As Hydra does. The user's code has no import by a computed name."""
-    load = f"{IMPORT_STRING}({PLUGIN})"
-    above = f"import pydantic\nfirst = cache.cached(lambda: bool({load}))"
+    """The user's code has no import by a computed name."""
+    program = """
+        from pydantic import ImportString, TypeAdapter
+        from caches import cache
+
+        @cache.cached
+        def first():
+            return bool(TypeAdapter(ImportString).validate_python("nigulp"[::-1]))
+
+        @cache.cached
+        def second():
+            return TypeAdapter(ImportString).validate_python("nigulp"[::-1]).apply()
+    """
     for n in (10, 20):
-        files = {"plugin.py": f"def apply(x): return {n}"}
-        app = project.load(program(above, f"return {load}.apply(x)"), files)
-        assert (app.first(), app.f()) == (True, n)
+        app = project.load(program, {"plugin.py": "def apply(): return $n"}, n=n)
+        assert (app.first(), app.second()) == (True, n)
 
 
 def test_a_loaded_module_counts_that_a_library_finds_by_a_string(project: Project) -> None:
-    load = f"{IMPORT_STRING}(x)"
+    program = """
+        from pydantic import ImportString, TypeAdapter
+        from caches import cache
+
+        @cache.cached
+        def f(name):
+            return TypeAdapter(ImportString).validate_python(name)()
+    """
     for n in (10, 20):
-        files = {"plugin.py": f"def apply(): return {n}"}
-        app = project.load(program("import pydantic", f"return {load}()"), files)
+        app = project.load(program, {"plugin.py": "def apply(): return $n"}, n=n)
         import_module("plugin")
         assert app.f("plugin.apply") == n
 
@@ -141,11 +175,21 @@ def test_a_loaded_module_counts_that_a_library_finds_by_a_string(project: Projec
 def test_an_entry_point_counts_that_no_string_of_the_call_names(
     project: Project, caplog: Log, load: str, is_loaded: bool
 ) -> None:
-    above = "from importlib.metadata import EntryPoint\n"
-    above += f"POINT = EntryPoint('p', 'plugin:apply', 'group')\nload = {load}"
+    program = """
+        import functools
+        from importlib.metadata import EntryPoint
+        from caches import RUNS, cache
+
+        POINT = EntryPoint("p", "plugin:apply", "group")
+        load = $load
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            return load()(x)
+    """
     for n, misses in ((10, 2), (10, 0), (20, 2)):
-        files = {"plugin.py": f"def apply(x): return {n}"}
-        app = project.load(program(above, "return load()(x)"), files)
+        app = project.load(program, {"plugin.py": "def apply(x): return $n"}, load=load, n=n)
         if is_loaded:
             import_module("plugin")
         assert (app.f(1), app.f(2), len(app.RUNS)) == (n, n, misses)
@@ -153,43 +197,76 @@ def test_an_entry_point_counts_that_no_string_of_the_call_names(
 
 
 @pytest.mark.parametrize(
-    ("above", "name"),
+    ("helper", "name"),
     [
-        ("from plugin import helper", "'plugin:apply'"),
-        ("def helper(x):\n if x:\n  import plugin\n  plugin.helper(x)", PLUGIN_APPLY),
+        pytest.param("from plugin import helper", "'plugin:apply'", id="imported"),
+        pytest.param(
+            """
+            def helper(x):
+                if x:
+                    import plugin
+                    plugin.helper(x)
+            """,
+            "'ylppa:nigulp'[::-1]",
+            id="imported in a branch",
+        ),
     ],
 )
 def test_a_plugin_counts_although_the_key_has_other_code_of_its_module(
-    project: Project, above: str, name: str
+    project: Project, helper: str, name: str
 ) -> None:
-    above = f"from importlib.metadata import EntryPoint\n{above}"
-    body = f"helper(x)\n return EntryPoint('p', {name}, 'group').load()()"
+    program = """
+        from importlib.metadata import EntryPoint
+        from caches import cache
+
+        $helper
+
+        @cache.cached
+        def f(x):
+            helper(x)
+            return EntryPoint("p", $name, "group").load()()
+    """
+    plugin = """
+        helper = lambda x: x
+        apply = lambda: $n
+    """
     for n in (10, 20):
-        files = {"plugin.py": f"helper = lambda x: x\napply = lambda: {n}"}
-        assert project.load(program(above, body), files).f() == n
-
-
-# A library asks for the plugin's module, but for nothing in it.
-ASK_FOR_MODULE = "pandas.compat._optional.import_optional_dependency(plugin.apply.__module__)"
+        app = project.load(program, {"plugin.py": plugin}, helper=helper, name=name, n=n)
+        assert app.f(0) == n
 
 
 @pytest.mark.parametrize(
-    "body",
+    "result",
     [
-        f"return {ASK_FOR_MODULE}.apply()",  # as `torch.compile` does
-        "return resources.files('shop') and 1",
-        "return pandas.Series([1]).size",
+        "pandas.compat._optional.import_optional_dependency(plugin.apply.__module__).apply()",
+        "resources.files('shop') and 1",
+        "pandas.Series([1]).size",
     ],
 )
 def test_a_request_for_known_code_or_for_data_does_not_make_other_modules_count(
-    project: Project, body: str
+    project: Project, result: str
 ) -> None:
-    above = "import base, pandas, plugin, shop\nfrom importlib import resources\n"
-    above += f"first = cache.cached(lambda: bool({ASK_FOR_MODULE}))"
+    program = """
+        import base, pandas, plugin, shop
+        from importlib import resources
+        from caches import RUNS, cache
+
+        @cache.cached
+        def first():
+            return bool(pandas.compat._optional.import_optional_dependency(plugin.apply.__module__))
+
+        @cache.cached
+        def f():
+            RUNS.append(0)
+            return $result
+    """
+    files = {
+        "plugin.py": "plugin = apply = lambda: 1",  # the module's own name asks for nothing in it
+        "base.py": "N = $n",
+        "shop/__init__.py": "",
+    }
     for n, misses in ((1, 1), (2, 0)):
-        plugin = "plugin = apply = lambda: 1"  # the module's own name asks for nothing in it
-        files = {"plugin.py": plugin, "base.py": f"N = {n}", "shop/__init__.py": ""}
-        app = project.load(program(above, body), files)
+        app = project.load(program, files, result=result, n=n)
         assert (app.first(), app.f(), len(app.RUNS)) == (True, 1, misses)
 
 
@@ -197,34 +274,75 @@ def test_a_request_for_known_code_or_for_data_does_not_make_other_modules_count(
 @pytest.mark.parametrize(
     ("used", "base"),
     [
-        ("base.get()", "get = lambda: {}"),
-        ("base.get()", "import functools\n@functools.cache\ndef get(): return {}"),
-        ("base.Options().n", "class A: n = 1\nclass B: n = 2\nclass Options([0, A, B][{}]): ..."),
-        (f"__import__({hidden('base')}).get()", "get = lambda: {}"),
+        pytest.param("base.get()", "get = lambda: $n", id="a function"),
+        pytest.param(
+            "base.get()",
+            """
+            import functools
+            @functools.cache
+            def get(): return $n
+            """,
+            id="a memoized function",
+        ),
+        pytest.param(
+            "base.Options().n",
+            """
+            class A: n = 1
+            class B: n = 2
+            class Options([0, A, B][$n]): ...
+            """,
+            id="a base class",
+        ),
+        pytest.param("__import__('esab'[::-1]).get()", "get = lambda: $n", id="another plugin"),
     ],
 )
 def test_what_a_loaded_plugin_uses_counts_although_no_string_of_the_call_names_it(
     project: Project, used: str, base: str
 ) -> None:
-    above = "import pydantic\nfrom plugin import helper"
-    source = program(above, f"return helper({IMPORT_STRING}({PLUGIN_APPLY})())")
-    plugin = f"import base\nhelper = lambda x: x\napply = lambda: {used}"
+    program = """
+        from pydantic import ImportString, TypeAdapter
+        from caches import RUNS, cache
+        from plugin import helper
+
+        @cache.cached
+        def f():
+            RUNS.append(0)
+            return helper(TypeAdapter(ImportString).validate_python("ylppa:nigulp"[::-1])())
+    """
+    plugin = """
+        import base
+        helper = lambda x: x
+        apply = lambda: $used
+    """
     for n, misses in ((1, 1), (1, 0), (2, 1)):
-        app = project.load(source, {"plugin.py": plugin, "base.py": base.format(n)})
+        app = project.load(program, {"plugin.py": plugin, "base.py": base}, used=used, n=n)
         assert (app.f(), len(app.RUNS)) == (n, misses)
 
 
 def test_a_module_counts_that_has_only_set_up_a_library_for_a_plugin(project: Project) -> None:
     """As one does that calls `gym.register`."""
-    source = program("import pydantic, setting", f"return {IMPORT_STRING}({PLUGIN_APPLY})()")
-    plugin = "import decimal\napply = lambda: decimal.getcontext().prec"
+    program = """
+        import setting
+        from pydantic import ImportString, TypeAdapter
+        from caches import cache
+
+        @cache.cached
+        def f():
+            return TypeAdapter(ImportString).validate_python("ylppa:nigulp"[::-1])()
+    """
+    files = {
+        "plugin.py": """
+            import decimal
+            apply = lambda: decimal.getcontext().prec
+        """,
+        "setting.py": """
+            import decimal
+            decimal.getcontext().prec = $n
+        """,
+    }
     for n in (11, 12):
-        files = {
-            "plugin.py": plugin,
-            "setting.py": f"import decimal\ndecimal.getcontext().prec = {n}",
-        }
         with decimal.localcontext():
-            app = project.load(source, files)
+            app = project.load(program, files, n=n)
             import_module("plugin")
             assert app.f() == n
 
@@ -232,10 +350,25 @@ def test_a_module_counts_that_has_only_set_up_a_library_for_a_plugin(project: Pr
 def test_a_module_counts_by_its_file_if_it_is_known_and_nothing_in_it_is_asked_for(
     project: Project, caplog: Log
 ) -> None:
-    body = f"return getattr({ASK_FOR_MODULE}, {hidden('other')})()"
-    plugin = "import time\nT = time.time()\napply = lambda: 1\nlog = lambda: T\nother = lambda: {}"
+    program = """
+        import pandas, plugin
+        from caches import RUNS, cache
+
+        @cache.cached
+        def f():
+            RUNS.append(0)
+            module = pandas.compat._optional.import_optional_dependency(plugin.apply.__module__)
+            return getattr(module, "rehto"[::-1])()
+    """
+    plugin = """
+        import time
+        BEGAN = time.time()
+        apply = lambda: 1
+        log = lambda: BEGAN
+        other = lambda: $n
+    """
     for n, misses in ((1, 1), (1, 0), (2, 1)):
-        app = project.load(program("import pandas, plugin", body), {"plugin.py": plugin.format(n)})
+        app = project.load(program, {"plugin.py": plugin}, n=n)
         assert (app.f(), len(app.RUNS)) == (n, misses)
     assert caplog.messages == []
 
@@ -243,12 +376,25 @@ def test_a_module_counts_by_its_file_if_it_is_known_and_nothing_in_it_is_asked_f
 def test_an_entry_point_counts_with_its_helpers_although_its_module_is_known(
     project: Project,
 ) -> None:
-    above = "from importlib.metadata import EntryPoint\nfrom plugin import helper"
-    body = f"return helper(EntryPoint('p', {PLUGIN_APPLY}, 'group').load()())"
-    plugin = "import base\nhelper = lambda x: x\napply = lambda: base.get()"
+    program = """
+        from importlib.metadata import EntryPoint
+        from caches import cache
+        from plugin import helper
+
+        @cache.cached
+        def f():
+            return helper(EntryPoint("p", "ylppa:nigulp"[::-1], "group").load()())
+    """
+    files = {
+        "plugin.py": """
+            import base
+            helper = lambda x: x
+            apply = lambda: base.get()
+        """,
+        "base.py": "get = lambda: $n",
+    }
     for n in (1, 2):
-        files = {"plugin.py": plugin, "base.py": f"get = lambda: {n}"}
-        assert project.load(program(above, body), files).f() == n
+        assert project.load(program, files, n=n).f() == n
 
 
 def run_script(project: Project, patch: pytest.MonkeyPatch, text: str, *, has_file: bool) -> Any:
@@ -264,19 +410,38 @@ def run_script(project: Project, patch: pytest.MonkeyPatch, text: str, *, has_fi
     return script
 
 
-NET = "import time\nBEGAN = time.time()\nclass Net:\n def get(self): return SIZE + {}"
-FIND_NET = f"{IMPORT_STRING}({hidden('__main__:Net')})"
+NET = """
+    import time
+    BEGAN = time.time()
+
+    class Net:
+        def get(self):
+            return SIZE + $n
+"""
 
 
-@pytest.mark.parametrize("load", ["load", "functools.cache(load)"])
+@pytest.mark.parametrize("decorator", ["", "@functools.cache"])
 def test_a_class_counts_that_a_library_finds_in_the_script(
-    project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log, load: str
+    project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log, decorator: str
 ) -> None:
-    above = f"import pydantic\nload = lambda: {FIND_NET}\nload = {load}"
+    program = """
+        import functools
+        from pydantic import ImportString, TypeAdapter
+        from caches import RUNS, cache
+
+        $decorator
+        def find_class():
+            return TypeAdapter(ImportString).validate_python("teN:__niam__"[::-1])
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            return find_class()().get()
+    """
     # The first run, a repeat, an edit of the class, and a new value of a global that it reads.
     for n, size, misses in ((1, 10, 2), (1, 10, 0), (2, 10, 2), (2, 20, 2)):
-        app = project.load(program(above, "return load()().get()"))
-        run_script(project, monkeypatch, NET.format(n), has_file=True).SIZE = size
+        app = project.load(program, decorator=decorator)
+        run_script(project, monkeypatch, fill(NET, n=n), has_file=True).SIZE = size
         assert (app.f(1), app.f(2), len(app.RUNS)) == (size + n, size + n, misses)
     assert caplog.messages == []
 
@@ -284,38 +449,64 @@ def test_a_class_counts_that_a_library_finds_in_the_script(
 def test_nothing_is_stored_if_such_a_script_was_edited_until_it_runs_again(
     project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log
 ) -> None:
-    above = f"import pydantic\nget = cache.cached(lambda: {FIND_NET}().get())"
-    get = project.load(program(above, "return")).get
+    program = """
+        from pydantic import ImportString, TypeAdapter
+        from caches import cache
+
+        @cache.cached
+        def get():
+            return TypeAdapter(ImportString).validate_python("teN:__niam__"[::-1])().get()
+    """
+    app = project.load(program)
     for n, reason in ((1, "not stored"), (2, "hit")):  # the second as by ``%run``
-        run_script(project, monkeypatch, NET.format(n), has_file=True).SIZE = 0
+        run_script(project, monkeypatch, fill(NET, n=n), has_file=True).SIZE = 0
         monkeypatch.setattr(plugins, "_PROCESS_START_NS", 0)
-        assert (get(), get.explain().reason) == (n, reason)
+        assert (app.get(), app.get.explain().reason) == (n, reason)
     assert "main.py was edited after it was imported" in caplog.text
 
 
 def test_the_script_does_not_count_if_a_library_asks_for_nothing_in_it(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As `torch.compile` does."""
-    body = "return bool(pandas.compat._optional.import_optional_dependency(Net.__module__))"
-    for n, misses in ((1, 1), (2, 0)):
-        app = project.load(program("import pandas", body))
-        app.Net = run_script(project, monkeypatch, f"{NET.format(0)}\nN = {n}", has_file=True).Net
+    program = """
+        import pandas
+        from caches import RUNS, cache
+
+        @cache.cached
+        def f():
+            RUNS.append(0)
+            return bool(pandas.compat._optional.import_optional_dependency(Net.__module__))
+    """
+    script = """
+        $net
+        UNUSED = $unused
+    """
+    for unused, misses in ((1, 1), (2, 0)):
+        app = project.load(program)
+        text = fill(script, net=NET, n=0, unused=unused)
+        app.Net = run_script(project, monkeypatch, text, has_file=True).Net
         assert (app.f(), len(app.RUNS)) == (True, misses)
 
 
 def test_the_script_counts_if_the_users_code_asks_for_it(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    body = f"return getattr(importlib.import_module('__main__'), {hidden('get')})()"
+    program = """
+        import importlib
+        from caches import cache
+
+        @cache.cached
+        def f():
+            return getattr(importlib.import_module("__main__"), "teg"[::-1])()
+    """
     for n in (1, 2):
-        app = project.load(program(HELPERS, body))
+        app = project.load(program)
         run_script(project, monkeypatch, f"get = lambda: {n}", has_file=True)
         assert app.f() == n
 
 
 @pytest.mark.parametrize(
-    ("found", "given"),
+    ("lookup", "given"),
     [
         (
             "getattr(importlib.import_module(x['module']), x['class'])",
@@ -325,22 +516,38 @@ def test_the_script_counts_if_the_users_code_asks_for_it(
     ],
 )
 def test_a_class_of_the_script_counts_that_an_argument_names(
-    project: Project, monkeypatch: pytest.MonkeyPatch, found: str, given: object
+    project: Project, monkeypatch: pytest.MonkeyPatch, lookup: str, given: object
 ) -> None:
+    program = """
+        import importlib, pydoc
+        from caches import RUNS, cache
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            return $lookup().get()
+    """
     # The first run, a repeat, an edit of the class, and a new value of a global that it reads.
     for n, size, misses in ((1, 10, 1), (1, 10, 0), (2, 10, 1), (2, 20, 1)):
-        app = project.load(program(HELPERS, f"return {found}().get()"))
-        run_script(project, monkeypatch, NET.format(n), has_file=True).SIZE = size
+        app = project.load(program, lookup=lookup)
+        run_script(project, monkeypatch, fill(NET, n=n), has_file=True).SIZE = size
         assert (app.f(given), len(app.RUNS)) == (size + n, misses)
 
 
 def test_the_script_counts_if_a_plugin_calls_back_into_it(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    plugin = "import base\ndef apply(x): return base.hook()"
+    plugin = """
+        import base
+        def apply(x): return base.hook()
+    """
+    script = """
+        import base
+        base.hook = lambda: $n
+    """
     for n in (1, 2):
         app = load_app(project, "import_module", {"plugin.py": plugin})
-        run_script(project, monkeypatch, f"import base\nbase.hook = lambda: {n}", has_file=True)
+        run_script(project, monkeypatch, fill(script, n=n), has_file=True)
         assert app.f() == n
 
 
@@ -348,9 +555,18 @@ def test_the_script_counts_if_a_plugin_calls_back_into_it(
 def test_a_class_that_a_library_finds_in_a_notebook_gets_a_warning_which_its_advice_ends(
     project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log, advice: str
 ) -> None:
-    run_script(project, monkeypatch, NET.format(1), has_file=False).SIZE = 0
-    above = "import pydantic\nfrom __main__ import Net"
-    app = project.load(program(above, f"return {FIND_NET}().get()", advice))
+    program = """
+        from __main__ import Net
+        from pydantic import ImportString, TypeAdapter
+        from caches import RUNS, cache
+
+        @cache.cached($advice)
+        def f():
+            RUNS.append(0)
+            return TypeAdapter(ImportString).validate_python("teN:__niam__"[::-1])().get()
+    """
+    run_script(project, monkeypatch, fill(NET, n=1), has_file=False).SIZE = 0
+    app = project.load(program, advice=advice)
     assert (app.f(), app.f(), len(app.RUNS)) == (1, 1, 1 if advice else 2)
     assert len(caplog.messages) == caplog.text.count("finds __main__.Net ") == (not advice)
 
@@ -362,10 +578,21 @@ def test_a_class_that_a_library_finds_in_a_notebook_gets_a_warning_which_its_adv
 def test_a_plugin_counts_that_was_missing_when_the_function_last_ran(
     project: Project, name: str, file: str
 ) -> None:
-    body = "try: return importlib.import_module(x).N\n except ImportError: return 0"
+    program = """
+        import importlib
+        from caches import RUNS, cache
+
+        @cache.cached
+        def f(name):
+            RUNS.append(name)
+            try:
+                return importlib.import_module(name).N
+            except ImportError:
+                return 0
+    """
     # The first run, an unrelated new module, and the plugin itself.
     for added, n, misses in (({}, 0, 1), ({"other.py": ""}, 0, 0), ({file: "N = 1"}, 1, 1)):
-        app = project.load(program(HELPERS, body), {"shop/__init__.py": "", **added})
+        app = project.load(program, {"shop/__init__.py": "", **added})
         assert (app.f(name), len(app.RUNS)) == (n, misses)
 
 
@@ -397,22 +624,67 @@ def set_up(n):
 """
 # Plugins that read the value which `set_up` assigns, each in a different way.
 READERS = {
-    "an attribute": "import config\ndef apply(x): return config.N",
-    "a copy": "from config import N\ndef apply(x): return N",
-    "a star": "from config import *\ndef apply(x): return N",
-    "a class": "from config import Options\ndef apply(x): return Options.n",
-    "a nested class": "from config import Options\ndef apply(x): return Options.Inner.n",
-    "an object in a class": "from config import Options\ndef apply(x): return Options.held.m",
-    "a helper": "def apply(x):\n import config\n return config.get()",
-    "another module": "from base import RATES\ndef apply(x): return RATES['b']",
-    "a method": "import config\ndef apply(x): return config.PATTERN.search('012').start()",
-    "a chain": "import base\ndef apply(x): return base.config.N",
-    "a namesake": "import config\nclass Model:\n def __init__(self): self.N = config.N\n"
-    "def apply(x): return Model().N",
-    "a program": "import config\nif __name__ == '__main__':\n\n config.BEGAN\n"
-    "def apply(x): return config.N",
-    "a program with an else": "import config\nif __name__ == '__main__':\n config.BEGAN\n"
-    "else:\n def apply(x): return config.N",
+    "an attribute": """
+        import config
+        def apply(x): return config.N
+    """,
+    "a copy": """
+        from config import N
+        def apply(x): return N
+    """,
+    "a star": """
+        from config import *
+        def apply(x): return N
+    """,
+    "a class": """
+        from config import Options
+        def apply(x): return Options.n
+    """,
+    "a nested class": """
+        from config import Options
+        def apply(x): return Options.Inner.n
+    """,
+    "an object in a class": """
+        from config import Options
+        def apply(x): return Options.held.m
+    """,
+    "a helper": """
+        def apply(x):
+            import config
+            return config.get()
+    """,
+    "another module": """
+        from base import RATES
+        def apply(x): return RATES["b"]
+    """,
+    "a method": """
+        import config
+        def apply(x): return config.PATTERN.search("012").start()
+    """,
+    "a chain": """
+        import base
+        def apply(x): return base.config.N
+    """,
+    "a namesake": """
+        import config
+        class Model:
+            def __init__(self): self.N = config.N
+        def apply(x): return Model().N
+    """,
+    "a program": """
+        import config
+        if __name__ == "__main__":
+
+            config.BEGAN
+        def apply(x): return config.N
+    """,
+    "a program with an else": """
+        import config
+        if __name__ == "__main__":
+            config.BEGAN
+        else:
+            def apply(x): return config.N
+    """,
 }
 
 
@@ -425,7 +697,11 @@ READERS = {
 def test_a_variable_counts_that_only_a_plugin_reads(
     project: Project, caplog: Log, loader: str, reader: str
 ) -> None:
-    base = "import config\nfrom config import RATES\nA = config.RATES['a']"
+    base = """
+        import config
+        from config import RATES
+        A = config.RATES["a"]
+    """
     files = {"plugin.py": READERS[reader], "config.py": CONFIG, "base.py": base}
     # The first value, the same value, a new value, and the first value again.
     for n, misses in ((1, 2), (1, 0), (2, 2), (1, 0)):
@@ -437,20 +713,28 @@ def test_a_variable_counts_that_only_a_plugin_reads(
 
 
 @pytest.mark.parametrize(
-    "got",
+    ("lookup", "argument"),
     [
-        f"import_module(x[:0] + {PLUGIN}).apply",
-        "__import__(x).apply",
-        "locate('plugin.apply')",
+        ("import_module(x[:0] + 'nigulp'[::-1]).apply", "other"),
+        ("__import__(x).apply", "plugin"),
+        ("locate('plugin.apply')", "other"),
     ],
 )
 def test_a_variable_counts_in_a_plugin_that_the_program_has_loaded(
-    project: Project, got: str
+    project: Project, lookup: str, argument: str
 ) -> None:
-    above = "from importlib import import_module\nfrom pydoc import locate"
-    argument = "plugin" if "__" in got else "other"
+    program = """
+        from importlib import import_module
+        from pydoc import locate
+        from caches import RUNS, cache
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            return $lookup()
+    """
     for n, misses in ((1, 1), (2, 1), (1, 0)):
-        app = project.load(program(above, f"return {got}()"), {"plugin.py": "apply = lambda: N"})
+        app = project.load(program, {"plugin.py": "apply = lambda: N"}, lookup=lookup)
         vars(import_module("plugin"))["N"] = n
         assert (app.f(argument), len(app.RUNS)) == (n, misses)
 
@@ -458,8 +742,11 @@ def test_a_variable_counts_in_a_plugin_that_the_program_has_loaded(
 def test_a_file_counts_only_in_the_functions_of_a_plugin_that_the_call_names(
     project: Project,
 ) -> None:
-    plugin = "import subprocess\nlog = lambda: 'out.txt'\n"
-    plugin += "def apply(x): return subprocess.check_output(['cat', 'in.txt'], text=True)"
+    plugin = """
+        import subprocess
+        log = lambda: "out.txt"
+        def apply(x): return subprocess.check_output(["cat", "in.txt"], text=True)
+    """
     # The first run, a change of the file that only `log` names, and a change of the input.
     for read, written, misses in (("1", "", 1), ("1", "a", 0), ("22", "a", 1)):
         files = {"plugin.py": plugin, "in.txt": read, "out.txt": written}
@@ -469,9 +756,22 @@ def test_a_file_counts_only_in_the_functions_of_a_plugin_that_the_call_names(
 
 
 def test_a_module_is_no_plugin_just_because_a_string_names_it(project: Project) -> None:
-    source = program(HELPERS, "return importlib.import_module('json').dumps('model')")
+    program = """
+        import importlib
+        from caches import RUNS, cache
+
+        @cache.cached
+        def f():
+            RUNS.append(0)
+            return importlib.import_module("json").dumps("model")
+    """
+    model = """
+        import time
+        BEGAN = time.time()
+        def f(): return BEGAN
+    """
     for misses in (1, 0):
-        app = project.load(source, {"model.py": "import time\nT = time.time()\ndef f(): return T"})
+        app = project.load(program, {"model.py": model})
         import_module("model")
         assert (app.f(), len(app.RUNS)) == ('"model"', misses)
 
@@ -479,18 +779,30 @@ def test_a_module_is_no_plugin_just_because_a_string_names_it(project: Project) 
 def test_what_a_plugin_has_read_for_an_earlier_call_counts(
     project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log
 ) -> None:
-    plugin = "import functools, os\nget = functools.cache(lambda: int(os.environ['OFFSET']))\n"
+    plugin = """
+        import functools, os
+        get = functools.cache(lambda: int(os.environ["OFFSET"]))
+        apply = lambda x: get()
+    """
     for n, misses in ((1, 2), (2, 2), (1, 0)):
         monkeypatch.setenv("OFFSET", str(n))
-        app = load_app(project, "import_module", {"plugin.py": f"{plugin}apply = lambda x: get()"})
+        app = load_app(project, "import_module", {"plugin.py": plugin})
         assert (app.f(1), app.f(2), len(app.RUNS)) == (n, n, misses)
     assert caplog.messages == []
 
 
 def test_an_old_value_in_a_plugins_memo_does_not_outlive_the_process(project: Project) -> None:
     files = {
-        "plugin.py": "import base\ndef apply(x): return base.settings()",
-        "base.py": "import functools\nN = 1\n@functools.cache\ndef settings(): return N",
+        "plugin.py": """
+            import base
+            def apply(x): return base.settings()
+        """,
+        "base.py": """
+            import functools
+            N = 1
+            @functools.cache
+            def settings(): return N
+        """,
     }
     for is_filled_before, expected in ((True, 1), (False, 2)):
         app = load_app(project, "import_module", files)
@@ -504,10 +816,17 @@ def test_an_old_value_in_a_plugins_memo_does_not_outlive_the_process(project: Pr
 def test_a_loaded_plugin_with_a_composed_name_counts_beside_one_that_a_run_loads(
     project: Project,
 ) -> None:
-    source = program(HELPERS, "return importlib.import_module(f'model_{x}').apply()")
+    program = """
+        import importlib
+        from caches import cache
+
+        @cache.cached
+        def f(letter):
+            return importlib.import_module(f"model_{letter}").apply()
+    """
     files = {"model_a.py": "def apply(): return N", "model_b.py": "def apply(): return 0"}
     for n in (1, 2):
-        app = project.load(source, files)
+        app = project.load(program, files)
         vars(import_module("model_a"))["N"] = n
         assert (app.f("b"), app.f("a")) == (0, n)
 
@@ -515,7 +834,10 @@ def test_a_loaded_plugin_with_a_composed_name_counts_beside_one_that_a_run_loads
 @pytest.mark.parametrize("made", ["lambda n=n: n", "lambda: n"])
 def test_a_value_counts_that_a_plugins_helper_holds(project: Project, made: str) -> None:
     files = {
-        "plugin.py": "import base\ndef apply(x): return base.get()",
+        "plugin.py": """
+            import base
+            def apply(x): return base.get()
+        """,
         "base.py": f"def make(n): return {made}",
     }
     for n, misses in ((1, 1), (2, 1), (1, 0)):
@@ -527,8 +849,14 @@ def test_a_value_counts_that_a_plugins_helper_holds(project: Project, made: str)
 
 def test_a_method_with_a_memo_does_not_keep_a_plugin_from_hitting(project: Project) -> None:
     files = {
-        "plugin.py": "import base\ndef apply(x): return base.Net().get()",
-        "base.py": "class Net:\n def get(self, memo={}): return memo.setdefault(0, 1)",
+        "plugin.py": """
+            import base
+            def apply(x): return base.Net().get()
+        """,
+        "base.py": """
+            class Net:
+                def get(self, memo={}): return memo.setdefault(0, 1)
+        """,
     }
     for misses in (1, 0):
         app = load_app(project, "import_module", files)
@@ -537,10 +865,18 @@ def test_a_method_with_a_memo_does_not_keep_a_plugin_from_hitting(project: Proje
 
 
 def test_a_request_for_a_module_leaves_the_callers_variables_alone(project: Project) -> None:
-    body = (
-        "given = locals()\n del given['x']\n importlib.import_module('base')\n return list(given)"
-    )
-    assert project.load(program("import base, importlib", body), FILES).f() == []
+    program = """
+        import base, importlib
+        from caches import cache
+
+        @cache.cached
+        def f(x):
+            given = locals()
+            del given["x"]
+            importlib.import_module("base")
+            return list(given)
+    """
+    assert project.load(program, FILES).f(0) == []
 
 
 @pytest.mark.usefixtures("lenient")
@@ -550,7 +886,10 @@ def test_a_variable_without_a_hash_in_a_plugin_keeps_the_result_from_being_store
     # The tests share a client, which may just have logged an error for another `app.f`.
     monkeypatch.setattr("tiercluster.calls.failures.QUIET_S", 0)
     files = {
-        "plugin.py": "import base\ndef apply(x): return next(base.NUMBERS)",
+        "plugin.py": """
+            import base
+            def apply(x): return next(base.NUMBERS)
+        """,
         "base.py": "NUMBERS = (n for n in range(3))",
     }
     app = load_app(project, "import_module", files)
@@ -567,18 +906,31 @@ def test_a_variable_counts_that_is_set_between_two_calls(project: Project) -> No
 
 
 def test_a_miss_that_loads_a_plugin_leaves_the_other_results_valid(project: Project) -> None:
-    files = {"base.py": "import time\nN = time.time()"}
+    base = """
+        import time
+        N = time.time()
+    """
     for numbers in ((1,), (0, 1)):
-        app = load_app(project, "import_module", files)
+        app = load_app(project, "import_module", {"base.py": base})
         assert all(map(app.f, numbers))
         assert len(app.RUNS) == 1
 
 
 def test_a_caller_depends_on_the_variables_behind_a_hit(project: Project) -> None:
-    inner = "inner = cache.cached(lambda: importlib.import_module('plugin').apply(0))"
-    source = program(HELPERS + inner, "return inner()")
-    for n, name in ((1, "inner"), (1, "f"), (2, "f")):
-        app = project.load(source, FILES)
+    program = """
+        import importlib
+        from caches import cache
+
+        @cache.cached
+        def inner():
+            return importlib.import_module("plugin").apply(0)
+
+        @cache.cached
+        def outer():
+            return inner()
+    """
+    for n, name in ((1, "inner"), (1, "outer"), (2, "outer")):
+        app = project.load(program, FILES)
         vars(import_module("base"))["N"] = n
         assert getattr(app, name)() == 10 + n
 
@@ -586,13 +938,15 @@ def test_a_caller_depends_on_the_variables_behind_a_hit(project: Project) -> Non
 def test_a_variable_that_a_plugin_changes_gets_a_warning_which_its_advice_ends(
     project: Project, caplog: Log
 ) -> None:
+    plugin = """
+        import config
+        def apply(x): return config.SEEN.append(x) or len(config.SEEN)
+    """
+    files = {"plugin.py": plugin, "config.py": CONFIG}
     advice = "untracked=['config.SEEN']"
-    plugin = "import config\ndef apply(x): return config.SEEN.append(x) or len(config.SEEN)"
     for options, misses, warnings in (("", 1, 1), (advice, None, 0), (advice, 0, 0)):
         caplog.clear()
-        app = load_app(
-            project, "import_module", {"plugin.py": plugin, "config.py": CONFIG}, options
-        )
+        app = load_app(project, "import_module", files, options)
         import_module("config")
         app.f()
         assert misses in (None, len(app.RUNS))

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import re
-from typing import Any
 
 import pytest
 
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.reach import packages
-
-from .programs import program
 
 Log = pytest.LogCaptureFixture
 
@@ -45,35 +42,52 @@ class Sessions:
     def execute(self, query): return self().execute(query)
 """
 LIBRARY = {"driver.py": DRIVER, "driver.dist-info/RECORD": "driver.py,,"}
+
+
 # The connection is closed at once, or Python 3.13 and newer would warn of it in some later test.
-SQLITE = """
-import sqlite3
-def connect():
-    connection = sqlite3.connect(":memory:")
-    connection.close()
-    return connection
+CONNECT = """
+    def connect():
+        connection = sqlite3.connect(":memory:")
+        connection.close()
+        return connection
 """
-HEAD = """
-import driver
-from driver import *
-class Store:
-    def __init__(self, url): self.engine = Engine(url)
-    def execute(self, query): return self.engine.execute(query)
+READS_FROM_SHOP = """
+    import driver, sqlite3
+    from caches import cache
+    from shop import read
+
+    @cache.cached($options)
+    def f():
+        return read()
 """
-
-
-def load(project: Project, database: str, options: str = "") -> Any:
-    source = program(f"{HEAD}db = {database}", "return db.execute(str(x))", options)
-    return project.load(source, LIBRARY)
 
 
 @pytest.mark.usefixtures("lenient")
-@pytest.mark.parametrize("database", ["Engine({!r})", "Sessions(Engine({!r}))", "Store({!r})"])
+@pytest.mark.parametrize(
+    "database", ["Engine('$url')", "Sessions(Engine('$url'))", "Store('$url')"]
+)
 def test_two_databases_share_no_result_with_or_without_the_advice(
     project: Project, caplog: Log, database: str
 ) -> None:
+    program = """
+        import driver
+        from caches import RUNS, cache
+        from driver import Engine, Sessions
+
+        class Store:
+            def __init__(self, url): self.engine = Engine(url)
+            def execute(self, query): return self.engine.execute(query)
+
+        db = $database
+
+        @cache.cached($options)
+        def f(x=0):
+            RUNS.append(x)
+            return db.execute(str(x))
+    """
+
     def run(url: str, options: str = "") -> tuple[str, int]:
-        app = load(project, database.format(url), options)
+        app = project.load(program, LIBRARY, database=database, url=url, options=options)
         assert app.f() == app.f()
         return app.f(), len(app.RUNS)
 
@@ -90,12 +104,16 @@ def test_two_databases_share_no_result_with_or_without_the_advice(
 def test_an_engine_in_a_large_package_is_not_overlooked(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    shop = """
+        import driver, os
+        db = driver.Engine(os.environ["DB"])
+        def read(): return db.execute("")
+    """
     monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
-    module = "import driver, os\ndb = driver.Engine(os.environ['DB'])\n"
-    files = LIBRARY | {"shop/__init__.py": module + "def read(): return db.execute('')"}
+    files = LIBRARY | {"shop/__init__.py": shop}
     for url in ("sql://staging", "sql://production"):
         monkeypatch.setenv("DB", url)
-        assert project.load(program("from shop import read", "return read()"), files).f() == url
+        assert project.load(READS_FROM_SHOP, files, options="").f() == url
 
 
 @pytest.mark.parametrize(
@@ -110,12 +128,17 @@ def test_an_engine_in_a_large_package_is_not_overlooked(
 def test_a_connection_in_a_large_package_needs_the_advice(
     project: Project, monkeypatch: pytest.MonkeyPatch, database: str, kind: str
 ) -> None:
+    shop = """
+        import driver, sqlite3
+        $connect
+        db = $database
+        def read(): return bool(db)
+    """
     monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
-    module = f"import driver{SQLITE}db = {database}\ndef read(): return bool(db)"
+    files = LIBRARY | {"shop/__init__.py": fill(shop, connect=CONNECT, database=database)}
 
     def key_with(options: str) -> object:
-        source = program("import driver, sqlite3\nfrom shop import read", "return read()", options)
-        return project.load(source, LIBRARY | {"shop/__init__.py": module}).f.key_for()
+        return project.load(READS_FROM_SHOP, files, options=options).f.key_for()
 
     with pytest.raises(SerializationError, match=rf"{kind}: .*untracked=\['db'\]"):
         key_with("")
@@ -126,20 +149,20 @@ def test_a_connection_in_a_large_package_needs_the_advice(
 def test_other_unhashable_objects_in_a_large_package_need_a_declaration(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    shop = """
+        import driver
+        numbers = driver.Sessions(iter([]))
+        def read(): return bool(numbers)
+    """
     monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
-    module = "import driver\nnumbers = driver.Sessions(iter([]))\ndef read(): return bool(numbers)"
-    files = LIBRARY | {"shop/__init__.py": module}
+    files = LIBRARY | {"shop/__init__.py": shop}
 
-    source = program("from shop import read", "return read()")
     with pytest.raises(SerializationError, match=r"untracked=\['numbers'\]"):
-        project.load(source, files).f.key_for()
-
-    source = program("from shop import read", "return read()", "untracked=['numbers']")
-    assert project.load(source, files).f.key_for()
+        project.load(READS_FROM_SHOP, files, options="").f.key_for()
+    assert project.load(READS_FROM_SHOP, files, options="untracked=['numbers']").f.key_for()
 
 
 SETTINGS = """
-import functools
 class Settings:
     def __init__(self):
         variables = {name.lower(): value for name, value in os.environ.items()}
@@ -148,24 +171,39 @@ class Settings:
 """
 
 
-@pytest.mark.parametrize(
-    "module",
-    [
-        "@functools.cache\ndef read(): return os.environ['APP_DB']\nread()",
-        "class Mine(Settings): app_db: str; options = {'prefix': ''}\n"
-        "def read(): return Mine().app_db",
-        "class Mine(Settings): db: str; options = {'prefix': 'app_'}\ndef read(): return Mine().db",
-    ],
-)
+SHOPS = {
+    "a memo": """
+        import functools, os
+        @functools.cache
+        def read(): return os.environ["APP_DB"]
+        read()
+    """,
+    "a field": """
+        from driver import Settings
+        class Mine(Settings):
+            app_db: str
+            options = {"prefix": ""}
+        def read(): return Mine().app_db
+    """,
+    "a field with a prefix": """
+        from driver import Settings
+        class Mine(Settings):
+            db: str
+            options = {"prefix": "app_"}
+        def read(): return Mine().db
+    """,
+}
+
+
+@pytest.mark.parametrize("kind", SHOPS)
 def test_an_address_that_a_large_package_takes_from_the_environment_is_an_input(
-    project: Project, monkeypatch: pytest.MonkeyPatch, module: str
+    project: Project, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
-    files = {"driver.py": DRIVER + SETTINGS, "shop/__init__.py": f"from driver import *\n{module}"}
+    files = LIBRARY | {"driver.py": DRIVER + SETTINGS, "shop/__init__.py": SHOPS[kind]}
     for url in ("sql://staging", "sql://production"):
         monkeypatch.setenv("APP_DB", url)
-        app = project.load(program("from shop import read", "return read()"), LIBRARY | files)
-        assert app.f() == url
+        assert project.load(READS_FROM_SHOP, files, options="").f() == url
 
 
 ORM = """
@@ -182,28 +220,51 @@ class Model:
 
 @pytest.mark.usefixtures("lenient")
 def test_the_database_of_a_model_is_not_overlooked(project: Project) -> None:
+    program = """
+        import driver
+        from caches import cache
+
+        class Order(driver.Model, database=driver.Database("$url")):
+            pass
+
+        @cache.cached
+        def f():
+            return Order.select()
+    """
     for url in ("sql://staging", "sql://production"):
-        above = f"import driver\nclass Order(driver.Model, database=driver.Database({url!r})): pass"
-        source = program(above, "return Order.select()")
-        assert project.load(source, LIBRARY | {"driver.py": DRIVER + ORM}).f() == url
+        assert project.load(program, LIBRARY | {"driver.py": DRIVER + ORM}, url=url).f() == url
 
 
 @pytest.mark.usefixtures("lenient")
 @pytest.mark.parametrize("advice", [r"hash_by=\{.*?\}", r"untracked=\[.*?\]"])
 @pytest.mark.parametrize(
-    ("above", "read"),
+    ("definition", "read"),
     [
         ("db = connect()", "db"),
-        ("import itertools\nNUMBERS = itertools.cycle([1])", "next(NUMBERS)"),
-        ("import queue\nPOOL = [queue.Queue(), connect()]", "len(POOL)"),
+        ("NUMBERS = itertools.cycle([1])", "next(NUMBERS)"),
+        ("POOL = [queue.Queue(), connect()]", "len(POOL)"),
         ("class Store: db = connect()", "Store()"),
     ],
 )
 def test_the_advice_for_an_unknown_database_works_when_pasted(
-    project: Project, caplog: Log, above: str, read: str, advice: str
+    project: Project, caplog: Log, definition: str, read: str, advice: str
 ) -> None:
+    template = """
+        import itertools, queue, sqlite3
+        from caches import RUNS, cache
+
+        $connect
+        $definition
+
+        @cache.cached($options)
+        def f():
+            RUNS.append(0)
+            return bool($read)
+    """
+    program = fill(template, connect=CONNECT, definition=definition, read=read)
+
     def count_runs(options: str) -> int:
-        app = project.load(program(SQLITE + above, f"return bool({read})", options))
+        app = project.load(program, options=options)
         assert app.f() == app.f()
         return len(app.RUNS)
 
@@ -215,10 +276,24 @@ def test_the_advice_for_an_unknown_database_works_when_pasted(
 
 
 def test_an_unhashable_setting_that_the_code_does_not_read_is_harmless(project: Project) -> None:
-    library = LIBRARY | {"driver.py": "secrets = iter([])\ndef draw(): return 1"}
-    app = project.load(program("import driver", "return driver.draw()"), library)
-    assert (app.f(), app.f(), len(app.RUNS)) == (1, 1, 1)
+    program = """
+        import driver
+        from caches import RUNS, cache
 
-    reader = project.load(program("import driver", "return bool(driver.secrets)"), library)
+        @cache.cached
+        def draw():
+            RUNS.append(0)
+            return driver.draw()
+
+        @cache.cached
+        def has_secrets():
+            return bool(driver.secrets)
+    """
+    driver = """
+        secrets = iter([])
+        def draw(): return 1
+    """
+    app = project.load(program, LIBRARY | {"driver.py": driver})
+    assert (app.draw(), app.draw(), len(app.RUNS)) == (1, 1, 1)
     with pytest.raises(SerializationError, match=r"driver\.secrets cannot be hashed"):
-        reader.f.key_for()
+        app.has_secrets.key_for()

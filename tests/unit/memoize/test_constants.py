@@ -8,45 +8,68 @@ from typing import Any
 
 import pytest
 
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 from tiercluster import Client, constant
 from tiercluster.memoize.hashing.columns import SLICE_CHARS
 from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS, MAX_HELD
 
 Log = pytest.LogCaptureFixture
-HEAD = """
-import functools, os, pathlib
-from caches import cache
-from tiercluster import constant
-RUNS = []
-class Model:
-    def __init__(self, weight):
-        self.weight = weight
-        self.calls = 0
-    def encode(self, x):
-        RUNS.append(x)
-        self.calls += 1
-        return x * self.weight + 0
+MODEL = """
+    import functools
+    from caches import RUNS, cache
+    from tiercluster import constant
+
+    class Model:
+        def __init__(self, weight):
+            self.weight = weight
+            self.calls = 0
+
+        def encode(self, x):
+            RUNS.append(x)
+            self.calls += 1
+            return x * self.weight + 0
+
+    model = constant(Model(2))
+
+    $use
 """
-GLOBAL = "f = cache.cached(lambda x: model.encode(x))"
-ARGUMENT = "g = cache.cached(lambda m, x: m.encode(x))\nf = lambda x: g(model, x)"
+# The ways in which a function f(x) can get at the model.
 PLACES = {
-    "global": GLOBAL,
-    "argument": ARGUMENT,
-    "self": "class A:\n @cache.cached\n def f(self, x): return self.m.encode(x)\n"
-    "a = A()\na.m = model\nf = a.f",
-    "closure": "f = (lambda m: cache.cached(lambda x: m.encode(x)))(model)",
-    "partial": "p = functools.partial(model.encode)\nf = cache.cached(lambda x: p(x))",
-    "in a dict": "G = {1: model}\nf = cache.cached(lambda x: G[x].encode(x))",
-    "among many": "G = [*map(Model, range(40)), model]\n"
-    "f = cache.cached(lambda x: list(G)[-1].encode(x))",
-    "part": "G = constant({1: Model(model.weight)})\nf = cache.cached(lambda x: G[x].encode(x))",
-    "batched": "g = cache.batched(lambda xs: [*map(model.encode, xs)])\nf = lambda x: g([x])[0]",
+    "global": "f = cache.cached(lambda x: model.encode(x))",
+    "argument": """
+        encode = cache.cached(lambda model, x: model.encode(x))
+        f = lambda x: encode(model, x)
+    """,
+    "self": """
+        class Service:
+            @cache.cached
+            def encode(self, x): return self.model.encode(x)
+        service = Service()
+        service.model = model
+        f = service.encode
+    """,
+    "closure": "f = (lambda model: cache.cached(lambda x: model.encode(x)))(model)",
+    "partial": """
+        bound = functools.partial(model.encode)
+        f = cache.cached(lambda x: bound(x))
+    """,
+    "in a dict": """
+        G = {1: model}
+        f = cache.cached(lambda x: G[x].encode(x))
+    """,
+    "among many": """
+        G = [*map(Model, range(40)), model]
+        f = cache.cached(lambda x: list(G)[-1].encode(x))
+    """,
+    "part": """
+        G = constant({1: Model(model.weight)})
+        f = cache.cached(lambda x: G[x].encode(x))
+    """,
+    "batched": """
+        encode = cache.batched(lambda xs: [*map(model.encode, xs)])
+        f = lambda x: encode([x])[0]
+    """,
 }
-
-
-def program(value: str, use: str) -> str:
-    return f"{HEAD}model = constant({value})\n{use}"
 
 
 @pytest.fixture
@@ -59,18 +82,18 @@ def key_for(cache: Client) -> Any:
 def test_use_keeps_the_key_but_other_contents_or_code_do_not(
     project: Project, caplog: Log, place: str
 ) -> None:
-    source = program("Model(2)", PLACES[place])
+    program = fill(MODEL, use=PLACES[place])
     for runs in ([1], []):
-        app = project.load(source)
+        app = project.load(program)
         assert (app.f(1), app.f(1), app.RUNS) == (2, 2, runs)
     assert not caplog.messages
-    assert project.load(source.replace("Model(2)", "Model(3)")).f(1) == 3
-    assert project.load(source.replace("+ 0", "+ 5")).f(1) == 7
+    assert project.load(program.replace("Model(2)", "Model(3)")).f(1) == 3
+    assert project.load(program.replace("+ 0", "+ 5")).f(1) == 7
 
 
 @pytest.mark.parametrize("place", ["global", "argument", "in a dict"])
 def test_a_second_declaration_hashes_again(project: Project, place: str) -> None:
-    app = project.load(program("Model(2)", PLACES[place]))
+    app = project.load(MODEL, use=PLACES[place])
     assert app.f(1) == 2
     app.model.weight = 3
     assert app.f(1) == 2
@@ -86,11 +109,20 @@ def test_a_declaration_reads_the_constants_inside_anew(key_for: Any) -> None:
 
 
 def test_a_global_can_be_declared_after_a_call(project: Project) -> None:
-    use = "f = cache.cached(lambda: sum(model))"
-    declared = project.load(program("[1]", use)).f.key_for()
-    app = project.load(f"{HEAD}model = [1]\n{use}")
+    program = """
+        from caches import cache
+        from tiercluster import constant
+
+        weights = $value
+
+        @cache.cached
+        def f():
+            return sum(weights)
+    """
+    declared = project.load(program, value="constant([1])").f.key_for()
+    app = project.load(program, value="[1]")
     app.f()
-    constant(app.model)
+    constant(app.weights)
     assert app.f.key_for() == declared
 
 
@@ -106,8 +138,11 @@ def test_a_new_value_at_an_old_address_has_its_own_key(key_for: Any, kind: Any) 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("collect", [int, gc.collect], ids=["guarded", "after a collection"])
 def test_the_holder_of_a_constant_is_still_checked(project: Project, collect: Any) -> None:
-    use = "G = {'a': [model, 0]}\nf = cache.cached(lambda: [*map(str, G['a'])][1])"
-    app = project.load(program("Model(2)", use))
+    use = """
+        G = {"a": [model, 0]}
+        f = cache.cached(lambda: [*map(str, G["a"])][1])
+    """
+    app = project.load(MODEL, use=use)
     assert app.f() == "0"
     collect()
     app.G["a"][1] = 1
@@ -120,10 +155,10 @@ def test_the_holder_of_a_constant_is_still_checked(project: Project, collect: An
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("place", ["global", "argument", "partial", "in a dict"])
 def test_a_dropped_model_is_freed(project: Project, place: str) -> None:
-    app = project.load(program("Model(2)", PLACES[place]))
+    app = project.load(MODEL, use=PLACES[place])
     app.f(1)
     address = id(app.model)
-    app.model = app.p = app.G = None
+    app.model = app.bound = app.G = None
     gc.collect()
     assert address not in DECLARED_CONSTANTS
 
@@ -154,18 +189,37 @@ def test_the_oldest_of_too_many_lists_is_checked_again(key_for: Any) -> None:
 
 
 def test_its_files_count_in_any_checkout(project: Project) -> None:
-    value = "[pathlib.Path(__file__).with_name('a.txt')]"
-    source = program(value, "f = cache.cached(lambda: len(model))")
-    key = project.load(source, {"a.txt": "1"}).f.key_for()
-    app = project.load(source, {"a.txt": "1"})
+    program = """
+        from pathlib import Path
+        from caches import cache
+        from tiercluster import constant
+
+        files = constant([Path(__file__).with_name("a.txt")])
+
+        @cache.cached
+        def f():
+            return len(files)
+    """
+    key = project.load(program, {"a.txt": "1"}).f.key_for()
+    app = project.load(program, {"a.txt": "1"})
     assert app.f.key_for() == key
-    app.model[0].write_text("22")
+    app.files[0].write_text("22")
     assert app.f.key_for() != key
 
 
 def test_its_environment_variables_count(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
-    value = "__import__('pytest').param('${SHOP_RATE}')"  # any object of a library
-    app = project.load(program(value, "f = cache.cached(lambda: len(model))"))
+    program = """
+        import pytest
+        from caches import cache
+        from tiercluster import constant
+
+        options = constant(pytest.param("${SHOP_RATE}"))  # any object of a library
+
+        @cache.cached
+        def f():
+            return len(options)
+    """
+    app = project.load(program)
     key = app.f.key_for()
     monkeypatch.setenv("SHOP_RATE", "2")
     assert app.f.key_for() != key
@@ -174,11 +228,21 @@ def test_its_environment_variables_count(project: Project, monkeypatch: pytest.M
 def test_a_rotated_secret_in_it_hits_with_a_warning(
     project: Project, monkeypatch: pytest.MonkeyPatch, caplog: Log
 ) -> None:
-    source = program("[os.environ['SHOP_API_KEY']]", "f = cache.cached(lambda: len(model))")
+    program = """
+        import os
+        from caches import cache
+        from tiercluster import constant
+
+        model = constant([os.environ["SHOP_API_KEY"]])
+
+        @cache.cached
+        def f():
+            return len(model)
+    """
     for secret in ("sk-1a2B3c4D5e6F7g8H9i0JkL", "sk-9z8Y7x6W5v4U3t2S1r0QpO"):
         monkeypatch.setattr("tiercluster.memoize.hashing.secrets._firsts", {})  # a new process
         monkeypatch.setenv("SHOP_API_KEY", secret)
-        project.load(source).f()
+        project.load(program).f()
     assert "SHOP_API_KEY" in caplog.text
 
 

@@ -13,19 +13,25 @@ import pytest
 from tests.harness.projects import Project
 from tiercluster import Client
 
-from .programs import program
+PROGRAM = """
+    import contextvars, types
+    from caches import RUNS, cache
 
-TENANT = "import contextvars\ntenant = contextvars.ContextVar('tenant')"
+    tenant = contextvars.ContextVar("tenant")
+    STATE = types.SimpleNamespace(now=[tenant])
+
+    @cache.cached
+    def f():
+        RUNS.append(0)
+        return $read
+"""
 
 
-@pytest.mark.parametrize(
-    ("above", "read"),
-    [("", "tenant.get()"), ("STATE = types.SimpleNamespace(now=[tenant])", "STATE.now[0].get()")],
-)
+@pytest.mark.parametrize("read", ["tenant.get()", "STATE.now[0].get()"])
 def test_each_value_has_its_own_result(
-    project: Project, caplog: pytest.LogCaptureFixture, above: str, read: str
+    project: Project, caplog: pytest.LogCaptureFixture, read: str
 ) -> None:
-    app = project.load(program(f"{TENANT}\n{above}", f"return {read}"))
+    app = project.load(PROGRAM, read=read)
     names = ["acme", "bigco", "acme", "bigco"]
     assert [app.tenant.set(name) and app.f() for name in names] == names
     assert (len(app.RUNS), caplog.messages) == (2, [])
@@ -69,7 +75,7 @@ def test_concurrent_threads_and_tasks_get_their_own_results(cache: Client) -> No
 def test_an_unhashable_value_is_not_cached_and_repr_is_not_advised(
     project: Project, caplog: pytest.LogCaptureFixture
 ) -> None:
-    app = project.load(program(TENANT, "return tenant.get().total_changes"))
+    app = project.load(PROGRAM, read="tenant.get().total_changes")
     with closing(sqlite3.connect(":memory:")) as connection:
         app.tenant.set(connection)
         assert (app.f(), app.f(), len(app.RUNS)) == (0, 0, 2)

@@ -6,27 +6,45 @@ import pytest
 
 from tests.harness.projects import Project
 
-from .programs import program
+PROGRAM = """
+    import click, dataclasses, enum, numpy, pydantic
+    from pydantic import TypeAdapter
+    from caches import RUNS, cache
 
-DEFINITIONS = """
-import click, numpy, pydantic
-def help_of(tool): return click.command('name')(tool).help
-from pydantic import TypeAdapter
-def tool(): "TEXT of the tool"; return 1
-TOOLS = [tool]
-class Shop:
-    "TEXT of the shop"
-    def search(self): "TEXT of the method"; return 1
-class Size(enum.Enum):
-    "TEXT of the sizes"
-    SMALL = 1
-class Order(pydantic.BaseModel):
-    "TEXT of the order"
-class Basket(pydantic.BaseModel):
-    size: Size
-@dataclasses.dataclass
-class Item:
-    "TEXT of the item"
+    def tool():
+        "$text of the tool"
+        return 1
+
+    TOOLS = [tool]
+
+    class Shop:
+        "$text of the shop"
+
+        def search(self):
+            "$text of the method"
+            return 1
+
+    class Size(enum.Enum):
+        "$text of the sizes"
+        SMALL = 1
+
+    class Order(pydantic.BaseModel):
+        "$text of the order"
+
+    class Basket(pydantic.BaseModel):
+        size: Size
+
+    @dataclasses.dataclass
+    class Item:
+        "$text of the item"
+
+    def help_of(tool):
+        return click.command("name")(tool).help
+
+    @cache.cached
+    def f(x):
+        RUNS.append(x)
+        return str([$read])
 """
 
 
@@ -34,7 +52,7 @@ def load_both(project: Project, read: str, argument: str = "0") -> list[tuple[st
     """Return the result and the number of runs, before and after an edit of the docstrings."""
     outcomes = []
     for text in ("old", "new"):
-        app = project.load(program(DEFINITIONS.replace("TEXT", text), f"return str([{read}])"))
+        app = project.load(PROGRAM, text=text, read=read)
         outcomes.append((app.f(vars(app).get(argument)), len(app.RUNS)))
     return outcomes
 

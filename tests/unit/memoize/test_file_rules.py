@@ -69,14 +69,20 @@ def test_a_named_file_counts_in_a_directory_of_the_system(
 def test_the_data_of_the_users_package_counts(
     project: Project, monkeypatch: Patch, read: str, within: str
 ) -> None:
+    shop = """
+        import pkgutil, polars
+        from importlib import resources
+        from caches import cache
+
+        $library
+
+        @cache.cached(untracked=["exec", "shop.lib"])
+        def f():
+            return str($read)
+    """
     monkeypatch.setattr(origins, "_adopted", set())
-    source = "import pkgutil, polars\nfrom importlib import resources\nfrom caches import cache\n"
-    source += (
-        f"{WITH_LIBRARY}@cache.cached(untracked=['exec', 'shop.lib'])\ndef f(): return str({read})"
-    )
-    app = project.load(
-        "from shop import f", {"shop/__init__.py": source, "shop/a.csv": "a\n1"}, within
-    )
+    package = {"shop/__init__.py": shop, "shop/a.csv": "a\n1"}
+    app = project.load("from shop import f", package, within, library=WITH_LIBRARY, read=read)
     app.f()
     assert app.f.explain()
     (project.checkout / "shop/a.csv").write_text("a\n2")
@@ -94,12 +100,20 @@ def test_the_data_of_the_users_package_counts(
 def test_a_large_package_names_files_like_a_small_one(
     project: Project, monkeypatch: Patch, read: str
 ) -> None:
+    program = """
+        import big
+        from caches import cache
+
+        f = cache.cached(lambda: big.rows(1).item())
+    """
+    big = """
+        import os, polars
+        def rows(n): return $read
+        # $padding
+    """
     monkeypatch.setattr(packages, "MAX_WORK", 0)
-    source = f"import os, polars\ndef rows(n): return {read}\n# {'x' * packages.MIN_LARGE_BYTES}"
-    app = project.load(
-        "import big\nfrom caches import cache\nf = cache.cached(lambda: big.rows(1).item())",
-        {"big/__init__.py": source, "big/a.csv": "a\n1"},
-    )
+    package = {"big/__init__.py": big, "big/a.csv": "a\n1"}
+    app = project.load(program, package, read=read, padding="x" * packages.MIN_LARGE_BYTES)
     assert (app.f(), bool(app.f.explain())) == (1, True)
     write(2)
     (project.checkout / "big/a.csv").write_text("a\n2")
@@ -120,7 +134,12 @@ def test_a_large_package_names_files_like_a_small_one(
 def test_a_file_that_a_library_or_native_code_has_not_found_counts(
     project: Project, read: str, name: str
 ) -> None:
-    body = f"try: return {read}\n except: return 0"
+    body = f"""
+        try:
+            return {read}
+        except:
+            return 0
+    """
     app = defined(project, body, above=WITH_LIBRARY)
     assert not app.f("given.csv")
     assert app.f.explain("given.csv")
@@ -129,7 +148,13 @@ def test_a_file_that_a_library_or_native_code_has_not_found_counts(
 
 
 def test_the_output_of_a_later_step_is_no_absent_input(project: Project) -> None:
-    app = defined(project, "try: return polars.read_csv(n['rows']).item()\n except OSError: pass")
+    body = """
+        try:
+            return polars.read_csv(n["rows"]).item()
+        except OSError:
+            pass
+    """
+    app = defined(project, body)
     settings = {"rows": "data/a1.csv", "report": "report.csv"}
     app.f(settings)
     Path("report.csv").touch()
@@ -141,7 +166,15 @@ def test_the_output_of_a_later_step_is_no_absent_input(project: Project) -> None
     [
         "return (DATA / 'full').is_dir()",
         "return list((DATA / 'full').glob('*'))",
-        "try: return polars.read_parquet(DATA / 'full').item()\n except OSError: pass",
+        pytest.param(
+            """
+            try:
+                return polars.read_parquet(DATA / "full").item()
+            except OSError:
+                pass
+            """,
+            id="a native reader",
+        ),
         "return json.dump and n.exists()",
     ],
 )
@@ -173,7 +206,12 @@ def test_a_file_that_is_only_tested_for_must_still_exist(
 # --- whatever the library or the suffix -----------------------------------------------------------
 
 # This stands for native code, which needs a library, and can use a path only as text.
-UNSEEN = "import ctypes\ndef unseen(*names, **options): ctypes.c_char_p, list(map(str, names))\n"
+UNSEEN = """
+    import ctypes
+
+    def unseen(*names, **options):
+        ctypes.c_char_p, list(map(str, names))
+"""
 
 
 def create(*names: str, text: str = "1") -> None:
@@ -192,8 +230,8 @@ def create(*names: str, text: str = "1") -> None:
         "unseen('models/*/*.xyz')",
         "unseen(glob.glob('models/best/*.xyz'))",
         "unseen(list(Path('sledom'[::-1]).iterdir()))",
-        "at = Path('models/best')\n (at / 'config.json').read_text(), unseen(at)",
-        "at = Path('models/best')\n (at / 'score.xyz').write_text('1'), unseen(at)",
+        "at = Path('models/best'); (at / 'config.json').read_text(), unseen(at)",
+        "at = Path('models/best'); (at / 'score.xyz').write_text('1'), unseen(at)",
         "unseen(Path('models/best') / f'{chr(119)}.xyz'), (DATA / f'{id(n)}.xyz').write_text('')",
         "unseen(Path('models') / f'{chr(0)}.xyz')",
         "lib.has('zyx.w/tseb/sledom'[::-1])",
@@ -201,7 +239,7 @@ def create(*names: str, text: str = "1") -> None:
 )
 def test_a_named_or_listed_file_counts_whoever_reads_it(project: Project, body: str) -> None:
     create("models/best/config.json", "models/best/w.xyz")
-    app = defined(project, body, above=UNSEEN + WITH_LIBRARY)
+    app = defined(project, body, above=[UNSEEN, WITH_LIBRARY])
     app.f("best")
     assert app.f.explain("best")
     create("models/best/w.xyz", text="2")
@@ -214,7 +252,8 @@ def test_the_others_of_a_kind_do_not_count_once_one_is_picked(
     project: Project, spelling: type, use: str
 ) -> None:
     create("many/1.xyz", "many/2.xyz", "many/index")
-    pick = defined(project, "pass", above=f"{UNSEEN}g = cache.cached(lambda at, name: {use})").g
+    function = f"pick = cache.cached(lambda at, name: {use})"
+    pick = defined(project, "pass", above=[UNSEEN, function]).pick
     pick(spelling("many"), "1.xyz")
     create("many/2.xyz", "many/3.xyz", text="2")
     assert pick.explain(spelling("many"), "1.xyz")
@@ -286,7 +325,9 @@ class Model:
 )
 def test_a_name_counts_however_it_is_built_or_held(project: Project, body: str, given: str) -> None:
     create("photos/a.jpg", "masks/a_1.jpg", "masks/a_1.xyz", "masks/b.xyz")
-    app = defined(project, body, "untracked=['program:echo']", f"{UNSEEN}{SETTINGS}GIVEN = {given}")
+    app = defined(
+        project, body, "untracked=['program:echo']", [UNSEEN, SETTINGS, f"GIVEN = {given}"]
+    )
     app.f(app.GIVEN)
     assert app.f.explain(app.GIVEN)
     create("masks/a_1.xyz", text="2")
@@ -310,7 +351,7 @@ def test_the_output_of_a_later_step_beside_an_input_does_not_count(
     project: Project, body: str, given: str
 ) -> None:
     create("data/later.json")
-    app = defined(project, body, above=f"{UNSEEN}{SETTINGS}GIVEN = {given}")
+    app = defined(project, body, above=[UNSEEN, SETTINGS, f"GIVEN = {given}"])
     app.f(app.GIVEN)
     create("data/later.json", text="2")
     assert app.f.explain(app.GIVEN)
@@ -372,7 +413,7 @@ def test_the_names_in_a_data_loader_are_found() -> None:
 
 def test_a_sweep_can_name_its_outputs_after_a_float(project: Project) -> None:
     body = "time.sleep(0.02), polars.DataFrame().write_csv(f'{DATA}/{n}' + '.csv')"
-    app = defined(project, body, above="import time")
+    app = defined(project, body)
     app.f(0.1), app.f(0.2)
     assert app.f.explain(0.1)
 
@@ -380,8 +421,12 @@ def test_a_sweep_can_name_its_outputs_after_a_float(project: Project) -> None:
 def test_a_folder_that_a_memo_has_loaded_counts_for_later_calls(
     project: Project, caplog: pytest.LogCaptureFixture
 ) -> None:
-    memo = "@functools.cache\ndef load(at): return Path(at, 'a1.txt').read_text(), unseen(at)"
-    app = defined(project, "return load('data')", above=UNSEEN + memo)
+    memo = """
+        @functools.cache
+        def load(folder):
+            return Path(folder, "a1.txt").read_text(), unseen(folder)
+    """
+    app = defined(project, "return load('data')", above=[UNSEEN, memo])
     app.f(1), app.f(2)
     create("data/a1.csv")
     assert (bool(app.f.explain(1)), bool(app.f.explain(2)), caplog.messages) == (False, False, [])
@@ -473,7 +518,7 @@ WRITES = pytest.mark.parametrize(
 def test_an_output_that_a_value_names_is_written_again(
     project: Project, spelling: type, save: str, target: str
 ) -> None:
-    above = f"import time\n{save}\nOUT = {spelling.__name__}('out.csv')"
+    above = [save, f"OUT = {spelling.__name__}('out.csv')"]
     app = defined(project, f"save({target}, 'a')", above=above)
     given = spelling("out.csv") if target == "n" else 1
     out = Path("out.csv")
@@ -486,7 +531,7 @@ def test_an_output_that_a_value_names_is_written_again(
 
 @WRITES
 def test_an_output_that_only_the_code_names_must_be_unchanged(project: Project, save: str) -> None:
-    app = defined(project, "save('last.csv', str(n))", above=f"import time\n{save}")
+    app = defined(project, "save('last.csv', str(n))", above=save)
     for n in (1, 1, 2, 1):
         app.f(n)
         assert Path("last.csv").read_text().strip() == str(n)
@@ -501,15 +546,26 @@ def test_an_output_that_only_the_code_names_must_be_unchanged(project: Project, 
 def test_many_calls_can_write_into_one_directory(
     project: Project, caplog: pytest.LogCaptureFixture, spelling: type, save: str, folder: str
 ) -> None:
-    source = f"import time\n{save}\n@cache.cached\ndef g(out, n):\n RUNS.append(n)\n"
-    source += " polars.scan_csv, os.makedirs(out, exist_ok=True)\n"
-    source += " save(os.path.join(out, f'{n}.csv'), 'a')"
-    app = defined(project, "pass", above=source)
+    program = """
+        import os, time, polars
+        from pathlib import Path
+        from caches import RUNS, cache
+
+        $save
+
+        @cache.cached
+        def f(out, n):
+            RUNS.append(n)
+            polars.scan_csv  # so that native code may read files
+            os.makedirs(out, exist_ok=True)
+            save(os.path.join(out, f"{n}.csv"), "a")
+    """
+    app = project.load(program, save=save)
     for n in (1, 2, 3, 1, 2, 3):
-        app.g(spelling(folder), n)
+        app.f(spelling(folder), n)
     Path(folder, "2.csv").write_text("b")
     for n in (1, 2, 3):
-        app.g(spelling(folder), n)
+        app.f(spelling(folder), n)
     assert (app.RUNS, caplog.messages) == ([1, 2, 3, 2], [])
 
 
@@ -530,8 +586,13 @@ def test_a_directory_whose_use_is_not_seen_counts_as_a_whole(
 def test_the_other_files_count_in_a_directory_that_is_written_to(
     project: Project, call: str
 ) -> None:
-    inner = "@cache.cached\ndef g(at): unseen(at), (at / 'summary.csv').write_text('1')"
-    app = defined(project, call, above=UNSEEN + inner)
+    inner = """
+        @cache.cached
+        def g(folder):
+            unseen(folder)
+            (folder / "summary.csv").write_text("1")
+    """
+    app = defined(project, call, above=[UNSEEN, inner])
     given = Path("data") if call == "g(n)" else 1
     app.f(given)
     assert app.f.explain(given)
@@ -562,7 +623,13 @@ def test_an_output_with_a_derived_name_is_written_again(
 
 
 def test_the_output_of_an_inner_hit_may_be_overwritten(project: Project) -> None:
-    inner = "OUT = 'last.txt'\n@cache.cached\ndef g(n): Path(OUT).write_text(str(n))"
+    inner = """
+        OUT = "last.txt"
+
+        @cache.cached
+        def g(n):
+            Path(OUT).write_text(str(n))
+    """
     app = defined(project, "g(0), g(1)", above=inner)
     app.g(0), app.f()
     assert app.f.explain()
@@ -606,10 +673,21 @@ def test_a_file_is_an_input_however_far_above_a_path(project: Project) -> None:
 def test_nobody_gets_the_paths_or_rows_of_a_colleague(
     project: Project, tmp_path: Path, read: str
 ) -> None:
-    source = f"import polars\nfrom pathlib import Path\nfrom caches import cache\n{WITH_LIBRARY}"
-    source += f"ROOT = Path(__file__).parent\n@cache.cached\ndef f(): return {read}"
+    program = """
+        import polars
+        from pathlib import Path
+        from caches import cache
+
+        $library
+        ROOT = Path(__file__).parent
+
+        @cache.cached
+        def f():
+            return $read
+    """
     for name in ("ada", "bob"):
-        app = project.load(source, {"../sets/a.csv": "1", f"../only_{name}/a.csv": "1"}, "shop")
+        tables = {"../sets/a.csv": "1", f"../only_{name}/a.csv": "1"}
+        app = project.load(program, tables, "shop", library=WITH_LIBRARY, read=read)
         (tmp_path / name).mkdir()
         (project.checkout.parent / "own").symlink_to(tmp_path / name)
         (tmp_path / name / "a.csv").write_text(name)

@@ -15,7 +15,6 @@ from typing import Any
 import polars
 import pytest
 
-from tests.harness.program_parts import HEAD
 from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
@@ -162,12 +161,21 @@ def test_a_log_that_it_appends_to_does_not_count(cache: Client, file: Path, capl
 def test_a_file_in_a_global_counts_wherever_the_checkout_is(
     project: Project, caplog: Log, path: str, use: str
 ) -> None:
-    source = (
-        f"import os\nfrom pathlib import Path\nfrom caches import cache\nDATA = {path}\n"
-        f"@cache.cached\ndef f(): return Path({use}).read_text(), os.urandom(8)"
+    program = """
+        import os
+        from pathlib import Path
+        from caches import cache
+
+        DATA = $path
+
+        @cache.cached
+        def f():
+            return Path($use).read_text(), os.urandom(8)
+    """
+    first, same, other = (
+        project.load(program, {"data/a.txt": text}, path=path, use=use).f() for text in "112"
     )
-    one, same, other = (project.load(source, {"data/a.txt": text}).f() for text in "112")
-    assert (one, other[0], caplog.messages) == (same, "2", [])
+    assert (first, other[0], caplog.messages) == (same, "2", [])
 
 
 def test_depends_on_counts_for_a_function_and_its_callers(
@@ -198,12 +206,17 @@ def test_a_function_in_depends_on_gets_the_arguments_that_it_names(
 
 
 def test_code_in_depends_on_counts_even_if_it_is_found_by_a_computed_name(project: Project) -> None:
-    source = (
-        "from caches import cache\ndef step(row): return {}\n"
-        "@cache.cached(depends_on=[step], untracked=['globals'])\n"
-        "def f(name): return globals()[name](0)"
-    )
-    assert [project.load(source.format(n)).f("step") for n in (1, 2)] == [1, 2]
+    program = """
+        from caches import cache
+
+        def step(row):
+            return $n
+
+        @cache.cached(depends_on=[step], untracked=["globals"])
+        def f(name):
+            return globals()[name](0)
+    """
+    assert [project.load(program, n=n).f("step") for n in (1, 2)] == [1, 2]
 
 
 def test_a_url_counts_by_its_etag_and_without_one_nothing_is_cached(
@@ -262,11 +275,21 @@ def test_a_file_counts_with_its_side_files(
 def test_a_class_that_only_a_pickle_names_is_reported(
     project: Project, caplog: Log, options: str
 ) -> None:
-    project.load(
-        f"{HEAD}import pickle\nclass Model: n = 1\nSAVED = pickle.dumps([Model(), range(1)])\n"
-        f"@cache.cached({options})\ndef f(): return pickle.loads(SAVED)[0].n"
-    ).f()
-    assert ["finds app.Model" in one for one in caplog.messages] == [True] * (not options)
+    program = """
+        import pickle
+        from caches import cache
+
+        class Model:
+            n = 1
+
+        SAVED = pickle.dumps([Model(), range(1)])
+
+        @cache.cached($options)
+        def f():
+            return pickle.loads(SAVED)[0].n
+    """
+    project.load(program, options=options).f()
+    assert ["finds app.Model" in warning for warning in caplog.messages] == [True] * (not options)
 
 
 def test_a_library_in_depends_on_counts_by_its_version(cache: Client, monkeypatch: Patch) -> None:

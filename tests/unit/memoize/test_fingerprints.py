@@ -21,6 +21,7 @@ from importlib.machinery import SourceFileLoader
 from importlib.resources import files
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 from pathlib import PurePosixPath, PureWindowsPath
+from textwrap import dedent
 from types import SimpleNamespace
 from typing import Annotated, Any, Generic, Literal, NewType, TypeVar
 from zoneinfo import ZoneInfo
@@ -41,7 +42,7 @@ from tiercluster.values.serialization import ValueCodec
 
 def defined(source: str, **names: Any) -> Any:
     known = {"__name__": "__main__", **names}
-    exec(source, known)  # noqa: S102
+    exec(dedent(source), known)  # noqa: S102
     return known["f"]
 
 
@@ -172,15 +173,31 @@ MAKERS: dict[str, Callable[[int], Any]] = {
     "default": lambda n: defined("def f(x=n): return x", n=n),
     "script's path": lambda n: defined("def f(): return 1", __file__=f"/{n}/run.py"),
     "script's constant": lambda n: defined("def f(): return [N for _ in 'x']", N=n),
-    "script's function": lambda n: defined(f"def g(): return f(), {n}\ndef f(): return g()"),
+    "script's function": lambda n: defined(f"""
+        def g(): return f(), {n}
+        def f(): return g()
+        """),
     "script's function with a lock": lambda n: defined(
-        f"def g(lock=lock): return {n}\ndef f(): return g()", lock=threading.Lock()
+        f"""
+        def g(lock=lock): return {n}
+        def f(): return g()
+        """,
+        lock=threading.Lock(),
     ),
     "script's decorated function": lambda n: defined(
-        f"@locked\ndef g(): return {n}\ndef f(): return g()", locked=locked
+        f"""
+        @locked
+        def g(): return {n}
+        def f(): return g()
+        """,
+        locked=locked,
     ),
     "default beside a lock": lambda n: defined(
-        f"def g(rate={n}, *, lock=lock): return rate\ndef f(): return g()", lock=threading.Lock()
+        f"""
+        def g(rate={n}, *, lock=lock): return rate
+        def f(): return g()
+        """,
+        lock=threading.Lock(),
     ),
     "closure beside a lock": lambda n: defined("def f(): return g()", g=throttled(n)),
     "partial with a lock": lambda n: defined(
@@ -319,10 +336,16 @@ def test_dates_and_decimals_are_not_inspected_as_objects(monkeypatch: pytest.Mon
 
 
 def test_lines_counters_and_locks_do_not_count() -> None:
-    source = "def f():\n global n\n n += 1\n with lock: return rows"
-    one = defined(source, n=1, rows=[1], lock=threading.Lock())
-    other = defined("\n\n" + source, n=2, rows=[1], lock=threading.Lock())
-    assert fingerprint(one) == fingerprint(other)
+    source = """
+        def f():
+            global n
+            n += 1
+            with lock:
+                return rows
+    """
+    first = defined(source, n=1, rows=[1], lock=threading.Lock())
+    moved = defined("\n\n" + source, n=2, rows=[1], lock=threading.Lock())
+    assert fingerprint(first) == fingerprint(moved)
 
 
 def test_a_script_is_the_same_in_a_worker_and_after_its_last_line() -> None:

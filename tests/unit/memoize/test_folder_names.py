@@ -6,27 +6,35 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 
-from .programs import program
+PROGRAM = """
+    import os, re, types
+    from pathlib import Path
+    from caches import RUNS, cache
 
-PATHS = """
-from pathlib import Path
-HERE = Path(__file__).resolve().parent
-ROOT = os.path.dirname(__file__)
-DATA = HERE / "data"
-FILE = os.path.join(ROOT, "data", "cats", "a.txt")
-FOLDERS = {"top": HERE}
-CONFIG = types.SimpleNamespace(root=HERE, name="study")
-def label(prefix, folder): return prefix + folder.name
-def top(): return Path(__file__).parent
+    HERE = Path(__file__).resolve().parent
+    ROOT = os.path.dirname(__file__)
+    DATA = HERE / "data"
+    FILE = os.path.join(ROOT, "data", "cats", "a.txt")
+    FOLDERS = {"top": HERE}
+    CONFIG = types.SimpleNamespace(root=HERE, name="study")
+
+    def label(prefix, folder): return prefix + folder.name
+    def top(): return Path(__file__).parent
+
+    @cache.cached
+    def f(x=0):
+        RUNS.append(x)
+        $body
 """
 
 
 def run_in_two_copies(project: Project, body: str) -> list[tuple[object, int]]:
+    """Return the result and the number of runs in the folders ``checkout1`` and ``checkout2``."""
     outcomes = []
     for _ in range(2):
-        app = project.load(program(PATHS, body), {"data/cats/a.txt": "a b"})
+        app = project.load(PROGRAM, {"data/cats/a.txt": "a b"}, body=body)
         outcomes.append((app.f(app.HERE), len(app.RUNS)))
     return outcomes
 
@@ -54,8 +62,13 @@ def run_in_two_copies(project: Project, body: str) -> list[tuple[object, int]]:
     ],
 )
 def test_a_copy_computes_its_own_result_from_its_name(project: Project, name: str) -> None:
-    helper = "def name_of():\n  folder = DATA.parent\n  return folder.name\n "
-    outcomes = run_in_two_copies(project, f"{helper}return int(({name})[-1])")
+    body = """
+        def name_of():
+            folder = DATA.parent
+            return folder.name
+        return int(($name)[-1])
+    """
+    outcomes = run_in_two_copies(project, fill(body, name=name))
     assert outcomes == [(1, 1), (2, 1)]
 
 
@@ -78,7 +91,7 @@ def test_copies_share_a_result_from_the_names_inside_them(project: Project, read
 def test_the_name_of_the_working_directory_counts(
     project: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    app = project.load(program(PATHS, f"return {name}"))
+    app = project.load(PROGRAM, body=f"return {name}")
     for folder in ("first", "second"):
         (tmp_path / folder).mkdir()
         monkeypatch.chdir(tmp_path / folder)

@@ -16,7 +16,7 @@ import polars
 import pytest
 
 from tests.harness.process import python_output
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 from tiercluster import Client
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.hashing import fingerprints
@@ -24,8 +24,6 @@ from tiercluster.memoize.hashing.columns import BATCH_ROWS, MIN_ROWS
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.reach import descriptions
 from tiercluster.memoize.reach.reach import fingerprint
-
-from .programs import program
 
 Log = pytest.LogCaptureFixture
 KIT = """
@@ -79,32 +77,77 @@ def key(*args: Any) -> Any:
     return FunctionKeys(lambda *given: given, None, (), None).key(args, {})
 
 
-def given(project: Project, value: str, above: str = "", body: str = "return 0") -> Any:
-    return project.load(program(f"import kit\n{above}\ngiven = {value}", body), LIBRARY)
+def given(project: Project, value: str, definitions: str = "", body: str = "return 0") -> Any:
+    """Load a program with the global ``given`` and a cached function ``f``."""
+    program = """
+        import kit, threading
+        from caches import RUNS, cache
+
+        $definitions
+        given = $value
+
+        @cache.cached
+        def f(x=0):
+            RUNS.append(x)
+            $body
+    """
+    return project.load(program, LIBRARY, definitions=definitions, value=value, body=body)
 
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("name", ["x", "given"])
 @pytest.mark.parametrize(
-    ("above", "value"),
+    ("definitions", "value"),
     [
-        ("class C:\n def __init__(self, n): self._n, self._lock = n, threading.Lock()", "C(%d)"),
-        ("class C:\n def __init__(self, n): self.n = n\n def __getstate__(self): ...", "C(%d)"),
-        ("def made(n):\n class C: size = n\n return C()", "made(%d)"),
-        ("", "kit.Plain(%d)"),
-        ("", "kit.Packed(%d)"),
-        ("def noted(n):\n one = kit.Packed(0)\n one.unit = n\n return one", "noted(%d)"),
-        ("", "kit.Partly(lambda: %d)"),
-        ("", "kit.Opaque(lambda: %d)"),
-        ("", "kit.Retrying(lambda: %d, 0)"),
-        ("", "kit.Retrying(lambda: 0, %d)"),
+        pytest.param(
+            """
+            class C:
+                def __init__(self, n): self._n, self._lock = n, threading.Lock()
+            """,
+            "C($n)",
+            id="beside a lock",
+        ),
+        pytest.param(
+            """
+            class C:
+                def __init__(self, n): self.n = n
+                def __getstate__(self): ...
+            """,
+            "C($n)",
+            id="not in its pickle",
+        ),
+        pytest.param(
+            """
+            def made(n):
+                class C: size = n
+                return C()
+            """,
+            "made($n)",
+            id="in a local class",
+        ),
+        ("", "kit.Plain($n)"),
+        ("", "kit.Packed($n)"),
+        pytest.param(
+            """
+            def with_unit(n):
+                packed = kit.Packed(0)
+                packed.unit = n
+                return packed
+            """,
+            "with_unit($n)",
+            id="added to a library's object",
+        ),
+        ("", "kit.Partly(lambda: $n)"),
+        ("", "kit.Opaque(lambda: $n)"),
+        ("", "kit.Retrying(lambda: $n, 0)"),
+        ("", "kit.Retrying(lambda: 0, $n)"),
     ],
 )
 def test_an_object_counts_by_its_state(
-    project: Project, caplog: Log, above: str, value: str, name: str
+    project: Project, caplog: Log, definitions: str, value: str, name: str
 ) -> None:
     for n, runs in ((1, 1), (2, 1), (1, 0)):
-        app = given(project, value % n, above, f"return bool({name})")
+        app = given(project, fill(value, n=n), definitions, f"return bool({name})")
         app.f(app.given if name == "x" else 0)
         assert (len(app.RUNS), caplog.messages) == (runs, [])
 
@@ -119,20 +162,36 @@ def test_what_a_decorator_notes_while_it_runs_does_not_count(project: Project, v
 
 
 @pytest.mark.parametrize(
-    ("above", "value"),
+    ("definitions", "value"),
     [
         ("", "object()"),
-        ("class Missing:\n def __repr__(self): return 'missing'", "Missing()"),
+        pytest.param(
+            """
+            class Missing:
+                def __repr__(self): return "missing"
+            """,
+            "Missing()",
+            id="a sentinel with a repr",
+        ),
         ("", "kit.NAMED"),
         ("", "kit.Session(1)"),
         ("", "kit.request(1)"),
-        ("class C:\n def __getstate__(self): ...\nc = C()\nc._rows = iter([])", "c"),
+        pytest.param(
+            """
+            class Reader:
+                def __getstate__(self): ...
+            reader = Reader()
+            reader._rows = iter([])
+            """,
+            "reader",
+            id="an iterator that is not in its pickle",
+        ),
     ],
 )
 def test_a_name_an_identity_or_a_handle_has_no_key(
-    project: Project, above: str, value: str
+    project: Project, definitions: str, value: str
 ) -> None:
-    app = given(project, value, above)
+    app = given(project, value, definitions)
     with pytest.raises(SerializationError, match="argument 'x' cannot be hashed"):
         app.f.key_for(app.given)
 
@@ -220,9 +279,13 @@ def test_a_graph_that_is_too_large_has_no_key(
 def test_the_files_that_a_library_s_object_names_count(
     project: Project, tmp_path_factory: pytest.TempPathFactory, value: str, name: str
 ) -> None:
-    (file := tmp_path_factory.mktemp("data") / "a.csv").write_text("a\n1")
-    above = f"import pathlib, polars\nDATA = {str(file.parent)!r}"
-    app = given(project, value, above, f"return {name} is None")
+    file = tmp_path_factory.mktemp("data") / "a.csv"
+    file.write_text("a\n1")
+    definitions = f"""
+        import pathlib, polars
+        DATA = {str(file.parent)!r}
+    """
+    app = given(project, value, definitions, f"return {name} is None")
     argument = app.given if name == "x" else 0
     before = app.f.key_for(argument)
     file.write_text("a\n22")
@@ -316,8 +379,11 @@ def test_a_large_callable_that_is_partly_unseen_counts_by_its_class(
     project: Project, monkeypatch: pytest.MonkeyPatch, size: int, is_seen: bool
 ) -> None:
     monkeypatch.setattr(descriptions, "MAX_PARTLY_SEEN", 5)
-    above = "precision = kit.Precision(1)\nprecision.rows = iter([])"
-    app = given(project, "kit.rounding(precision)(lambda: 1)", above, body="return given()")
+    definitions = """
+        precision = kit.Precision(1)
+        precision.rows = iter([])
+    """
+    app = given(project, "kit.rounding(precision)(lambda: 1)", definitions, body="return given()")
     app.precision.units = [app.kit.Plain(n) for n in range(size)]
     before = app.f.key_for()
     app.precision.digits = 2

@@ -11,14 +11,22 @@ from typing import Any
 import numpy
 import pytest
 
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 from tiercluster import Client
 from tiercluster.memoize.inputs.generators import OPAQUE_GENERATORS
 
-from .programs import program
-
 MODULES: dict[str, Any] = {"random": random, "numpy.random": numpy.random}
-IMPORTS = "import random, time, numpy"
+
+
+DRAWS = """
+    import random, numpy
+    from caches import RUNS, cache
+
+    @cache.cached
+    def f(x=0):
+        RUNS.append(x)
+        return $module.random()
+"""
 
 
 def make_unseeded() -> None:
@@ -40,7 +48,7 @@ def test_a_script_gets_the_numbers_that_it_would_without_the_cache(
     project: Project, name: str, seed: int
 ) -> None:
     module = MODULES[name]
-    app = project.load(program(IMPORTS, f"return {name}.random()"))
+    app = project.load(DRAWS, module=name)
     steps = random.Random(seed).choices(["call", "draw", "seed"], k=8)
 
     def script(function: Any) -> list[float]:
@@ -60,14 +68,14 @@ def test_a_script_gets_the_numbers_that_it_would_without_the_cache(
 
 @pytest.mark.parametrize("name", MODULES)
 def test_each_seed_has_its_own_result(project: Project, name: str) -> None:
-    app = project.load(program(IMPORTS, f"return {name}.random()"))
+    app = project.load(DRAWS, module=name)
     results = [MODULES[name].seed(seed) or app.f() for seed in (1, 2, 3, 1)]
     assert (len(set(results)), results[0], len(app.RUNS)) == (3, results[3], 3)
 
 
 @pytest.mark.parametrize("name", MODULES)
 def test_an_unseeded_draw_stays_cached(project: Project, name: str) -> None:
-    app = project.load(program(IMPORTS, f"return {name}.random()"))
+    app = project.load(DRAWS, module=name)
     first = app.f()
     make_unseeded()
     assert app.f() == first
@@ -75,25 +83,51 @@ def test_an_unseeded_draw_stays_cached(project: Project, name: str) -> None:
 
 @pytest.mark.parametrize("name", MODULES)
 def test_a_function_that_seeds_first_hits_in_any_state(project: Project, name: str) -> None:
-    source = program(IMPORTS, f"return {name}.random()")
-    app = project.load(source.replace(" RUNS.append", f" {name}.seed(x)\n RUNS.append"))
-    outcomes = {(MODULES[name].seed(n), app.f(), MODULES[name].random()) for n in range(3)}
+    program = """
+        import random, numpy
+        from caches import RUNS, cache
+
+        @cache.cached
+        def f(seed):
+            $module.seed(seed)
+            RUNS.append(seed)
+            return $module.random()
+    """
+    app = project.load(program, module=name)
+    outcomes = {(MODULES[name].seed(n), app.f(0), MODULES[name].random()) for n in range(3)}
     assert (len(outcomes), len(app.RUNS)) == (1, 1)
 
 
 def test_jitter_in_a_retry_costs_no_result(project: Project) -> None:
-    app = project.load(program(IMPORTS, "time.sleep(random.random() / 1000)\n return x"))
+    program = """
+        import random, time
+        from caches import RUNS, cache
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            time.sleep(random.random() / 1000)
+            return x
+    """
+    app = project.load(program)
     for seed in range(3):
         random.seed(seed)
-        app.f()
+        app.f(0)
     assert app.RUNS == [0]
 
 
 def test_a_batch_that_draws_from_a_seeded_generator_is_not_stored(
     project: Project, caplog: pytest.LogCaptureFixture
 ) -> None:
-    source = "import random\nfrom caches import cache\n"
-    app = project.load(f"{source}f = cache.batched(lambda xs: [random.random() for x in xs])")
+    program = """
+        import random
+        from caches import cache
+
+        @cache.batched
+        def f(items):
+            return [random.random() for item in items]
+    """
+    app = project.load(program)
     random.seed(1)
     app.f([1, 2])
     assert app.f.explain([1, 2]).reason == "not stored"
@@ -107,18 +141,35 @@ def test_a_batch_that_draws_from_a_seeded_generator_is_not_stored(
         "sleep = random.random(); return sleep",
         "y = pick(); time.sleep(0.001 if y else 0); return y",
         "random.seed(random.random()); return random.random()",
-        "y = pandas.Series(range(999)).sample().item(); time.sleep(numpy.random.rand() / 999)\n"
-        " return y",
+        pytest.param(
+            """
+            y = pandas.Series(range(999)).sample().item()
+            time.sleep(numpy.random.rand() / 999)
+            return y
+            """,
+            id="a library's draw beside jitter",
+        ),
     ],
 )
 def test_a_real_draw_is_not_taken_for_jitter_or_a_seed(project: Project, body: str) -> None:
-    app = project.load(program(f"{IMPORTS}, pandas\ndef pick(): return random.random()", body))
+    program = """
+        import random, time, numpy, pandas
+        from caches import cache
+
+        def pick():
+            return random.random()
+
+        @cache.cached
+        def f():
+            $body
+    """
+    app = project.load(program, body=body)
     results = {(random.seed(seed), numpy.random.seed(seed), app.f()) for seed in (1, 2)}
     assert len(results) == 2
 
 
 def test_a_loop_over_many_seeds_hits_for_each(project: Project) -> None:
-    app = project.load(program(IMPORTS, "return random.random()"))
+    app = project.load(DRAWS, module="random")
     for _ in range(2):
         assert len({random.seed(seed) or app.f() for seed in range(10)}) == len(app.RUNS) == 10
     random.seed(9)
@@ -132,27 +183,55 @@ def test_a_loop_over_many_seeds_hits_for_each(project: Project) -> None:
 def test_a_draw_counts_even_if_the_state_is_put_back(
     project: Project, name: str, get: str, put: str
 ) -> None:
-    body = f"""state = {name}.{get}()
- number = {name}.random()
- {name}.{put}(state)
- return number"""
-    app = project.load(program(IMPORTS, body))
+    program = """
+        import random, numpy
+        from caches import RUNS, cache
+
+        @cache.cached
+        def f():
+            RUNS.append(0)
+            state = $module.$get()
+            number = $module.random()
+            $module.$put(state)
+            return number
+    """
+    app = project.load(program, module=name, get=get, put=put)
     results = [MODULES[name].seed(seed) or app.f() for seed in (1, 2, 1)]
     assert (len(set(results)), len(app.RUNS)) == (2, 2)
+
+
+LIBRARIES = {
+    "lottery": """
+        from random import random
+        def run(): return random()
+    """,
+    "patient": """
+        import random
+        def run(): backoff = random.random()
+    """,
+}
 
 
 @pytest.mark.parametrize(("library", "runs"), [("lottery", 2), ("patient", 1)])
 def test_a_librarys_draw_is_jitter_only_if_that_library_retries(
     monkeypatch: pytest.MonkeyPatch, project: Project, tmp_path: Path, library: str, runs: int
 ) -> None:
+    program = """
+        import random, time, $library
+        from caches import RUNS, cache
+
+        @cache.cached
+        def f():
+            RUNS.append(0)
+            time.sleep(random.random() / 1000)
+            return $library.run()
+    """
     installed = tmp_path / "site-packages"
     installed.mkdir()
-    (installed / "lottery.py").write_text("from random import random\ndef run(): return random()")
-    (installed / "patient.py").write_text("import random\ndef run(): backoff = random.random()")
+    (installed / f"{library}.py").write_text(fill(LIBRARIES[library]))
     monkeypatch.syspath_prepend(installed)
 
-    body = f"time.sleep(random.random() / 1000)\n return {library}.run()"
-    app = project.load(program(f"{IMPORTS}, {library}", body))
+    app = project.load(program, library=library)
     for seed in (1, 2):
         random.seed(seed)
         app.f()
@@ -163,12 +242,21 @@ def test_a_librarys_draw_is_jitter_only_if_that_library_retries(
 def test_a_sample_of_polars_is_cached_only_until_the_program_seeds_polars(
     project: Project, caplog: pytest.LogCaptureFixture
 ) -> None:
-    source = program("import polars", "return polars.Series(range(10**5)).sample(1).item()")
-    app = project.load(source)
+    program = """
+        import polars
+        from caches import cache
+
+        @cache.cached
+        def f():
+            return polars.Series(range(10**5)).sample(1).item()
+
+        $seed
+    """
+    app = project.load(program, seed="")
     assert app.f() == app.f()
 
     seeder = OPAQUE_GENERATORS["polars"].seeder  # this file must not mention it
-    app = project.load(f"{source}\ndef seed(n): polars.{seeder}(n)")
+    app = project.load(program, seed=f"def seed(n): polars.{seeder}(n)")
     results = [app.seed(seed) or app.f() for seed in (1, 2, 1)]
     assert results[0] == results[2] != results[1]
     assert "seed:polars" in caplog.text

@@ -19,17 +19,21 @@ from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 
-from .programs import program
+PROGRAM = """
+    import datetime, decimal, time, numpy as np, pandas as pd, polars as pl
+    from matplotlib.lines import Line2D
+    from sklearn.preprocessing import StandardScaler
+    from caches import RUNS, cache
 
-LIBRARIES = (
-    "import datetime, decimal, time, numpy as np, pandas as pd, polars as pl\n"
-    "from matplotlib.lines import Line2D\n"
-    "from sklearn.preprocessing import StandardScaler"
-)
+    @cache.cached($options)
+    def f(x=0):
+        RUNS.append(x)
+        $body
+"""
 
 
-def key_of(project: Project, body: str, options: str = "") -> Any:
-    return project.load(program(LIBRARIES, body, options)).f.key_for
+def load(project: Project, body: str, options: str = "") -> Any:
+    return project.load(PROGRAM, body=body, options=options)
 
 
 @pytest.mark.parametrize(
@@ -63,7 +67,7 @@ def key_of(project: Project, body: str, options: str = "") -> Any:
 def test_each_value_of_a_setting_has_its_own_result(
     project: Project, setting: Any, body: str
 ) -> None:
-    app = project.load(program(LIBRARIES, body))
+    app = load(project, body)
     usual = app.f()
     with setting():
         assert app.f() == app.f() != usual
@@ -71,7 +75,7 @@ def test_each_value_of_a_setting_has_its_own_result(
 
 
 def test_an_error_that_numpy_is_told_to_raise_is_raised(project: Project) -> None:
-    app = project.load(program(LIBRARIES, "return float(np.float64(1) / x)"))
+    app = load(project, "return float(np.float64(1) / x)")
     with np.errstate(all="ignore"):
         app.f()
     with np.errstate(all="raise"), pytest.raises(FloatingPointError):
@@ -97,7 +101,7 @@ def test_an_error_that_numpy_is_told_to_raise_is_raised(project: Project) -> Non
 def test_a_setting_that_cannot_matter_is_not_in_the_key(
     project: Project, setting: Any, body: str, options: str
 ) -> None:
-    key_for = key_of(project, body, options)
+    key_for = load(project, body, options).f.key_for
     usual = key_for()
     with setting():
         assert key_for() == usual
@@ -113,8 +117,16 @@ def test_the_library_of_an_argument_or_an_item_counts(cache: Client) -> None:
 
 
 def test_the_default_dtype_of_pytorch_counts(project: Project) -> None:
+    program = """
+        import torch
+        from caches import cache
+
+        @cache.cached
+        def f():
+            return torch.ones(1).element_size()
+    """
     torch = pytest.importorskip("torch")
-    app = project.load(program("import torch", "return torch.ones(1).element_size()"))
+    app = project.load(program)
     assert app.f() == 4
     torch.set_default_dtype(torch.float64)
     try:
@@ -133,8 +145,8 @@ def zones() -> Iterator[pytest.MonkeyPatch]:
 def test_the_time_zone_counts_for_code_that_uses_local_time(
     project: Project, zones: pytest.MonkeyPatch
 ) -> None:
-    other_key_for = key_of(project, "return time.sleep(x)")
-    app = project.load(program(LIBRARIES, "return datetime.datetime.fromtimestamp(x).hour"))
+    other_key_for = load(project, "return time.sleep(x)").f.key_for
+    app = load(project, "return datetime.datetime.fromtimestamp(x).hour")
     hours = []
     other_keys = set()
     for zone in ("UTC0", "JST-9", "UTC0"):
@@ -146,7 +158,7 @@ def test_the_time_zone_counts_for_code_that_uses_local_time(
 
 
 def test_the_files_in_the_memory_of_fsspec_count(project: Project) -> None:
-    app = project.load(program(LIBRARIES, "return int(pd.read_csv('memory://rows.csv').a[0])"))
+    app = load(project, "return int(pd.read_csv('memory://rows.csv').a[0])")
     memory = fsspec.filesystem("memory")
     try:
         for number in (1, 2, 2):
@@ -161,7 +173,7 @@ def test_the_files_in_the_memory_of_fsspec_count(project: Project) -> None:
 def test_a_hit_does_not_skip_the_change_of_a_setting(
     project: Project, caplog: pytest.LogCaptureFixture, options: str, runs: int
 ) -> None:
-    app = project.load(program(LIBRARIES, "decimal.getcontext().prec = 5; return 1", options))
+    app = load(project, "decimal.getcontext().prec = 5; return 1", options)
     for _ in range(2):
         with decimal.localcontext():
             app.f()
@@ -171,6 +183,6 @@ def test_a_hit_does_not_skip_the_change_of_a_setting(
 
 def test_default_settings_add_nothing_to_a_key(project: Project) -> None:
     body = "return str([pd.Series([np.ones(1)]), StandardScaler(), decimal.Decimal(x)])"
-    app = project.load(program(LIBRARIES, body))
+    app = load(project, body)
     keys = FunctionKeys(app.f.__wrapped__, key=None, tags=(), version=None)
     assert list(keys.scheme.call((), {}).inputs) == ["argument x"]

@@ -52,7 +52,10 @@ def total(day):
 
 # A library that builds a longer path from the one that it gets.
 HUB = {
-    "hub.py": "import os\ndef find_parts(folder): return os.path.join(folder, '*', '*.parquet')",
+    "hub.py": """
+        import os
+        def find_parts(folder): return os.path.join(folder, "*", "*.parquet")
+    """,
     "hub-1.dist-info/RECORD": "hub.py,,\n",
 }
 

@@ -16,8 +16,6 @@ import pytest
 from tests.harness.projects import Project
 from tiercluster import Client
 
-from .programs import program
-
 Log = pytest.LogCaptureFixture
 
 pytestmark = pytest.mark.usefixtures("lenient")
@@ -46,7 +44,16 @@ def test_the_warning_names_the_rule(cache: Client, caplog: Log) -> None:
 
 
 def test_a_global_iterator_and_a_cursor_keep_their_items(project: Project, cache: Client) -> None:
-    app = project.load(program("ROWS = map(int, '12')", "return next(ROWS)", "hash_by={map: list}"))
+    program = """
+        from caches import cache
+
+        ROWS = map(int, "12")
+
+        @cache.cached(hash_by={map: list})
+        def f():
+            return next(ROWS)
+    """
+    app = project.load(program)
     assert [app.f(), app.f()] == [1, 2]
 
     first = cache.cached(hash_by={sqlite3.Cursor: lambda rows: rows.fetchall()})(

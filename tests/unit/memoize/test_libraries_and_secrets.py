@@ -30,36 +30,92 @@ from tiercluster.operations.operations import GetOp
 Patch = pytest.MonkeyPatch
 Log = pytest.LogCaptureFixture
 
-LIBRARY = """
-def score(): return {0}
-class Scale:
-    def score(self): return {0}
-"""
 UPGRADE = "library scoring (from 1.0 to 2.0)"
-PLAIN = "import scoring\n@cache.cached\ndef f(): return scoring.score()"
-LAZY = "@cache.cached\ndef f():\n import scoring\n return scoring.score()"
-NESTED = f"{PLAIN}\n@cache.cached\ndef outer(): return f()"
+PLAIN = """
+    import scoring
+    from caches import cache
+
+    @cache.cached
+    def f():
+        return scoring.score()
+"""
+LAZY = """
+    from caches import cache
+
+    @cache.cached
+    def f():
+        import scoring
+        return scoring.score()
+"""
+NESTED = """
+    import scoring
+    from caches import cache
+
+    @cache.cached
+    def inner():
+        return scoring.score()
+
+    @cache.cached
+    def f():
+        return inner()
+"""
 WAYS = {
     "a module": PLAIN,
-    "a function": "from scoring import score\n@cache.cached\ndef f(): return score()",
+    "a function": """
+        from caches import cache
+        from scoring import score
+
+        @cache.cached
+        def f():
+            return score()
+    """,
     "an import inside": LAZY,
-    "a global": "import scoring\ns = scoring.Scale()\n@cache.cached\ndef f(): return s.score()",
-    "a base": "import scoring\nclass S(scoring.Scale): ...\nf = cache.cached(lambda: S().score())",
-    "an argument": (
-        "import scoring\ng = cache.cached(lambda s: s.score())\ndef f(): return g(scoring.Scale())"
-    ),
-    "a cached helper": f"{PLAIN}\ng = f\n@cache.cached\ndef f(): return g()",
+    "a global": """
+        import scoring
+        from caches import cache
+
+        scale = scoring.Scale()
+
+        @cache.cached
+        def f():
+            return scale.score()
+    """,
+    "a base": """
+        import scoring
+        from caches import cache
+
+        class OwnScale(scoring.Scale): ...
+
+        f = cache.cached(lambda: OwnScale().score())
+    """,
+    "an argument": """
+        import scoring
+        from caches import cache
+
+        score_with = cache.cached(lambda scale: scale.score())
+
+        def f():
+            return score_with(scoring.Scale())
+    """,
+    "a cached helper": NESTED,
 }
 
 
-def installed(project: Project, version: int, app: str) -> Any:
-    """Load an application beside a library whose distribution has another name."""
+def installed(project: Project, version: int, program: str) -> Any:
+    """Load a program beside a library whose distribution has another name."""
     files = {
-        "scoring.py": LIBRARY.format(version),
+        "scoring.py": """
+            def score(): return $version
+            class Scale:
+                def score(self): return $version
+        """,
         f"py_scores-{version}.0.dist-info/RECORD": "scoring.py,,\n",
-        "helpers.py": "from scoring import score\ndef help_out(): return score()",
+        "helpers.py": """
+            from scoring import score
+            def help_out(): return score()
+        """,
     }
-    return project.load(f"from caches import cache\n{app}", files)
+    return project.load(program, files, version=version)
 
 
 def trace_of(cache: Client, function: Any) -> bytes:
@@ -83,28 +139,35 @@ def test_an_upgrade_is_a_miss_that_keeps_the_old_result(
 
 
 def test_the_reason_comes_before_the_computation(project: Project, caplog: Log) -> None:
-    app = (
-        "import scoring\n@cache.cached(untracked=['report'])\n"
-        "def f(): return report() or scoring.score()"
-    )
+    program = """
+        import scoring
+        from caches import cache
+
+        @cache.cached(untracked=["report"])
+        def f():
+            return report() or scoring.score()
+    """
     seen = []
     for version in (1, 2):
-        module = installed(project, version, app)
-        module.report = lambda: seen.append(len(caplog.messages))
-        module.f()
+        app = installed(project, version, program)
+        app.report = lambda: seen.append(len(caplog.messages))
+        app.f()
     assert seen == [0, 1]
 
 
 def test_an_upgrade_of_what_a_library_requires_is_a_miss(project: Project) -> None:
     def load(version: int) -> Any:
         files = {
-            "scoring.py": "import kernels\ndef score(): return kernels.N",
+            "scoring.py": """
+                import kernels
+                def score(): return kernels.N
+            """,
             "scoring-1.0.dist-info/RECORD": "scoring.py,,\n",
             "scoring-1.0.dist-info/METADATA": "Name: scoring\nRequires-Dist: kernels>=1\n",
             "kernels.py": f"N = {version}",
             f"kernels-{version}.0.dist-info/RECORD": "kernels.py,,\n",
         }
-        return project.load(f"from caches import cache\n{PLAIN}", files).f
+        return project.load(PLAIN, files).f
 
     assert load(1)() == 1
     assert "kernels" in str(load(2).explain())
@@ -114,9 +177,16 @@ def test_an_upgrade_of_what_a_library_requires_is_a_miss(project: Project) -> No
 def test_the_libraries_of_a_large_package_count(
     project: Project, caplog: Log, monkeypatch: Patch
 ) -> None:
+    program = """
+        import helpers
+        from caches import cache
+
+        @cache.cached
+        def f():
+            return helpers.help_out()
+    """
     monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
-    app = "import helpers\n@cache.cached\ndef f(): return helpers.help_out()"
-    assert [installed(project, version, app).f() for version in (1, 2)] == [1, 2]
+    assert [installed(project, version, program).f() for version in (1, 2)] == [1, 2]
     assert UPGRADE in caplog.text
 
 
@@ -129,9 +199,16 @@ def test_explain_names_the_upgrade_until_the_result_is_recomputed(project: Proje
 
 
 def test_a_batch_does_not_mix_two_versions(project: Project, caplog: Log) -> None:
-    app = "import scoring\n@cache.batched\ndef f(items): return [scoring.score() for _ in items]"
-    installed(project, 1, app).f([2, 3])
-    upgraded = installed(project, 2, app).f
+    program = """
+        import scoring
+        from caches import cache
+
+        @cache.batched
+        def f(items):
+            return [scoring.score() for _ in items]
+    """
+    installed(project, 1, program).f([2, 3])
+    upgraded = installed(project, 2, program).f
     assert upgraded([1, 2, 3]) == [2, 2, 2]
     assert caplog.text.count(UPGRADE) == 1
 
@@ -145,8 +222,8 @@ def test_a_hit_neither_imports_nor_searches(project: Project, monkeypatch: Patch
 
 def test_a_result_has_the_libraries_of_the_hit_that_it_has_used(project: Project) -> None:
     app = installed(project, 1, NESTED)
-    assert (app.f(), app.outer()) == (1, 1)
-    assert installed(project, 2, NESTED).outer.explain().changed == (UPGRADE,)
+    assert (app.inner(), app.f()) == (1, 1)
+    assert installed(project, 2, NESTED).f.explain().changed == (UPGRADE,)
 
 
 def test_untracked_accepts_an_upgrade_and_keeps_the_result(project: Project, caplog: Log) -> None:
@@ -157,7 +234,7 @@ def test_untracked_accepts_an_upgrade_and_keeps_the_result(project: Project, cap
 
 def test_a_reader_without_the_library_is_not_warned(project: Project, caplog: Log) -> None:
     installed(project, 1, LAZY).f()
-    assert (project.load(f"from caches import cache\n{LAZY}").f(), caplog.text) == (1, "")
+    assert (project.load(LAZY).f(), caplog.text) == (1, "")
 
 
 def test_an_upgrade_under_a_running_program_shows_both_versions(project: Project) -> None:
@@ -167,10 +244,14 @@ def test_an_upgrade_under_a_running_program_shows_both_versions(project: Project
 
 # --- secrets --------------------------------------------------------------------------------------
 
-ASKS = (
-    "import os\nfrom caches import cache\n"
-    "@cache.cached\ndef f(): return len(os.environ['SHOP_API_KEY'])"
-)
+ASKS = """
+    import os
+    from caches import cache
+
+    @cache.cached
+    def f():
+        return len(os.environ["SHOP_API_KEY"])
+"""
 
 
 def test_another_secret_is_a_miss_with_one_warning(

@@ -5,26 +5,32 @@ import cProfile
 import pytest
 
 from tests.harness.process import python_output
+from tests.harness.projects import fill
 from tiercluster.memoize.reach.reach import fingerprint
-
-from .programs import program
 
 pytestmark = pytest.mark.slow
 NET = """
-import torch
-from torch import nn
+    import torch
+    from torch import nn
+    from caches import RUNS, cache
 
-class Net(nn.Module):
-    def __init__(self):
-        super().__init__()
-        attention = nn.TransformerEncoderLayer(2, 1, 2)
-        self.layers = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2), attention, nn.LSTM(2, 2))
+    class Net(nn.Module):
+        def __init__(self):
+            super().__init__()
+            attention = nn.TransformerEncoderLayer(2, 1, 2)
+            layers = nn.Linear(2, 2), nn.BatchNorm1d(2), attention, nn.LSTM(2, 2)
+            self.layers = nn.Sequential(*layers)
 
-    def forward(self, x):
-        return self.layers(x)[0] + 1
+        def forward(self, x):
+            return self.layers(x)[0] + $offset
 
-torch.manual_seed(0)
-model = Net().eval()
+    torch.manual_seed(0)
+    model = Net().eval()
+
+    @cache.cached
+    def f(x):
+        RUNS.append(x)
+        return $name(torch.ones(3, 2)).detach()
 """
 MINI = "sentence-transformers/all-MiniLM-L6-v2"
 
@@ -39,9 +45,8 @@ def test_a_module_hits_until_it_changes(project, caplog, name):
         assert app.f(given).equal(app.f(given))
         return len(app.RUNS)
 
-    source = program(NET, f"return {name}(torch.ones(3, 2)).detach()")
-    assert [runs(project.load(source)) for _ in range(2)] == [1, 0]
-    app = project.load(source.replace("[0] + 1", "[0] + 2"))
+    assert [runs(project.load(NET, name=name, offset=1)) for _ in range(2)] == [1, 0]
+    app = project.load(NET, name=name, offset=2)
     assert runs(app) == 1
     linear, norm, *_ = app.model.layers
     for change in (
@@ -57,15 +62,33 @@ def test_a_module_hits_until_it_changes(project, caplog, name):
 
 
 def test_a_sentence_transformer_keeps_its_key_after_use_and_in_another_process(project, caplog):
+    program = """
+        from sentence_transformers import SentenceTransformer
+        from caches import RUNS, cache
+
+        model = SentenceTransformer("$name")
+
+        @cache.cached
+        def f(text):
+            RUNS.append(text)
+            return model.encode(text, prompt="a", convert_to_tensor=True)
+    """
+    other_process = """
+        from sentence_transformers import SentenceTransformer
+        from $module import fingerprint
+
+        print(fingerprint(SentenceTransformer("$name")))
+    """
     pytest.importorskip("sentence_transformers")
-    load = f"import sentence_transformers as s; model = s.SentenceTransformer({MINI!r})"
-    app = project.load(program(load, "return model.encode(x, prompt='a', convert_to_tensor=True)"))
+    app = project.load(program, name=MINI)
     caplog.clear()
     key = fingerprint(model := app.model)
     model.similarity(app.f("tea"), app.f("tea"))
     assert (app.RUNS, caplog.messages) == (["tea"], [])
-    code = f"{load}; from {fingerprint.__module__} import fingerprint; print(fingerprint(model))"
+
+    code = fill(other_process, module=fingerprint.__module__, name=MINI)
     assert fingerprint(model) == key == python_output("-c", code, timeout_s=600).strip()
+
     keys = [app.f.key_for("tea")]
     for change in (
         lambda: next(model.parameters()).data[-1].add_(1),
@@ -80,11 +103,21 @@ def test_a_sentence_transformer_keeps_its_key_after_use_and_in_another_process(p
 
 @pytest.mark.parametrize("call", ["layer(ONES)", "x(ONES)", "ONES @ weight"])
 def test_a_result_from_under_no_grad_or_autocast_is_no_hit_outside(project, call):
+    program = """
+        import torch
+        from caches import RUNS, cache
+
+        ONES = torch.ones(2, 2)
+        layer = torch.nn.Linear(2, 2)
+        weight = layer.weight
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            return $call
+    """
     torch = pytest.importorskip("torch")
-    setup = (
-        "import torch\nONES, layer = torch.ones(2, 2), torch.nn.Linear(2, 2)\nweight = layer.weight"
-    )
-    app = project.load(program(setup, f"return {call}"))
+    app = project.load(program, call=call)
     given = app.layer if call[0] == "x" else 0
     with torch.no_grad():
         with torch.autocast("cpu"):

@@ -459,8 +459,19 @@ def f():
     import shelf
     return shelf.Book("a title")
 """
-SHELF = "__version__ = '1.0'\nclass Book:\n    def __init__(self, title): self.title = title\n"
-RECORD = "import dataclasses\n@dataclasses.dataclass\nclass Book:\n    title: str\n"
+SHELF = """
+    __version__ = "1.0"
+
+    class Book:
+        def __init__(self, title): self.title = title
+"""
+RECORD = """
+    import dataclasses
+
+    @dataclasses.dataclass
+    class Book:
+        title: str
+"""
 
 
 def with_library(project: Project, source: str) -> Any:
@@ -481,10 +492,15 @@ def test_another_version_of_a_library_is_a_miss_that_says_why(
 
 
 def test_a_pickle_that_cannot_be_loaded_is_explained_and_replaced(project: Project) -> None:
+    without_class = """
+        __version__ = "1.0"
+
+        def Book(title): return 7
+    """
     with_library(project, SHELF)()
-    renamed = with_library(project, SHELF.replace("class Book", "def Book(_): return 7\nclass B"))
-    assert "its pickle cannot be loaded" in renamed.explain().detail
-    assert (renamed(), renamed.explain().reason) == (7, "hit")
+    changed = with_library(project, without_class)
+    assert "its pickle cannot be loaded" in changed.explain().detail
+    assert (changed(), changed.explain().reason) == (7, "hit")
 
 
 @pytest.mark.slow
@@ -496,9 +512,17 @@ def test_a_record_of_a_library_that_the_function_imports_hits_before_that_import
 
 
 def test_a_class_of_the_users_with_other_fields_is_a_miss(project: Project) -> None:
+    with_pages = """
+        import dataclasses
+
+        @dataclasses.dataclass
+        class Book:
+            title: str
+            pages: int = 0
+    """
     app = APP.replace('"a title"', "range(1).__iter__()")
     project.load(app, {"shelf.py": RECORD}).f()
-    edited = project.load(app, {"shelf.py": f"{RECORD}    pages: int = 0\n"}).f
+    edited = project.load(app, {"shelf.py": with_pages}).f
     assert "Book has changed" in edited.explain().detail
 
 

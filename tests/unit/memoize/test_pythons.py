@@ -9,37 +9,57 @@ import sys
 
 import pytest
 
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 from tiercluster import Client
 from tiercluster.common.recent import Recent
 from tiercluster.memoize import caveats
 from tiercluster.memoize.keys import default_keys
 from tiercluster.memoize.reach import packages
 
-from .programs import program
-
+# An import above the function, an import inside it, and its call of `shop.rates.rate`.
 IMPORTS = [
-    ("", "import shop.rates\n return shop.rates.rate()"),
-    ("", "import shop.rates as rates\n return rates.rate()"),
-    ("", "from shop import rates\n return rates.rate()"),
-    ("import shop", "return shop.ask()"),
+    ("", "import shop.rates", "shop.rates.rate()"),
+    ("", "import shop.rates as rates", "rates.rate()"),
+    ("", "from shop import rates", "rates.rate()"),
+    ("import shop", "", "shop.ask()"),
 ]
 if sys.version_info >= (3, 15):
     IMPORTS += [
-        ("lazy import shop.rates", "return shop.rates.rate()"),
-        ("lazy import shop.rates as rates", "return rates.rate()"),
-        ("lazy from shop.rates import rate", "return rate()"),
-        ("import front", "return front.rate()"),
+        ("lazy import shop.rates", "", "shop.rates.rate()"),
+        ("lazy import shop.rates as rates", "", "rates.rate()"),
+        ("lazy from shop.rates import rate", "", "rate()"),
+        ("import front", "", "front.rate()"),
     ]
 
 
 @pytest.mark.parametrize("is_large", [False, True])
-@pytest.mark.parametrize(("above", "body"), IMPORTS)
+@pytest.mark.parametrize(("above", "inside", "call"), IMPORTS)
 def test_an_edit_behind_each_form_of_import_is_noticed(
-    project: Project, monkeypatch: pytest.MonkeyPatch, above: str, body: str, is_large: bool
+    project: Project,
+    monkeypatch: pytest.MonkeyPatch,
+    above: str,
+    inside: str,
+    call: str,
+    is_large: bool,
 ) -> None:
+    template = """
+        $above
+        from caches import RUNS, cache
+
+        @cache.cached
+        def f():
+            RUNS.append(0)
+            $inside
+            return $call
+    """
+    program = fill(template, above=above, inside=inside, call=call)
     files = {
-        "shop/__init__.py": "def ask():\n import math, shop.rates\n return shop.rates.rate()",
+        "shop/__init__.py": """
+            def ask():
+                import math, shop.rates
+                return shop.rates.rate()
+        """,
+        "shop/rates.py": "def rate(): return str($rate)",
         "front.py": "lazy from shop.rates import rate",
     }
     if is_large:
@@ -48,8 +68,7 @@ def test_an_edit_behind_each_form_of_import_is_noticed(
 
     outcomes = []
     for rate in ("None", "-1", "-1"):
-        files["shop/rates.py"] = f"def rate(): return str({rate})"
-        app = project.load(program(above, body), files)
+        app = project.load(program, files, rate=rate)
         outcomes.append((app.f(), len(app.RUNS)))
     assert outcomes == [("None", 1), ("-1", 1), ("-1", 0)]
 

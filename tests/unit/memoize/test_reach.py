@@ -16,7 +16,7 @@ import pytest
 
 from tests.harness.cluster import wait_until
 from tests.harness.program_parts import HEAD, LIBRARY_PARTS, PARTS, filled
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client, local
 from tiercluster.calls import unconfirmed
@@ -29,12 +29,13 @@ from tiercluster.memoize.reach.descriptions import MIN_TRUSTED_BYTES
 from tiercluster.memoize.reach.reach import reach_of
 from tiercluster.memoize.reach.tracking import Tracking
 
-from .programs import program
-
 Log = pytest.LogCaptureFixture
 FRAMEWORKS = {
     "kit.dist-info/RECORD": "kit.py,,\nduckdb.py,,",
-    "duckdb.py": "def sql(text): ...\ndef connect(): return type('C', (), {'execute': id})()",
+    "duckdb.py": """
+def sql(text): ...
+def connect(): return type('C', (), {'execute': id})()
+""",
     "kit.py": """
 import dataclasses, functools
 class Field:
@@ -72,16 +73,33 @@ def checked(function):
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", PARTS | LIBRARY_PARTS)
 def test_an_edit_counts_and_a_docstring_does_not(project: Project, caplog: Log, kind: str) -> None:
+    template = """
+        $head
+        $definition
+        RUNS = []
+
+        @cache.cached
+        def f():
+            NOTE
+            RUNS.append(0)
+            return repr($read)
+    """
     part = (PARTS | LIBRARY_PARTS)[kind]
-    source = program(part.definition, f"NOTE\n return repr({part.read})")
-    first = project.load(filled(source, "thing", 1)).f()
+    program = fill(template, head=HEAD, definition=part.definition, read=part.read)
+    first = project.load(filled(program, "thing", 1)).f()
+
+    # New comments and docstrings, and all code one line lower.
     is_read_by_library = kind in ("pydantic", "wrapt")  # which may use the docstring
     note = "pass  # how" if is_read_by_library else "'Why.'  # and how"
-    app = project.load("\n" + filled(source, "thing", 1, note=note))
+    app = project.load("\n" + filled(program, "thing", 1, note=note))
     assert (app.f(), app.RUNS) == (first, [])
-    app = project.load(filled(source, "thing", 2))
+
+    # Another number in the source.
+    app = project.load(filled(program, "thing", 2))
     assert app.f() == app.f() != first
     assert len(app.RUNS) == 1
+
+    # Another number while the program runs.
     exec(filled(part.change or part.definition, "thing", 4), vars(app))  # noqa: S102
     assert app.f() == app.f.__wrapped__()
     assert not caplog.messages
@@ -89,56 +107,121 @@ def test_an_edit_counts_and_a_docstring_does_not(project: Project, caplog: Log, 
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize(
-    ("above", "body"),
+    ("import_above", "import_inside", "read"),
     [
-        ("import kit.rates", "return kit.rates.N"),
-        ("from kit import rates as r", "return r.get()"),
-        ("", "import kit.rates\n return kit.rates.N"),
-        ("", "import kit.rates as r\n return [r.N for _ in 'a'][0]"),
-        ("", "from kit import rates\n return rates.get()"),
-        ("", "from kit.rates import N as n, get\n return n"),
-        ("import kit", "return kit.late()"),
+        ("import kit.rates", "", "kit.rates.N"),
+        ("from kit import rates as r", "", "r.get()"),
+        ("", "import kit.rates", "kit.rates.N"),
+        ("", "import kit.rates as r", "[r.N for _ in 'a'][0]"),
+        ("", "from kit import rates", "rates.get()"),
+        ("", "from kit.rates import N as n, get", "n"),
+        ("import kit", "", "kit.late()"),
     ],
 )
 def test_of_another_module_only_what_is_used_counts(
-    project: Project, above: str, body: str
+    project: Project, import_above: str, import_inside: str, read: str
 ) -> None:
-    def load(n: int, unused: int) -> Any:
-        rates = f"N, UNUSED = {n}, {unused}\ndef get(): return N"
-        late = "def late():\n from .rates import get\n return get()"
-        return project.load(program(above, body), {"kit/__init__.py": late, "kit/rates.py": rates})
+    template = """
+        $above
+        from caches import RUNS, cache
 
-    assert [load(1, 1).f(), load(2, 1).f()] == [1, 2]
-    assert ((app := load(2, 2)).f(), app.RUNS) == (2, [])
+        @cache.cached
+        def f():
+            RUNS.append(0)
+            $inside
+            return $read
+    """
+    program = fill(template, above=import_above, inside=import_inside, read=read)
+    files = {
+        "kit/__init__.py": """
+            def late():
+                from .rates import get
+                return get()
+        """,
+        "kit/rates.py": """
+            N, UNUSED = $n, $unused
+            def get(): return N
+        """,
+    }
+    assert [project.load(program, files, n=n, unused=1).f() for n in (1, 2)] == [1, 2]
+
+    app = project.load(program, files, n=2, unused=2)
+    assert (app.f(), app.RUNS) == (2, [])
 
 
 def test_a_module_that_is_used_as_a_whole_counts_as_a_whole(project: Project) -> None:
-    source = program("import rates", "return getattr(rates, x)")
-    assert [project.load(source, {"rates.py": f"N = {n}"}).f("N") for n in (1, 2)] == [1, 2]
+    program = """
+        import rates
+        from caches import cache
+
+        @cache.cached
+        def f(name):
+            return getattr(rates, name)
+    """
+    assert [project.load(program, {"rates.py": "N = $n"}, n=n).f("N") for n in (1, 2)] == [1, 2]
 
 
 def test_an_object_that_others_replace_meanwhile_is_no_change_of_its_own(project: Project) -> None:
-    above = "WORD = string.Template('old')"
-    source = program(above, "meanwhile()\n return WORD.substitute()", "untracked=['meanwhile']")
-    app = project.load(source.replace("def f(", "def g("))
-    old, app.meanwhile = app.WORD, lambda: setattr(app, "WORD", app.string.Template("new"))
+    program = """
+        from string import Template
+        from caches import cache
+
+        WORD = Template("old")
+
+        @cache.cached(untracked=["meanwhile"])
+        def g():
+            meanwhile()
+            return WORD.substitute()
+    """
+    app = project.load(program)
+    old = app.WORD
+    app.meanwhile = lambda: setattr(app, "WORD", app.Template("new"))
     assert app.g() == "new"
-    app.WORD, app.meanwhile = old, lambda: None
+
+    app.WORD = old
+    app.meanwhile = lambda: None
     assert app.g() == "old"
 
 
 def test_a_library_that_is_installed_beside_the_code_counts_by_its_build(project: Project) -> None:
-    source, record = program("import rates", "return rates.N"), {"r.dist-info/RECORD": "rates.py,,"}
-    assert [project.load(source, record | {"rates.py": f"N = {n}"}).f() for n in (1, 2)] == [1, 2]
+    program = """
+        import rates
+        from caches import cache
+
+        @cache.cached
+        def f():
+            return rates.N
+    """
+    library = {"r.dist-info/RECORD": "rates.py,,", "rates.py": "N = $n"}
+    assert [project.load(program, library, n=n).f() for n in (1, 2)] == [1, 2]
 
 
 def test_a_docstring_counts_if_the_code_reads_it(project: Project) -> None:
-    sources = [program(f"def tool(): {text!r}", "return tool.__doc__") for text in "ab"]
-    assert [project.load(source).f() for source in sources] == ["a", "b"]
+    program = """
+        from caches import cache
+
+        def tool():
+            "$text"
+
+        @cache.cached
+        def f():
+            return tool.__doc__
+    """
+    assert [project.load(program, text=text).f() for text in "ab"] == ["a", "b"]
 
 
 def test_sentinels_are_told_apart(project: Project) -> None:
-    app = project.load(program("A, B = object(), object()\nMODE = A", "return MODE is A"))
+    program = """
+        from caches import cache
+
+        A, B = object(), object()
+        MODE = A
+
+        @cache.cached
+        def f():
+            return MODE is A
+    """
+    app = project.load(program)
     assert app.f()
     app.MODE = app.B
     assert not app.f()
@@ -147,18 +230,28 @@ def test_sentinels_are_told_apart(project: Project) -> None:
 def test_an_installed_package_counts_by_name_unless_it_caches_its_own_functions(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    program = """
+        import rates
+        from caches import cache
+
+        N = $own
+
+        @cache.cached
+        def f():
+            return N + rates.N
+    """
     monkeypatch.setattr(origins, "_adopted", set())
-    source = program("import rates\nN = 1", "return N + rates.N")
-    keys = [
-        project.load(text, {"rates.py": f"N = {n}"}, "site-packages").f.key_for()
-        for text, n in ((source, 1), (source, 2), (source.replace("N = 1", "N = 2"), 2))
-    ]
-    assert keys[0] == keys[1] != keys[2]
+
+    def key_with(**numbers: int) -> Any:
+        files = {"rates.py": "N = $other"}
+        return project.load(program, files, "site-packages", **numbers).f.key_for()
+
+    assert key_with(own=1, other=1) == key_with(own=1, other=2) != key_with(own=2, other=2)
 
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize(
-    ("above", "count"),
+    ("counter", "count"),
     [
         ("n = 0", "global n; n += 1"),
         ("n = 0", "global n; n = n + len(str(x))"),
@@ -167,42 +260,96 @@ def test_an_installed_package_counts_by_name_unless_it_caches_its_own_functions(
         ("n = {'f': []}", "n['f'].append(x)"),
         ("n = set()", "n.add(x)"),
         ("n = types.SimpleNamespace(calls=0)", "n.calls += 1"),
-        ("class N:\n calls = 0\n def __init__(self): N.calls += 1", "N()"),
-        ("n, lock = 0, threading.Lock()\ndef count():\n global n\n with lock: n += 1", "count()"),
+        pytest.param(
+            """
+            class N:
+                calls = 0
+                def __init__(self): N.calls += 1
+            """,
+            "N()",
+            id="in a class",
+        ),
+        pytest.param(
+            """
+            n, lock = 0, threading.Lock()
+            def count():
+                global n
+                with lock:
+                    n += 1
+            """,
+            "count()",
+            id="under a lock",
+        ),
     ],
 )
 def test_a_function_may_count_its_calls_in_a_global(
-    project: Project, caplog: Log, above: str, count: str
+    project: Project, caplog: Log, counter: str, count: str
 ) -> None:
+    program = """
+        import collections, threading, types
+        from caches import RUNS, cache
+
+        $counter
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            $count
+            return x
+    """
     for runs in ([1, 2], []):
-        app = project.load(program(above, f"{count}\n return x"))
+        app = project.load(program, counter=counter, count=count)
         assert ([app.f(1), app.f(2), app.f(1)], app.RUNS) == ([1, 2, 1], runs)
     assert not caplog.messages
 
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize(
-    ("above", "change"),
+    ("start", "change"),
     [
-        ("n = 0", "global n; n += 1; x = x or n"),
-        ("n = {}", "n[x] = n.get(x, 0) + 1"),
-        ("import random\nn = random.Random(1)", "n.random()"),
-        ("import numpy\nn = numpy.random.default_rng(1)", "n.random()"),
-        ("import random\nn = random.Random(1)", "(lambda rng: rng.random())(n)"),
+        ("0", "global n; n += 1; x = x or n"),
+        ("{}", "n[x] = n.get(x, 0) + 1"),
+        ("random.Random(1)", "n.random()"),
+        ("numpy.random.default_rng(1)", "n.random()"),
+        ("random.Random(1)", "(lambda rng: rng.random())(n)"),
     ],
 )
 def test_its_own_changes_of_what_it_reads_are_never_skipped(
-    project: Project, caplog: Log, above: str, change: str
+    project: Project, caplog: Log, start: str, change: str
 ) -> None:
+    program = """
+        import numpy, random
+        from caches import RUNS, cache
+
+        n = $start
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            $change
+            return x
+    """
     for _ in range(2):
-        app = project.load(program(above, f"{change}\n return x"))
+        app = project.load(program, start=start, change=change)
         assert [app.f(1), app.f(2), app.f(1)] == app.RUNS == [1, 2, 1]
     assert "global app.n" in caplog.messages[0]
 
 
 def test_a_change_by_others_counts_even_after_its_own(project: Project) -> None:
-    reader = "MEMO = {}\n@cache.cached\ndef size(): return len(MEMO)"
-    app = project.load(program(reader, "return MEMO.setdefault(x, 'own')"))
+    program = """
+        from caches import cache
+
+        MEMO = {}
+
+        @cache.cached
+        def size():
+            return len(MEMO)
+
+        @cache.cached
+        def f(x):
+            return MEMO.setdefault(x, "own")
+    """
+    app = project.load(program)
     assert [app.size(), app.f(1), app.size()] == [0, "own", 1]
     app.MEMO[1] = "other"
     assert app.f(1) == "other"
@@ -211,56 +358,106 @@ def test_a_change_by_others_counts_even_after_its_own(project: Project) -> None:
 def test_a_result_is_not_stored_if_others_changed_a_global_meanwhile(
     project: Project, caplog: Log
 ) -> None:
-    app = project.load(
-        program("RATES = [1]", "meanwhile()\n return RATES[-1]", "untracked=['meanwhile']")
-    )
+    program = """
+        from caches import cache
+
+        RATES = [1]
+
+        @cache.cached(untracked=["meanwhile"])
+        def f():
+            meanwhile()
+            return RATES[-1]
+    """
+    app = project.load(program)
     app.meanwhile = lambda: app.RATES.append(2)
     assert app.f() == 2
-    app.meanwhile, app.RATES = lambda: None, [1]
+
+    app.meanwhile = lambda: None
+    app.RATES = [1]
     assert app.f() == 1
     assert "global app.RATES changed while" in caplog.text
 
 
 @pytest.mark.usefixtures("lenient")
 @pytest.mark.parametrize(
-    ("above", "read", "advice"),
+    ("definition", "read", "advice"),
     [
         ("N = 1", "globals()['N']", "untracked=['globals']"),
-        ("import kit\nclass C(kit.Model): age = kit.Field()", "bool(C)", "version=1"),
+        ("class C(kit.Model): age = kit.Field()", "bool(C)", "version=1"),
         ("import duckdb", "duckdb.sql('with t as (from stock) from t')", "untracked=['stock']"),
     ],
 )
 def test_what_cannot_be_checked_runs_uncached_until_it_is_declared(
-    project: Project, caplog: Log, above: str, read: str, advice: str
+    project: Project, caplog: Log, definition: str, read: str, advice: str
 ) -> None:
-    app = project.load(program(above, f"return {read}"), FRAMEWORKS)
+    program = """
+        import kit
+        from caches import RUNS, cache
+
+        $definition
+
+        @cache.cached($options)
+        def f(x=0):
+            RUNS.append(x)
+            return $read
+
+        @cache.cached
+        def caller():
+            return f()
+    """
+    app = project.load(program, FRAMEWORKS, definition=definition, read=read, options="")
     assert (app.f(1) == app.f(1), app.RUNS) == (True, [1, 1])
     (warning,) = caplog.messages
     assert warning.startswith("app.f runs without the cache")
     assert advice in warning
 
-    caller = "\n@cache.cached\ndef g(): return f()"
-    app = project.load(program(above, f"return {read}", advice) + caller, FRAMEWORKS)
-    app.g()
-    assert (app.g.explain().reason, caplog.messages) == ("hit", [warning])
+    app = project.load(program, FRAMEWORKS, definition=definition, read=read, options=advice)
+    app.caller()
+    assert (app.caller.explain().reason, caplog.messages) == ("hit", [warning])
 
 
 @pytest.mark.parametrize("pattern", ["get", "N", "rates.*", "*"])
 def test_untracked_names_do_not_count(project: Project, pattern: str) -> None:
-    source = program("from rates import get", "return get()", f"untracked=[{pattern!r}]")
-    rates = [{"rates.py": f"N = {n}\ndef get(): return N"} for n in (1, 2)]
-    assert [project.load(source, one).f() for one in rates] == [1, 1]
-    assert project.load(source + " + 1", rates[1]).f() == 3
+    program = """
+        from caches import cache
+        from rates import get
+
+        @cache.cached(untracked=["$pattern"])
+        def f():
+            return $result
+    """
+    rates = """
+        N = $n
+        def get(): return N
+    """
+
+    def call(result: str, n: int) -> Any:
+        return project.load(program, {"rates.py": rates}, pattern=pattern, result=result, n=n).f()
+
+    assert [call("get()", n=1), call("get()", n=2)] == [1, 1]
+    assert call("get() + 1", n=2) == 3
+
+
+SIZE_OF_GLOBAL = """
+    from caches import cache
+
+    @cache.cached
+    def f():
+        return len(BIG)
+"""
 
 
 def test_a_large_global_is_hashed_once_if_it_cannot_change_unseen(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    app, array = project.load(program("", "return len(BIG)")), numpy.zeros(MIN_TRUSTED_BYTES, "u1")
+    app = project.load(SIZE_OF_GLOBAL)
+    array = numpy.zeros(MIN_TRUSTED_BYTES, "u1")
     app.BIG = array.view()
     app.BIG.flags.writeable = False
-    key, array[0] = app.f.key_for(), 1
+    key = app.f.key_for()
+    array[0] = 1
     assert app.f.key_for() != key, "the memory under the view was writable"
+
     array.flags.writeable = False
     app.BIG = [array, pyarrow.array(array), {"words": ["a", "b"]}]
     key = app.f.key_for()
@@ -268,12 +465,15 @@ def test_a_large_global_is_hashed_once_if_it_cannot_change_unseen(
         patch.delattr("tiercluster.memoize.reach.descriptions.VariableDescription.describe")
         patch.delattr("tiercluster.values.digests.xxh3_128")
         assert app.f.key_for() == key
-    array.flags.writeable, array[0] = True, 2
+
+    array.flags.writeable = True
+    array[0] = 2
     assert app.f.key_for() != key
 
 
 def test_a_deleted_array_is_not_kept_alive(project: Project) -> None:
-    app = project.load(program("import numpy\nBIG = numpy.zeros(9)", "return len(BIG)"))
+    app = project.load(SIZE_OF_GLOBAL)
+    app.BIG = numpy.zeros(9)
     app.f()
     array = weakref.ref(app.BIG)
     del app.BIG
@@ -288,22 +488,66 @@ def test_what_is_remembered_is_limited() -> None:
 
 
 @pytest.mark.slow_after_first
-@pytest.mark.parametrize("how", ["invalidate", "refresh", "clear"])
-def test_an_invalidation_reaches_all_versions(project: Project, cache: Client, how: str) -> None:
-    old = project.load(program("N = 1", "return x + N"))
-    new = project.load(program("N = 2", "return x * N", "version=2").replace("x=0", "x=0, y=1"))
+@pytest.mark.parametrize(
+    ("method", "arguments", "stored_count", "recomputed"),
+    [("invalidate", [5], 2, [5]), ("refresh", [5], 3, [5]), ("clear", [], 0, [5, 6])],
+)
+def test_an_invalidation_reaches_all_versions(
+    project: Project,
+    cache: Client,
+    method: str,
+    arguments: list[int],
+    stored_count: int,
+    recomputed: list[int],
+) -> None:
+    old_program = """
+        from caches import RUNS, cache
+
+        @cache.cached
+        def f(x=0):
+            RUNS.append(x)
+            return x + N
+    """
+    new_program = """
+        from caches import cache
+
+        N = 2
+
+        @cache.cached(version=2)
+        def f(x=0, y=1):
+            return x * N
+    """
+    old = project.load(old_program)
+    new = project.load(new_program)
     for old.N in (1, 3):
         old.f(5), old.f(6)
-    getattr(new.f, how)(*[] if how == "clear" else [5])
-    assert len(list(cache.scan())) == {"invalidate": 2, "refresh": 3, "clear": 0}[how]
+
+    getattr(new.f, method)(*arguments)
+    assert len(list(cache.scan())) == stored_count
+
     old.RUNS.clear()
     old.f(5), old.f(6)
-    assert ([5, 6] if how == "clear" else [5]) == old.RUNS
+    assert recomputed == old.RUNS
 
 
 def test_an_invalidation_reaches_a_running_call_of_another_version(project: Project) -> None:
-    old = project.load(program("", "return meanwhile(x)", "untracked=['meanwhile']"))
-    old.meanwhile = project.load(program("", "return 0")).f.invalidate
+    old_program = """
+        from caches import RUNS, cache
+
+        @cache.cached(untracked=["meanwhile"])
+        def f(x):
+            RUNS.append(x)
+            return meanwhile(x)
+    """
+    new_program = """
+        from caches import cache
+
+        @cache.cached
+        def f(x):
+            return 0
+    """
+    old = project.load(old_program)
+    old.meanwhile = project.load(new_program).f.invalidate
     assert [old.f(1), old.f(1), old.RUNS] == [True, True, [1, 1]]
 
 
@@ -329,126 +573,320 @@ def test_failed_invalidations_are_remembered_like_keys_not_like_prefixes(
 
 
 def test_an_invalidation_asks_one_node(served: ServedCluster, cache: Client) -> None:
-    (one := cache.cached(lambda: 1))()
+    function = cache.cached(lambda: 1)
+    function()
     for node in ("n1", "n2"):
         served[node].seen.clear()
-    assert [one.invalidate(), one.invalidate()] == [True, False]
+    assert [function.invalidate(), function.invalidate()] == [True, False]
     kinds = Kind.SCAN, Kind.DELETE_PREFIX
     assert sum(any(r.kind in kinds for r in served[node].seen) for node in ("n1", "n2")) == 1
 
 
-@pytest.mark.parametrize("decorator", ["traced", "counted"])
+@pytest.mark.parametrize("decorator", ["kit.traced", "kit.counted"])
 def test_the_client_of_a_cached_function_in_a_wrapper_does_not_count(
     project: Project, decorator: str
 ) -> None:
     """Ray wraps the methods of an actor like this."""
-    above = f"import kit\n@kit.{decorator}\n@cache.cached\ndef g(): return 1"
-    app = project.load(program(above, "return g()"), FRAMEWORKS)
+    program = """
+        import kit
+        from caches import cache
+
+        @$decorator
+        @cache.cached
+        def g():
+            return 1
+
+        @cache.cached
+        def f():
+            return g()
+    """
+    app = project.load(program, FRAMEWORKS, decorator=decorator)
     symbols = reach_of(app.f, Tracking(), "").symbols
     assert "function app.g" in symbols
     assert [label for label in symbols if "_run" in label or "tiercluster" in label] == []
 
 
 def test_a_hit_takes_one_round_trip(project: Project, cache: Client) -> None:
-    app = project.load(program("N = [1]", "return N"))
+    program = """
+        from caches import cache
+
+        N = [1]
+
+        @cache.cached
+        def f():
+            return N
+    """
+    app = project.load(program)
     app.f()
     before = cache.stats().calls
     assert (app.f(), cache.stats().calls) == ([1], before + 1)
 
 
 def test_what_another_cached_function_has_changed_is_an_input(project: Project) -> None:
-    above = "import numpy\nMODEL = numpy.zeros(1)\n@cache.cached\ndef fit(n): MODEL.fill(n)"
-    app = project.load(program(above, "return MODEL.item()"))
+    program = """
+        import numpy
+        from caches import cache
+
+        MODEL = numpy.zeros(1)
+
+        @cache.cached
+        def fit(n):
+            MODEL.fill(n)
+
+        @cache.cached
+        def f():
+            return MODEL.item()
+    """
+    app = project.load(program)
     for n in (1, 2):
         app.fit(n)
         assert app.f() == n
 
 
+# Definitions with a number, and an expression that depends on it. The argument x is ``given``.
+INDIRECT_READS = {
+    "a table in SQL": (
+        """
+        import polars
+        sales = polars.DataFrame({"a": [$n]})
+        """,
+        "polars.sql('select a from sales').collect().item()",
+    ),
+    "a variable in a query": (
+        """
+        import pandas
+        N, QUERY = $n, "a > @N"
+        """,
+        "len(pandas.DataFrame({'a': [1]}).query(QUERY))",
+    ),
+    "an annotation": (
+        """
+        import pydantic
+        @pydantic.validate_call
+        def g(n: (int, str)[$n]): return n
+        """,
+        "g('1')",
+    ),
+    "the command line": (
+        """
+        import sys
+        sys.argv[:] = ["$n"]
+        """,
+        "sys.argv[0]",
+    ),
+    "the docstring of an argument": ("def given(): '$n'", "x.__doc__"),
+    "a docstring that inspect reads": (
+        """
+        from inspect import getdoc
+        def g(): "$n"
+        """,
+        "getdoc(g)",
+    ),
+    "a subclass of an argument": (
+        """
+        class given: pass
+        class Sub(given): n = $n
+        """,
+        "x.__subclasses__()[0].n",
+    ),
+}
+
+
 @pytest.mark.slow_after_first
-@pytest.mark.parametrize(
-    ("above", "read"),
-    [
-        (
-            "import polars\nsales = polars.DataFrame({'a': [%d]})",
-            "polars.sql('select a from sales').collect().item()",
-        ),
-        ("import pandas\nN, Q = %d, 'a > @N'", "len(pandas.DataFrame({'a': [1]}).query(Q))"),
-        ("import pydantic\n@pydantic.validate_call\ndef g(n: (int, str)[%d]): return n", "g('1')"),
-        ("import sys\nsys.argv[:] = ['%d']", "sys.argv[0]"),
-        ("def given(): '%d'", "x.__doc__"),
-        ("from inspect import getdoc\ndef g(): '%d'", "getdoc(g)"),
-        ("class given: pass\nclass Sub(given): n = %d", "x.__subclasses__()[0].n"),
-    ],
-)
+@pytest.mark.parametrize("kind", INDIRECT_READS)
 def test_what_is_read_indirectly_counts(
-    project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch, above: str, read: str
+    project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
+    program = """
+        from caches import RUNS, cache
+
+        given = None
+        $definitions
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            return $read
+    """
+    definitions, read = INDIRECT_READS[kind]
     monkeypatch.setattr("sys.argv", [])
     for n, runs in ((0, 1), (1, 1), (0, 0)):
-        app = project.load(program(above % n, f"return {read}"))
-        exec("f(globals().get('given'))", vars(app))  # noqa: S102 - Polars searches the stack
+        app = project.load(program, definitions=definitions, read=read, n=n)
+        exec("f(given)", vars(app))  # noqa: S102 - Polars searches the stack
         assert (len(app.RUNS), caplog.messages) == (runs, [])
 
 
+# Definitions with a number, and an expression through which only a library can get at it.
+SEEN_BY_LIBRARIES = {
+    "a private field": ("class C(kit.Model): _RATE = kit.Rate($n)", "C()._RATE.n"),
+    "a public field": ("class C(kit.Model): RATE = kit.Rate($n)", "bool(C)"),
+    "a class in a quoted annotation": (
+        """
+        class A: n = $n
+        class B: a: "list[A]"
+        """,
+        "bool(B)",
+    ),
+    "a quoted alias": (
+        """
+        A = typing.Literal[$n]
+        class B: a: list["A"]
+        """,
+        "bool(B)",
+    ),
+    "an annotation of a decorated function": (
+        """
+        class A: n = $n
+        @kit.checked
+        def g(a: "A" = 0): ...
+        """,
+        "g()",
+    ),
+    "a type hint": (
+        """
+        class A: n = $n
+        def g(a: "A"): ...
+        """,
+        "typing.get_type_hints(g)['a'].n",
+    ),
+    "an option in a decorator's object": (
+        """
+        @kit.Retry($n)
+        def g(): return 1
+        """,
+        "g()",
+    ),
+    "an option in a decorator's closure": (
+        """
+        @kit.Retry($n)
+        def h(): return 1
+        """,
+        "h()",
+    ),
+    "a traced function": (
+        """
+        @kit.traced
+        def g(): return $n
+        """,
+        "g()",
+    ),
+    "a counted function": (
+        """
+        @kit.counted
+        def g(): return $n
+        """,
+        "g()",
+    ),
+    "a traced partial": (
+        """
+        g = functools.partial(abs, $n)
+        g.__name__ = "g"
+        g = kit.traced(g)
+        """,
+        "g()",
+    ),
+    "a context manager as a decorator": (
+        """
+        @contextlib.contextmanager
+        def context(n): yield
+        @context($n)
+        def g(): ...
+        """,
+        "g()",
+    ),
+    "a patch": ("kit.patch = lambda: $n", "kit.patch()"),
+    "a function in a formula": ("def scaled(x): return $n", "'y ~ scaled(x)'"),
+    "the second table of a query": ("T, S = [$n], []", "duckdb.sql('select a from S s, T')"),
+    "a table in a connection's query": (
+        """
+        T = [$n]
+        def link(): return duckdb.connect()
+        """,
+        "bool(link().execute('from T'))",
+    ),
+    "a table that an argument names": ("T = [$n]", "duckdb.sql(x)"),
+    "the arguments of a pool's initializer": (
+        """
+        from concurrent.futures import ThreadPoolExecutor
+        POOL = ThreadPoolExecutor(1, initializer=id, initargs=($n,))
+        """,
+        "bool(POOL)",
+    ),
+}
+
+
 @pytest.mark.slow_after_first
-@pytest.mark.parametrize(
-    ("above", "read"),
-    [
-        ("class C(kit.Model): _RATE = kit.Rate(%d)", "C()._RATE.n"),
-        ("class C(kit.Model): RATE = kit.Rate(%d)", "bool(C)"),
-        ("class A: n = %d\nclass B: a: 'list[A]'", "bool(B)"),
-        ("A = typing.Literal[%d]\nclass B: a: list['A']", "bool(B)"),
-        ("class A: n = %d\n@kit.checked\ndef g(a: 'A' = 0): ...", "g()"),
-        ("class A: n = %d\ndef g(a: 'A'): ...", "typing.get_type_hints(g)['a'].n"),
-        ("@kit.Retry(%d)\ndef g(): return 1", "g()"),
-        ("@kit.Retry(%d)\ndef h(): return 1", "h()"),
-        ("@kit.traced\ndef g(): return %d", "g()"),
-        ("@kit.counted\ndef g(): return %d", "g()"),
-        ("g = functools.partial(abs, %d)\ng.__name__ = 'g'\ng = kit.traced(g)", "g()"),
-        ("@contextlib.contextmanager\ndef c(n): yield\n@c(%d)\ndef g(): ...", "g()"),
-        ("kit.patch = lambda: %d", "kit.patch()"),
-        ("def scaled(x): return %d", "'y ~ scaled(x)'"),
-        ("T = [%d]\nS = []", "duckdb.sql('select a from S s, T')"),
-        ("T = [%d]\ndef link(): return duckdb.connect()", "bool(link().execute('from T'))"),
-        ("T = [%d]", "duckdb.sql(x)"),
-        (
-            "from concurrent.futures import ThreadPoolExecutor as P\nPOOL = P(1, '', id, (%d,))",
-            "bool(POOL)",
-        ),
-    ],
-)
-def test_what_only_a_library_looks_at_counts(
-    project: Project, caplog: Log, above: str, read: str
-) -> None:
+@pytest.mark.parametrize("kind", SEEN_BY_LIBRARIES)
+def test_what_only_a_library_looks_at_counts(project: Project, caplog: Log, kind: str) -> None:
+    program = """
+        import contextlib, duckdb, functools, kit, typing
+        from caches import RUNS, cache
+
+        $definitions
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            return $read
+    """
+    definitions, read = SEEN_BY_LIBRARIES[kind]
     for n, runs in ((0, 1), (1, 1), (0, 0)):
-        source = program(f"import duckdb, kit\n{above % n}", f"return {read}")
-        app = project.load(source, FRAMEWORKS)
+        app = project.load(program, FRAMEWORKS, definitions=definitions, read=read, n=n)
         app.f("from T")
         app.f("from T")
         assert (len(app.RUNS), caplog.messages) == (runs, [])
 
 
 def test_code_that_a_string_names_counts(project: Project) -> None:
-    library = FRAMEWORKS | {
-        "kit.py": "from pkgutil import resolve_name\nfind = lambda s: resolve_name(s)"
+    program = """
+        import kit
+        from caches import RUNS, cache
+
+        JOB = {"run": "jobs.daily:run"}
+
+        @cache.cached
+        def f():
+            RUNS.append(0)
+            return kit.find(JOB["run"])()
+    """
+    files = {
+        "kit.dist-info/RECORD": "kit.py,,",
+        "kit.py": """
+            from pkgutil import resolve_name
+            find = lambda name: resolve_name(name)
+        """,
+        "jobs/__init__.py": "",
+        "jobs/daily.py": "def run(): return $n",
     }
-    source = program("import kit\nJOB = {'run': 'jobs.daily:run'}", "return kit.find(JOB['run'])()")
     for n, runs in ((1, 1), (2, 1), (2, 0)):
-        jobs = {"jobs/__init__.py": "", "jobs/daily.py": f"def run(): return {n}"}
-        app = project.load(source, library | jobs)
+        app = project.load(program, files, n=n)
         assert (app.f(), len(app.RUNS)) == (n, runs)
 
 
 @pytest.mark.slow
 def test_a_model_with_a_forward_reference_hits_at_once(project: Project) -> None:
-    above = "from pydantic import BaseModel as M\nclass B(M): a: 'A'\nclass A(M): n: int = 1"
+    program = """
+        from pydantic import BaseModel
+        from caches import RUNS, cache
+
+        class B(BaseModel):
+            a: "A"
+
+        class A(BaseModel):
+            n: int = 1
+
+        @cache.cached
+        def f():
+            RUNS.append(0)
+            return B(a={}).a.n
+    """
     for runs in (1, 0):
-        app = project.load(program(above, "return B(a={}).a.n"))
+        app = project.load(program)
         assert (app.f(), len(app.RUNS)) == (1, runs)
 
 
 @pytest.mark.parametrize(
-    ("above", "lookup"),
+    ("imports", "lookup"),
     [
         ("import runpy", "runpy.run_path"),
         ("import sys", "sys.modules.get"),
@@ -458,28 +896,58 @@ def test_a_model_with_a_forward_reference_hits_at_once(project: Project) -> None
 )
 @pytest.mark.usefixtures("lenient")
 def test_loading_code_by_name_unwatched_warns(
-    project: Project, caplog: Log, above: str, lookup: str
+    project: Project, caplog: Log, imports: str, lookup: str
 ) -> None:
-    project.load(program(above, f"return x and {lookup}(x)", "watch=False")).f()
+    program = """
+        $imports
+        from caches import cache
+
+        @cache.cached(watch=False)
+        def f(name):
+            return name and $lookup(name)
+    """
+    project.load(program, imports=imports, lookup=lookup).f(None)
     assert "tiercluster cannot check what that finds" in caplog.text
 
 
 def test_a_module_counts_that_only_the_function_can_find(project: Project, tmp_path: Path) -> None:
-    body = "sys.path.append(x)\n import aside\n sys.path.pop()\n return aside.N"
+    program = """
+        import sys
+        from caches import cache
+
+        @cache.cached
+        def f(folder):
+            sys.path.append(folder)
+            import aside
+            sys.path.pop()
+            return aside.N
+    """
     for n in (1, 22):
-        app = project.load(program("import sys", body), {"lib/aside.py": f"N = {n}"})
+        app = project.load(program, {"lib/aside.py": "N = $n"}, n=n)
         assert app.f(str(next(tmp_path.rglob("lib")))) == n
-        del app.sys.modules["aside"]
+        del sys.modules["aside"]
 
 
 def test_hash_by_of_an_inner_function_hides_nothing_from_its_caller(project: Project) -> None:
-    above = (
-        "B = bytearray(1)\n@cache.cached(hash_by={bytearray: len})\ndef size(): return len(B)\n"
-        "def first(): return B[0]\ndef helper(): return first()"
-    )
-    app = project.load(program(above, "return size() * helper()"))
+    program = """
+        from caches import cache
+
+        BUFFER = bytearray(1)
+
+        @cache.cached(hash_by={bytearray: len})
+        def size():
+            return len(BUFFER)
+
+        def first(): return BUFFER[0]
+        def helper(): return first()
+
+        @cache.cached
+        def f():
+            return size() * helper()
+    """
+    app = project.load(program)
     for n in (1, 2):
-        app.B[0] = n
+        app.BUFFER[0] = n
         assert app.f() == n
 
 
@@ -487,66 +955,118 @@ def test_hash_by_of_an_inner_function_hides_nothing_from_its_caller(project: Pro
 @pytest.mark.parametrize(
     ("module", "value", "use"),
     [
-        ("builtins", "{%d: 0}.keys()", "len(x)"),
-        ("pandas", "next(m.DataFrame({'a': [%d]}).itertuples())", "x.a"),
-        ("scipy.sparse", "m.csr_matrix([[%d]]).copy()", "x.max()"),
-        ("scipy.stats", "m.uniform(0, %d)", "x.rvs()"),
-        ("sklearn.neighbors", "m.KDTree([[0], [%d]])", "x.query([[1]])"),
+        ("builtins", "{$n: 0}.keys()", "len(x)"),
+        ("pandas", "next(pandas.DataFrame({'a': [$n]}).itertuples())", "x.a"),
+        ("scipy.sparse", "scipy.sparse.csr_matrix([[$n]]).copy()", "x.max()"),
+        ("scipy.stats", "scipy.stats.uniform(0, $n)", "x.rvs()"),
+        ("sklearn.neighbors", "sklearn.neighbors.KDTree([[0], [$n]])", "x.query([[1]])"),
     ],
 )
 def test_an_argument_hits_after_it_was_used(
     project: Project, module: str, value: str, use: str
 ) -> None:
+    program = """
+        import $module
+        from caches import RUNS, cache
+
+        given = $value
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            $use
+    """
     numpy.random.set_bit_generator(numpy.random.MT19937())  # unseeded, as in a new process
     for n, runs in ((1, 1), (2, 1), (1, 0)):
-        app = project.load(program(f"import {module} as m\ngiven = {value % n}", use))
+        app = project.load(program, module=module, value=value, use=use, n=n)
         app.f(app.given)
         app.f(app.given)
         assert len(app.RUNS) == runs
 
 
 @pytest.mark.parametrize(
-    ("steps", "is_warned"),
+    ("change", "is_warned"),
     [
-        ("f(); RATE = 2", True),
-        ("f(); FILE.write_text('new')", True),
-        ("f(); RATE = 2; rate.cache_clear()", False),
-        ("f(); OTHER = 2", False),
+        ("RATE = 2", True),
+        ("FILE.write_text('new')", True),
+        ("RATE = 2; rate.cache_clear()", False),
+        ("OTHER = 2", False),
     ],
 )
 def test_a_memo_that_may_be_outdated_is_named_in_a_warning(
-    project: Project, tmp_path: Path, caplog: Log, steps: str, is_warned: bool
+    project: Project, tmp_path: Path, caplog: Log, change: str, is_warned: bool
 ) -> None:
-    helper = "RATE = OTHER = 1\n@functools.cache\ndef rate(): return RATE, FILE.read_text()"
-    app = project.load(program(helper, "return rate(), OTHER"))
-    vars(app)["FILE"] = tmp_path / "rates"
-    exec(f"FILE.write_text('old'); {steps}; f()", vars(app))  # noqa: S102
-    assert ["rate.cache_clear()" in one for one in caplog.messages] == [True] * is_warned
+    program = """
+        import functools
+        from caches import cache
+
+        RATE = OTHER = 1
+
+        @functools.cache
+        def rate():
+            return RATE, FILE.read_text()
+
+        @cache.cached
+        def f():
+            return rate(), OTHER
+    """
+    app = project.load(program)
+    app.FILE = tmp_path / "rates"
+    app.FILE.write_text("old")
+    app.f()
+    exec(change, vars(app))  # noqa: S102
+    app.f()
+    assert ["rate.cache_clear()" in warning for warning in caplog.messages] == [True] * is_warned
 
 
 def test_an_instance_of_a_replaced_class_has_a_key_of_its_own(project: Project) -> None:
-    definition = "class Mode(enum.Enum): FAST = 1"
-    app = project.load(program(definition, "return x is Mode.FAST"))
+    program = """
+        import enum
+        from caches import RUNS, cache
+
+        class Mode(enum.Enum): FAST = 1
+
+        @cache.cached
+        def f(mode):
+            RUNS.append(mode)
+            return mode is Mode.FAST
+    """
+    app = project.load(program)
     old = app.Mode.FAST
-    exec(definition, vars(app))  # noqa: S102
-    assert [app.f(one) for one in (app.Mode.FAST, old, old)] == [True, False, False]
+    exec("class Mode(enum.Enum): FAST = 1", vars(app))  # noqa: S102
+    assert [app.f(mode) for mode in (app.Mode.FAST, old, old)] == [True, False, False]
     assert len(app.RUNS) == 2
 
 
 @pytest.mark.parametrize(
-    "definition",
+    ("decorator", "definition"),
     [
-        "@dataclasses.dataclass\nclass Fit: score: int",
-        "class Fit(typing.NamedTuple): score: int",
-        "class Fit(enum.Enum): GOOD = 1",
-        "class Fit(Exception): pass",
+        ("@dataclasses.dataclass", "class Fit: score: int"),
+        ("", "class Fit(typing.NamedTuple): score: int"),
+        ("", "class Fit(enum.Enum): GOOD = 1"),
+        ("", "class Fit(Exception): pass"),
     ],
 )
-def test_results_keep_their_classes_after_a_reload(definition: str, tmp_path: Path) -> None:
-    kinds = f"import dataclasses, enum, typing\n{definition}"
-    text = program("import kinds\nfrom kinds import Fit", "return Fit(x), kinds.Fit(x)")
+def test_results_keep_their_classes_after_a_reload(
+    decorator: str, definition: str, tmp_path: Path
+) -> None:
+    program = """
+        import kinds
+        from caches import RUNS, cache
+        from kinds import Fit
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            return Fit(x), kinds.Fit(x)
+    """
+    kinds = """
+        import dataclasses, enum, typing
+        $decorator
+        $definition
+    """
     with local(tmp_path / "cache", hmac_key="k" * 32) as cache, Project(tmp_path, cache) as project:
-        app = project.load(text, {"kinds.py": kinds})
+        app = project.load(program, {"kinds.py": kinds}, decorator=decorator, definition=definition)
         reload(app.kinds)
         assert [*map(type, app.f(1) + app.f(1))] == [app.Fit, app.kinds.Fit] * 2
         assert app.RUNS == [1]
@@ -563,7 +1083,7 @@ flags, session = Flags(), Session()
 
 
 @pytest.mark.parametrize(
-    ("above", "read", "name"),
+    ("imports", "use", "name"),
     [
         ("import flask", "x and flask.request.path", "request"),
         ("import kit", "kit.session.user", "session"),
@@ -573,19 +1093,37 @@ flags, session = Flags(), Session()
 )
 @pytest.mark.usefixtures("lenient")
 def test_a_proxy_of_a_library_is_named_in_a_warning(
-    project: Project, caplog: Log, above: str, read: str, name: str
+    project: Project, caplog: Log, imports: str, use: str, name: str
 ) -> None:
+    program = """
+        $imports
+        from caches import cache
+
+        @cache.cached($options)
+        def f(x):
+            $use
+    """
+    library = {"kit.py": PROXIES, "kit.dist-info/RECORD": "kit.py,,"}
     for options in ("", f"untracked=[{name!r}]"):
-        library = {"kit.py": PROXIES, "kit.dist-info/RECORD": "kit.py,,"}
-        project.load(program(above, read, options), library).f()
-        assert [name in one for one in caplog.messages] == [True]
+        project.load(program, library, imports=imports, use=use, options=options).f(0)
+        assert [name in warning for warning in caplog.messages] == [True]
 
 
 @pytest.mark.usefixtures("lenient")
 def test_a_warning_is_not_repeated_when_the_script_is_rerun(project: Project, caplog: Log) -> None:
-    app = project.load(source := program("ROWS = iter([])", "return bool(ROWS)"))
+    program = """
+        from caches import cache
+
+        ROWS = iter([])
+
+        @cache.cached
+        def f():
+            return bool(ROWS)
+    """
+    app = project.load(program)
     for _ in range(2):
-        exec(compile(f"{source}\nf()", app.__file__, "exec"), vars(app))  # noqa: S102
+        exec(compile(fill(program), app.__file__, "exec"), vars(app))  # noqa: S102
+        app.f()
     assert len(caplog.messages) == 1
 
 
@@ -623,33 +1161,55 @@ def test_streamlit_sessions_share_results_only_if_their_state_is_the_same(
     assert not [one for one in caplog.records if one.name == "tiercluster"]
 
 
-LIBRARIES = {
-    "kit.dist-info/RECORD": "kit.py,,",
-    "kit.py": "def make(n):\n if n:\n  def g(): return 1\n else:\n  def g(): return 0\n return g",
-}
-
-
 @pytest.mark.parametrize(
-    ("above", "change", "read"),
+    ("definition", "change", "read"),
     [
-        ("P = collections.namedtuple('P', 'a')", "P.__new__.__defaults__ = (%d,)", "P().a"),
-        ("def given(): ...", "given.__name__ = '%d'", "int(x.__name__)"),
-        ("", "__doc__ = '%d'", "int(__doc__)"),
-        ("import kit", "given = kit.make(%d)", "x()"),
+        ("P = collections.namedtuple('P', 'a')", "P.__new__.__defaults__ = ($n,)", "P().a"),
+        ("def given(): ...", "given.__name__ = '$n'", "int(x.__name__)"),
+        ("", "__doc__ = '$n'", "int(__doc__)"),
+        ("import kit", "given = kit.make($n)", "x()"),
         pytest.param(
-            "import pytest\ntqdm = pytest.importorskip('tqdm').tqdm\ntqdm.monitor_interval = 0",
-            "ROWS = tqdm([%d], disable=True)",
+            """
+            import pytest
+            tqdm = pytest.importorskip("tqdm").tqdm
+            tqdm.monitor_interval = 0
+            """,
+            "ROWS = tqdm([$n], disable=True)",
             "sum(ROWS)",
             marks=pytest.mark.slow,
+            id="a progress bar",
         ),
     ],
 )
 def test_what_is_kept_beside_the_code_counts(
-    project: Project, caplog: Log, above: str, change: str, read: str
+    project: Project, caplog: Log, definition: str, change: str, read: str
 ) -> None:
-    app = project.load(program(f"given = None\n{above}", f"return {read}"), LIBRARIES)
+    program = """
+        import collections
+        from caches import RUNS, cache
+
+        given = None
+        $definition
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            return $read
+    """
+    library = {
+        "kit.dist-info/RECORD": "kit.py,,",
+        "kit.py": """
+            def make(n):
+                if n:
+                    def g(): return 1
+                else:
+                    def g(): return 0
+                return g
+        """,
+    }
+    app = project.load(program, library, definition=definition, read=read)
     for n in (0, 1, 0):
-        exec(change % n, vars(app))  # noqa: S102
+        exec(fill(change, n=n), vars(app))  # noqa: S102
         assert app.f(app.given) == n
     assert (len(app.RUNS), caplog.messages) == (2, [])
 
@@ -658,8 +1218,15 @@ def test_what_is_kept_beside_the_code_counts(
 def test_a_result_from_before_a_ttl_or_a_tag_was_added_is_not_returned(
     project: Project, name: str, value: object
 ) -> None:
-    project.load(program("", "return x")).f()
-    app = project.load(program("", "return x", f"{name}={value}"))
+    program = """
+        from caches import cache
+
+        @cache.cached($options)
+        def f():
+            return 0
+    """
+    project.load(program, options="").f()
+    app = project.load(program, options=f"{name}={value}")
     assert app.f.explain().changed == (f"option {name}",)
 
 
@@ -667,21 +1234,52 @@ def test_a_result_from_before_a_ttl_or_a_tag_was_added_is_not_returned(
 def test_what_a_function_from_a_library_holds_unseen_is_named(
     project: Project, caplog: Log
 ) -> None:
-    library = LIBRARIES | {"kit.py": "def load(model): return lambda: bool(model)"}
-    project.load(program("import kit\npredict = kit.load(iter([]))", "predict()"), library).f()
+    program = """
+        import kit
+        from caches import cache
+
+        predict = kit.load(iter([]))
+
+        @cache.cached
+        def f():
+            predict()
+    """
+    library = {
+        "kit.dist-info/RECORD": "kit.py,,",
+        "kit.py": "def load(model): return lambda: bool(model)",
+    }
+    project.load(program, library).f()
     assert "the variable model of" in caplog.text
 
 
 @pytest.mark.usefixtures("lenient")
 def test_a_pool_whose_initializer_cannot_be_read_causes_a_warning(
-    project: Project, caplog: pytest.LogCaptureFixture
+    project: Project, caplog: Log
 ) -> None:
-    pool = "from concurrent.futures import Executor\nPOOL = Executor()\n"
-    project.load(f"{HEAD}{pool}@cache.cached\ndef f(): return bool(POOL)").f()
+    program = """
+        from concurrent.futures import Executor
+        from caches import cache
+
+        POOL = Executor()
+
+        @cache.cached
+        def f():
+            return bool(POOL)
+    """
+    project.load(program).f()
     assert "cannot check the initializer of the global app.POOL" in caplog.text
 
 
 def test_a_function_counts_that_its_wrapper_finds_only_by_its_attribute(project: Project) -> None:
-    top = "def inner(): return %d\ndef outer(): return outer.__wrapped__()\n"
-    top += "outer.__wrapped__ = inner"
-    assert [project.load(program(top % n, "return outer()")).f() for n in (1, 2)] == [1, 2]
+    program = """
+        from caches import cache
+
+        def inner(): return $n
+        def outer(): return outer.__wrapped__()
+        outer.__wrapped__ = inner
+
+        @cache.cached
+        def f():
+            return outer()
+    """
+    assert [project.load(program, n=n).f() for n in (1, 2)] == [1, 2]

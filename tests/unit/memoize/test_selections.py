@@ -7,44 +7,50 @@ import weakref
 from contextlib import suppress
 from pathlib import Path
 from random import Random
-from textwrap import indent
 from typing import Any
+from uuid import UUID
 
 import pytest
 
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 from tiercluster.memoize.reach.descriptions import VariableDescription
 from tiercluster.memoize.reach.indexed_variables import MAX_REMEMBERED_PARTS, MAX_SHARED_CELLS
 
 Log = pytest.LogCaptureFixture
-HEAD = """
-import argparse, collections, dataclasses, enum, functools, os, pathlib, sys, types, typing
-from caches import cache
-RUNS = []
-class Box:
-    def __init__(self, **held): vars(self).update(held)
+
+
+PROGRAM = """
+    import argparse, collections, dataclasses, functools, os, pathlib, sys, types, typing
+    from caches import RUNS, cache
+
+    class Box:
+        def __init__(self, **held): vars(self).update(held)
+
+    $definitions
+
+    @cache.cached($options)
+    def f(k="a"):
+        RUNS.append(0)
+        $body
 """
-PAIR = "G = {'a': 1, 'b': 2}"
-RECORD = "@dataclasses.dataclass\nclass R:\n x: object = None\n"
-TWINS = "A = Box(n=1)\nG = {'a': Box(n=1), 'b': A}"
-FIELDS = "\n a: int = 1\n b: int = 2\nG = C()"
+OTHERS = {"conf.py": "G = {'x': {'a': 1}}"}
 
 
-def program(above: str, body: str, decorator: str = "@cache.cached") -> str:
-    return f"{HEAD}{above}\n{decorator}\ndef f(k='a'):\n RUNS.append(0)\n{indent(body, ' ')}"
+def load(project: Project, definitions: str, body: str, options: str = "") -> Any:
+    return project.load(PROGRAM, OTHERS, definitions=definitions, body=body, options=options)
 
 
 def run(statement: str, app: Any) -> None:
-    exec(statement, vars(app))  # noqa: S102
+    exec(fill(statement), vars(app))  # noqa: S102
 
 
 @pytest.mark.parametrize(
-    ("above", "read", "unread_change", "change"),
+    ("definitions", "read", "unread_change", "change"),
     [
-        (PAIR, "G['a']", "G['c'] = 3", "G['a'] = 3"),
-        (PAIR, "G[k]", "G = {'a': 1}", "G = {'a': 3}"),
-        (PAIR, "G.get(k)", "del G['b']", "del G['a']"),
-        (PAIR, "sum(G[k] for _ in 'ab')", "G['b'] = 3", "G['a'] = 3"),
+        ("G = {'a': 1, 'b': 2}", "G['a']", "G['c'] = 3", "G['a'] = 3"),
+        ("G = {'a': 1, 'b': 2}", "G[k]", "G = {'a': 1}", "G = {'a': 3}"),
+        ("G = {'a': 1, 'b': 2}", "G.get(k)", "del G['b']", "del G['a']"),
+        ("G = {'a': 1, 'b': 2}", "sum(G[k] for _ in 'ab')", "G['b'] = 3", "G['a'] = 3"),
         ("G = {}", "G.get(k, 5)", "G['b'] = 3", "G['a'] = None"),
         ("G = {'a': {}}", "G.get(k, {'x': 1}).get('x')", "pass", "G.clear()"),
         ("G = {'a': {'x': 1}}", "G.get(k, {}).get('x')", "G['a']['y'] = 1", "G.clear()"),
@@ -53,37 +59,103 @@ def run(statement: str, app: Any) -> None:
         ("G = Box(a=1, rows=iter([]))", "G.a", "del G.rows", "Box.a = property(lambda _: 3)"),
         ("G = argparse.Namespace(a=1)", "G.a", "G.workers = 3", "G.a = 3"),
         ("G = types.SimpleNamespace(a=1)", "G.a", "G.b = 3", "G.a = 3"),
-        (f"@dataclasses.dataclass(slots=True)\nclass C:{FIELDS}", "G.a", "G.b = 3", "G.a = 3"),
-        (f"class C(typing.NamedTuple):{FIELDS}", "G.a", "G = C(b=3)", "G = C(3)"),
-        (f"import pydantic\nclass C(pydantic.BaseModel):{FIELDS}", "G.a", "G.b = 3", "G.a = 3"),
+        pytest.param(
+            """
+            @dataclasses.dataclass(slots=True)
+            class C:
+                a: int = 1
+                b: int = 2
+            G = C()
+            """,
+            "G.a",
+            "G.b = 3",
+            "G.a = 3",
+            id="a dataclass with slots",
+        ),
+        pytest.param(
+            """
+            class C(typing.NamedTuple):
+                a: int = 1
+                b: int = 2
+            G = C()
+            """,
+            "G.a",
+            "G = C(b=3)",
+            "G = C(3)",
+            id="a named tuple",
+        ),
+        pytest.param(
+            """
+            import pydantic
+            class C(pydantic.BaseModel):
+                a: int = 1
+                b: int = 2
+            G = C()
+            """,
+            "G.a",
+            "G.b = 3",
+            "G.a = 3",
+            id="a model of pydantic",
+        ),
         ("import conf", "conf.G['x'][k]", "conf.G['x']['b'] = 3", "conf.G['x']['a'] = 3"),
-        (
-            "import conf\ndef h():\n from conf import G\n return G['x']['a']",
+        pytest.param(
+            """
+            import conf
+            def h():
+                from conf import G
+                return G["x"]["a"]
+            """,
             "h()",
             "conf.G['x']['b'] = 3",
             "conf.G['x']['a'] = 3",
+            id="an import in a helper",
         ),
-        (
-            f"{PAIR}\nh = (lambda held: lambda: sum(held['a'] for _ in 'ab'))(G)",
+        pytest.param(
+            """
+            G = {"a": 1, "b": 2}
+            h = (lambda held: lambda: sum(held["a"] for _ in "ab"))(G)
+            """,
             "h()",
             "G['b'] = 3",
             "G['a'] = 3",
+            id="a closure",
         ),
         ("G = {'a': lambda: G['b'], 'b': 1}", "G['a']()", "G['c'] = 2", "G['b'] = 2"),
-        (f"{RECORD} n = 1\nG = {{'a': R()}}", "G[k].n", "G['b'] = Box()", "R.n = 2"),
-        (f"{RECORD}G = {{'a': R([1] * 999)}}", "repr(G[k])", "G['b'] = R()", "G['a'].x.pop()"),
-        ("import numpy\nG = {'a': numpy.ones(2)}", "G[k].sum()", "G['b'] = 2", "G['a'][0] = 2"),
+        pytest.param(
+            """
+            @dataclasses.dataclass
+            class Record:
+                x: object = None
+                n = 1
+            G = {"a": Record()}
+            """,
+            "G[k].n",
+            "G['b'] = Box()",
+            "Record.n = 2",
+            id="the class of a record",
+        ),
+        pytest.param(
+            """
+            @dataclasses.dataclass
+            class Record:
+                x: object = None
+            G = {"a": Record([1] * 999)}
+            """,
+            "repr(G[k])",
+            "G['b'] = Record()",
+            "G['a'].x.pop()",
+            id="a large record",
+        ),
+        ("import numpy; G = {'a': numpy.ones(2)}", "G[k].sum()", "G['b'] = 2", "G['a'][0] = 2"),
         ("G = {'a': bytearray(1)}", "G[k][0]", "G['b'] = 2", "G['a'][0] = 2"),
-        ("Box.h = lambda box: box.n\nG = Box(a=Box(n=1))", "G.a.h()", "G.c = 1", "G.a.n = 2"),
+        ("Box.h = lambda box: box.n; G = Box(a=Box(n=1))", "G.a.h()", "G.c = 1", "G.a.n = 2"),
     ],
 )
 def test_only_what_is_read_counts(
-    project: Project, caplog: Log, above: str, read: str, unread_change: str, change: str
+    project: Project, caplog: Log, definitions: str, read: str, unread_change: str, change: str
 ) -> None:
-    source = program(above, f"return {read}")
-    others = {"conf.py": "G = {'x': {'a': 1}}"}
-    first = project.load(source, others).f()
-    app = project.load(source, others)
+    first = load(project, definitions, f"return {read}").f()
+    app = load(project, definitions, f"return {read}")
     assert app.f() == first
     run(unread_change, app)
     assert (app.f(), app.RUNS) == (first, [])
@@ -92,65 +164,150 @@ def test_only_what_is_read_counts(
     assert not caplog.messages
 
 
-@pytest.mark.parametrize(
-    ("above", "body"),
-    [
-        ("", "k = 'b'\nreturn G[k]"),
-        ("", "for k in 'b': pass\nreturn G[k]"),
-        ("", "return [G[k] for k in 'b']"),
-        ("", "return (lambda k: G[k])('b')"),
-        ("", "return (lambda k: lambda: G[k])('b')()"),
-        ("", "def h():\n nonlocal k\n k = 'b'\nh()\nreturn G[k]"),
-        ("", "class C:\n k = 'b'\n n = G[k]\nreturn C.n"),
-        ("", "return G['b' if k else k]"),
-        ("", "return G[k and 'b']"),
-        ("", "return list(map(G.get, 'bb'))"),
-        ("", "alias = G\nreturn G[k] + alias['b']"),
-        ("", "return G[k] + (f('b') if k == 'a' else 0)"),
-        ("", "return G[k] + globals()['G']['b']"),
-        ("", "return G[k] + sys._getframe().f_globals['G']['b']"),
-        ("G['a'] = lambda: f('b')", "return G[k]() if k == 'a' else G[k]"),
-        ("def h(text): return eval(text)", "return G[k] + h('G')['b']"),
-        ("def h(): return '{G[b]}'.format(**globals())", "return G['a'], h()"),
-        ("def h(k): return G[k]", "return G[k] + h('b')"),
-        ("@cache.cached\ndef h(k): return G[k]", "return h('b')"),
-        ("h = (lambda d: lambda: d['a'] + locals()['d']['b'])(G)", "return h()"),
-        ("class C(Box): a = property(lambda c: c.d['b'])\nH = C(a=1, d=G)", "return H.a"),
-        ("class C(Box): get = lambda c, k: c.d['b']\nH = C(a=1, d=G)", "return H.get(k)"),
-        ("class C(Box): __getattr__ = lambda c, k: c.d['b']\nH = C(d=G)", "return H.a"),
-        ("class C(dict): __missing__ = lambda c, k: c['b']\nG = C(b=2)", "return G[k]"),
-        ("class C(dict): __getitem__ = lambda c, k: c.get('b')\nG = C(G)", "return G[k]"),
-    ],
-)
+# Functions that are called with k="a", and still read G["b"].
+DOUBTS = {
+    "the argument is assigned": """
+        def f(k):
+            k = "b"
+            return G[k]
+    """,
+    "a loop assigns it": """
+        def f(k):
+            for k in "b":
+                pass
+            return G[k]
+    """,
+    "a comprehension hides it": "def f(k): return [G[k] for k in 'b']",
+    "a lambda hides it": "def f(k): return (lambda k: G[k])('b')",
+    "an outer lambda hides it": "def f(k): return (lambda k: lambda: G[k])('b')()",
+    "an inner function assigns it": """
+        def f(k):
+            def h():
+                nonlocal k
+                k = "b"
+            h()
+            return G[k]
+    """,
+    "a class hides it": """
+        def f(k):
+            class C:
+                k = "b"
+                n = G[k]
+            return C.n
+    """,
+    "a condition": "def f(k): return G['b' if k else k]",
+    "an and": "def f(k): return G[k and 'b']",
+    "a method is passed on": "def f(k): return list(map(G.get, 'bb'))",
+    "an alias": """
+        def f(k):
+            alias = G
+            return G[k] + alias["b"]
+    """,
+    "a recursion": "def f(k): return G[k] + (f('b') if k == 'a' else 0)",
+    "globals": "def f(k): return G[k] + globals()['G']['b']",
+    "a frame": "def f(k): return G[k] + sys._getframe().f_globals['G']['b']",
+    "a recursion through the part": """
+        G["a"] = lambda: f("b")
+        def f(k): return G[k]() if k == "a" else G[k]
+    """,
+    "eval in a helper": """
+        def h(text): return eval(text)
+        def f(k): return G[k] + h("G")["b"]
+    """,
+    "a format string": """
+        def h(): return "{G[b]}".format(**globals())
+        def f(k): return G["a"], h()
+    """,
+    "a helper's own argument": """
+        def h(k): return G[k]
+        def f(k): return G[k] + h("b")
+    """,
+    "a cached helper's own argument": """
+        @cache.cached
+        def h(k): return G[k]
+        def f(k): return h("b")
+    """,
+    "locals in a closure": """
+        h = (lambda d: lambda: d["a"] + locals()["d"]["b"])(G)
+        def f(k): return h()
+    """,
+    "a property": """
+        class C(Box): a = property(lambda self: self.d["b"])
+        H = C(a=1, d=G)
+        def f(k): return H.a
+    """,
+    "a method named get": """
+        class C(Box): get = lambda self, k: self.d["b"]
+        H = C(a=1, d=G)
+        def f(k): return H.get(k)
+    """,
+    "__getattr__": """
+        class C(Box): __getattr__ = lambda self, k: self.d["b"]
+        H = C(d=G)
+        def f(k): return H.a
+    """,
+    "__missing__": """
+        class C(dict): __missing__ = lambda self, k: self["b"]
+        G = C(b=2)
+        def f(k): return G[k]
+    """,
+    "__getitem__": """
+        class C(dict): __getitem__ = lambda self, k: self.get("b")
+        G = C(G)
+        def f(k): return G[k]
+    """,
+}
+
+
+@pytest.mark.parametrize("doubt", DOUBTS)
 @pytest.mark.usefixtures("lenient")
-def test_in_any_doubt_the_whole_counts(project: Project, above: str, body: str) -> None:
-    app = project.load(program(f"{PAIR}\n{above}", body))
-    first = app.f()
+def test_in_any_doubt_the_whole_counts(project: Project, doubt: str) -> None:
+    program = """
+        import sys
+        from caches import cache
+
+        class Box:
+            def __init__(self, **held): vars(self).update(held)
+
+        G = {"a": 1, "b": 2}
+        $function
+        f = cache.cached(f)
+    """
+    app = project.load(program, function=DOUBTS[doubt])
+    first = app.f("a")
     app.G["b"] = 7
-    assert app.f() != first
+    assert app.f("a") != first
 
 
 @pytest.mark.parametrize(
-    ("above", "read", "change"),
+    ("definitions", "read", "change"),
     [
-        ("A = B = 1\nG = {'a': lambda: A, 'b': lambda: B}", "G[k]()", "A = 2"),
+        ("A = B = 1; G = {'a': lambda: A, 'b': lambda: B}", "G[k]()", "A = 2"),
         ("G = {'a': lambda: G['b'], 'b': 1}", "G[k]()", "G['b'] = 2"),
-        ("Box.n = 1\nG = {'a': Box(x=1)}", "G[k].n", "Box.n = 2"),
-        ("def h(): ...\nh.n = 1\nG = {'a': lambda g: g.n}", "G[k](h)", "h.n = 2"),
+        ("Box.n = 1; G = {'a': Box(x=1)}", "G[k].n", "Box.n = 2"),
+        pytest.param(
+            """
+            def h(): ...
+            h.n = 1
+            G = {"a": lambda g: g.n}
+            """,
+            "G[k](h)",
+            "h.n = 2",
+            id="an attribute of a function",
+        ),
         ("G = dict(a=Box(n=1), b=Box(n=1))", "G[k] is G['b']", "G['a'] = G['b']"),
-        ("A = object()\nG = {'a': A}", "G[k] is A", "G['a'] = object()"),
+        ("A = object(); G = {'a': A}", "G[k] is A", "G['a'] = object()"),
         ("G = Box(a=Box(n=1), b=Box(n=1))", "G.a is G.b", "G.a = G.b"),
-        (TWINS, "G[k] is A", "G['a'] = A"),
-        (TWINS, "G['a'] is A", "G['a'] = A"),
-        (f"{TWINS}\nG['a'] = [G['a']]", "A in G[k]", "G['a'][0] = A"),
+        ("A = Box(n=1); G = {'a': Box(n=1), 'b': A}", "G[k] is A", "G['a'] = A"),
+        ("A = Box(n=1); G = {'a': Box(n=1), 'b': A}", "G['a'] is A", "G['a'] = A"),
+        ("A = Box(n=1); G = {'a': [Box(n=1)], 'b': A}", "A in G[k]", "G['a'][0] = A"),
     ],
 )
 def test_code_and_identities_in_a_part_count(
-    project: Project, caplog: Log, above: str, read: str, change: str
+    project: Project, caplog: Log, definitions: str, read: str, change: str
 ) -> None:
-    source = program(above, f"return {read}")
-    first = project.load(source).f()
-    app = project.load(source)
+    first = load(project, definitions, f"return {read}").f()
+    app = load(project, definitions, f"return {read}")
     assert (app.f(), app.RUNS) == (first, [])
     run(change, app)
     assert app.f() == app.f.__wrapped__() != first
@@ -165,15 +322,33 @@ def test_code_and_identities_in_a_part_count(
         ("{'all': V, 'rows': [[n] for n in H]}", "len(G['all']), G['rows'][k]"),
         ("[V for n in H]", "len(G[k])"),
         ("[{'n': n, 'all': V} for n in H]", "len(G[k])"),
-        ("[R(V) for n in H]", "bool(G[k])"),
+        ("[Record(V) for n in H]", "bool(G[k])"),
         ("[Box(all=V) for n in H]", "bool(G[k])"),
     ],
 )
 def test_what_calls_share_is_read_once(
     project: Project, monkeypatch: pytest.MonkeyPatch, value: str, read: str
 ) -> None:
-    above = f"{RECORD}H = [0, 1, 2]\nV = [0] * {MAX_SHARED_CELLS + 1}\nG = {value}"
-    app = project.load(f"{HEAD}{above}\n@cache.cached\ndef f(k, j='en'): return {read}")
+    program = """
+        import collections, dataclasses
+        from caches import cache
+
+        class Box:
+            def __init__(self, **held): vars(self).update(held)
+
+        @dataclasses.dataclass
+        class Record:
+            x: object = None
+
+        H = [0, 1, 2]
+        V = [0] * $size
+        G = $value
+
+        @cache.cached
+        def f(k, j="en"):
+            return $read
+    """
+    app = project.load(program, size=MAX_SHARED_CELLS + 1, value=value, read=read)
     sizes = []
     fingerprint = VariableDescription.fingerprint
 
@@ -194,71 +369,111 @@ def test_what_calls_share_is_read_once(
 def test_a_part_that_the_first_call_changes_keeps_only_that_call_from_being_stored(
     project: Project, caplog: Log, read: str, loaded: str, is_record: bool
 ) -> None:
-    source = f"""{HEAD}import threading
-@dataclasses.dataclass(eq={is_record})
-class Model:
-    weights: object = None
-    def run(self, x):
-        self.weights = self.weights or {loaded}
-        return x
-G = [Model()] * 3
-H = [0, 1, 2]
-@cache.cached
-def f(k, j=0):
-    RUNS.append(k)
-    return {read}"""
+    program = """
+        import dataclasses, threading
+        from caches import RUNS, cache
+
+        @dataclasses.dataclass(eq=$is_record)
+        class Model:
+            weights: object = None
+
+            def run(self, x):
+                self.weights = self.weights or $loaded
+                return x
+
+        G = [Model()] * 3
+        H = [0, 1, 2]
+
+        @cache.cached
+        def f(k, j=0):
+            RUNS.append(k)
+            return $read
+    """
     for runs in (3, 1):
-        app = project.load(source)
+        app = project.load(program, is_record=is_record, loaded=loaded, read=read)
         assert (list(map(app.f, app.H)), len(app.RUNS)) == (app.H, runs)
     assert f"changes the global app.{read[:4] if is_record else 'G'}, which" in caplog.text
 
 
 def test_a_wrapper_or_a_caller_may_pass_another_key(project: Project) -> None:
-    above = f"""{PAIR}
-def other(function): return functools.wraps(function)(lambda k: function('b'))
-@cache.cached
-def apply(function, k): return function('b')
-def read(k): return G[k]"""
-    app = project.load(program(above, "return G[k]", "@cache.cached\n@other"))
+    program = """
+        import functools
+        from caches import cache
+
+        G = {"a": 1, "b": 2}
+
+        def with_other_key(function):
+            return functools.wraps(function)(lambda k: function("b"))
+
+        @cache.cached
+        @with_other_key
+        def f(k="a"):
+            return G[k]
+
+        @cache.cached
+        def apply(function, k):
+            return function("b")
+
+        def read(k):
+            return G[k]
+    """
+    app = project.load(program)
     for app.G["b"] in (2, 3):
         assert app.f("a") == app.apply(app.read, "a") == app.G["b"]
 
 
 def test_a_keyword_is_not_taken_for_a_positional_only_parameter(project: Project) -> None:
-    app = project.load(f"{HEAD}{PAIR}\n@cache.cached\ndef f(k, /, **rest): return G[k]")
+    program = """
+        from caches import cache
+
+        G = {"a": 1, "b": 2}
+
+        @cache.cached
+        def f(k, /, **rest):
+            return G[k]
+    """
+    app = project.load(program)
     for app.G["a"] in (2, 3):
         assert app.f("a", k="b") == app.G["a"]
 
 
 def test_a_formula_may_read_the_rest_of_a_local_variable(project: Project) -> None:
-    body = "from app import G as held\nreturn held.a, 'y ~ I(x * held.b)'"
-    app = project.load(program("G = Box(a=1, b=2)", body))
+    body = """
+        from app import G as held
+        return held.a, "y ~ I(x * held.b)"
+    """
+    app = load(project, "G = Box(a=1, b=2)", body)
     before = app.f.key_for()
     app.G.b = 3
     assert app.f.key_for() != before
 
 
 def test_an_ignored_argument_chooses_nothing(project: Project) -> None:
-    app = project.load(program(PAIR, "return G[k]", "@cache.cached(ignore=['k'])"))
+    app = load(project, "G = {'a': 1, 'b': 2}", "return G[k]", "ignore=['k']")
     assert app.f.key_for("a") == app.f.key_for("b")
 
 
 def test_hash_by_says_what_counts_of_its_classes(project: Project) -> None:
-    decorator = "@cache.cached(hash_by={Box: lambda box: box.version})"
-    app = project.load(program("G = Box(a=1, version=1)", "return G.a", decorator))
+    options = "hash_by={Box: lambda box: box.version}"
+    app = load(project, "G = Box(a=1, version=1)", "return G.a", options)
     before = app.f.key_for()
     app.G.version = 2
     assert app.f.key_for() != before
 
 
 def test_in_a_batch_only_a_shared_argument_chooses(project: Project) -> None:
-    source = f"""{HEAD}{PAIR}
-H = dict(G)
-@cache.batched
-def f(items, k):
-    RUNS.extend(items)
-    return [G[k] * H[item] for item in items]"""
-    app = project.load(source)
+    program = """
+        from caches import RUNS, cache
+
+        G = {"a": 1, "b": 2}
+        H = dict(G)
+
+        @cache.batched
+        def f(items, k):
+            RUNS.extend(items)
+            return [G[k] * H[item] for item in items]
+    """
+    app = project.load(program)
     assert app.f(["a", "b"], "a") == [1, 2]
     app.G["b"] = 5
     assert (app.f(["b"], "a"), app.RUNS) == ([2], ["a", "b"])
@@ -269,7 +484,7 @@ def f(items, k):
 
 
 def test_what_an_argument_chooses_is_an_input_of_its_call(project: Project) -> None:
-    app = project.load(program("G = {'a': {'text': 1}, 'b': {'text': 2}}", "return G[k]['text']"))
+    app = load(project, "G = {'a': {'text': 1}, 'b': {'text': 2}}", "return G[k]['text']")
     assert (app.f("a"), app.f("b")) == (1, 2)
     app.G["a"]["text"] = 3
     assert app.f.explain("a").changed == ("global app.G[k]",)
@@ -281,9 +496,18 @@ def test_what_an_argument_chooses_is_an_input_of_its_call(project: Project) -> N
 @pytest.mark.parametrize("key", ["k", "'a'"])
 @pytest.mark.parametrize("kind", ["str", "pathlib.Path"])
 def test_a_selected_file_counts(project: Project, tmp_path: Path, key: str, kind: str) -> None:
+    program = """
+        import pathlib, pyarrow
+        from caches import cache
+
+        G = {"a": $kind($path)}
+
+        @cache.cached
+        def f(k="a"):
+            return pyarrow.OSFile(str(G[$key])).read()
+    """
     file = tmp_path / "rows.csv"
-    above = f"import pyarrow\nG = {{'a': {kind}('{file}')}}"
-    app = project.load(program(above, f"return pyarrow.OSFile(str(G[{key}])).read()"))
+    app = project.load(program, kind=kind, path=repr(str(file)), key=key)
     for content in (b"1", b"22"):
         file.write_bytes(content)
         assert app.f() == content
@@ -292,7 +516,7 @@ def test_a_selected_file_counts(project: Project, tmp_path: Path, key: str, kind
 def test_a_chosen_string_may_name_a_setting(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    app = project.load(program("G = {'a': 'SHOP_RATE'}", "return os.environ.copy()[G[k]]"))
+    app = load(project, "G = {'a': 'SHOP_RATE'}", "return os.environ.copy()[G[k]]")
     for rate in "122":
         monkeypatch.setenv("SHOP_RATE", rate)
         assert app.f() == rate
@@ -301,7 +525,12 @@ def test_a_chosen_string_may_name_a_setting(
 
 @pytest.mark.parametrize("text", ["y ~ scaled(x)", "app.scaled"])
 def test_a_chosen_string_may_name_code(project: Project, text: str) -> None:
-    app = project.load(program("G = {'a': ''}\nN = 1\ndef scaled(): return N", "return G[k]"))
+    definitions = """
+        G = {"a": ""}
+        N = 1
+        def scaled(): return N
+    """
+    app = load(project, definitions, "return G[k]")
     app.f()
     app.G["a"] = text
     before = app.f.key_for()
@@ -312,11 +541,26 @@ def test_a_chosen_string_may_name_code(project: Project, text: str) -> None:
 @pytest.mark.parametrize("key", ["k", "'a'"])
 @pytest.mark.parametrize("old", [1, [1]])
 def test_a_change_during_the_run_is_noticed(project: Project, key: str, old: object) -> None:
-    above = f"G = dict(a={old})\ndef meanwhile(): G['a'] = 5"
-    decorator = "@cache.cached(untracked=['meanwhile'])"
-    app = project.load(program(above, f"meanwhile()\nreturn G[{key}]", decorator))
+    program = """
+        from caches import cache
+
+        G = {"a": $old}
+
+        def meanwhile():
+            G["a"] = 5
+
+        @cache.cached(untracked=["meanwhile"])
+        def f(k="a"):
+            meanwhile()
+            return G[$key]
+    """
+    reset = """
+        G = {"a": $old}
+        def meanwhile(): ...
+    """
+    app = project.load(program, old=old, key=key)
     assert app.f() == 5
-    run(f"G = dict(a={old})\ndef meanwhile(): ...", app)
+    run(fill(reset, old=old), app)
     assert "changed while the function was running" in app.f.explain().detail
     assert app.f() == old
 
@@ -324,26 +568,29 @@ def test_a_change_during_the_run_is_noticed(project: Project, key: str, old: obj
 def test_its_own_change_of_a_chosen_value_is_never_skipped(project: Project, caplog: Log) -> None:
     for _ in range(2):
         caplog.clear()
-        app = project.load(program("G = {'a': [1, 2]}", "return G[k].pop()"))
+        app = load(project, "G = {'a': [1, 2]}", "return G[k].pop()")
         assert (app.f(), app.G) == (2, {"a": [1]})
         assert "changes the global app.G[k]" in caplog.text
 
 
 def test_a_call_does_not_look_at_the_other_records(project: Project) -> None:
-    above = """
-SEEN = set()
-class Record(Box):
-    def __cache_key__(self):
-        SEEN.add(self.n)
-        return self.n
-G = [Record(n=n) for n in range(100)]"""
-    app = project.load(program(above, "return G[k].n"))
+    definitions = """
+        SEEN = set()
+
+        class Record(Box):
+            def __cache_key__(self):
+                SEEN.add(self.n)
+                return self.n
+
+        G = [Record(n=n) for n in range(100)]
+    """
+    app = load(project, definitions, "return G[k].n")
     assert [app.f(k) for k in (3, -1, 3)] == [3, 99, 3]
     assert (app.SEEN, len(app.RUNS)) == ({3, 99}, 2)
 
 
 def test_a_deleted_record_is_freed_by_the_next_choice(project: Project) -> None:
-    app = project.load(program("G = {'a': {1}, 'b': {2}}", "return len(G[k])"))
+    app = load(project, "G = {'a': {1}, 'b': {2}}", "return len(G[k])")
     app.f.key_for("a")
     record = weakref.ref(app.G.pop("a"))
     app.f.key_for("b")
@@ -352,7 +599,7 @@ def test_a_deleted_record_is_freed_by_the_next_choice(project: Project) -> None:
 
 @pytest.mark.parametrize("read", ["G[k]", "G['a']", "G['b']"])
 def test_an_array_in_a_deleted_container_is_freed_at_once(project: Project, read: str) -> None:
-    app = project.load(program("import numpy\nG = {'a': numpy.ones(3), 'b': 1}", f"return {read}"))
+    app = load(project, "import numpy; G = {'a': numpy.ones(3), 'b': 1}", f"return {read}")
     app.f.key_for()
     array = weakref.ref(app.G["a"])
     del app.G
@@ -361,8 +608,8 @@ def test_an_array_in_a_deleted_container_is_freed_at_once(project: Project, read
 
 @pytest.mark.slow
 def test_only_the_latest_keys_are_remembered(project: Project) -> None:
-    app = project.load(program("import uuid\nG = {}", "return G.get(k)"))
-    keys = [app.uuid.UUID(int=number) for number in range(MAX_REMEMBERED_PARTS + 5)]
+    app = load(project, "G = {}", "return G.get(k)")
+    keys = [UUID(int=number) for number in range(MAX_REMEMBERED_PARTS + 5)]
     alive = weakref.WeakSet(keys)
     while keys:
         app.f.key_for(keys.pop())
@@ -402,19 +649,49 @@ def random_read(random: Random) -> str:
 
 def random_program(random: Random) -> str:
     """Return a module with the cached function ``f`` and its uncached twin ``plain``."""
-    reads = (random.choice(FORMS).format(random_read(random)) for _ in range(2))
-    attempt = " try: out.append({})\n except Exception as error: out.append(type(error))\n"
-    body = f" out = []\n{''.join(map(attempt.format, reads))} return repr(out)"
-    return f"""{HEAD}
-class Mirror(dict):
-    def __missing__(self, key): return len(self)
-def initial():
-    first = {random_value(random, 2)}
-    return first, {random.choice(["first", random_value(random, 2)])}
-def helper(k, j): return {random_read(random)}
-def plain(k, j):\n{body.replace("again", "plain")}
-@cache.cached
-def f(k, j):\n{body.replace("again", "f")}"""
+    program = """
+        import types
+        from caches import cache
+
+        class Mirror(dict):
+            def __missing__(self, key): return len(self)
+
+        def initial():
+            first = $first
+            return first, $second
+
+        def helper(k, j):
+            return $helper
+
+        def plain(k, j):
+            $plain_body
+
+        @cache.cached
+        def f(k, j):
+            $cached_body
+    """
+    body = """
+        out = []
+        try:
+            out.append($first)
+        except Exception as error:
+            out.append(type(error))
+        try:
+            out.append($second)
+        except Exception as error:
+            out.append(type(error))
+        return repr(out)
+    """
+    first_read, second_read = (random.choice(FORMS).format(random_read(random)) for _ in range(2))
+    body = fill(body, first=first_read, second=second_read)
+    return fill(
+        program,
+        first=random_value(random, 2),
+        second=random.choice(["first", random_value(random, 2)]),
+        helper=random_read(random),
+        plain_body=body.replace("again", "plain"),
+        cached_body=body.replace("again", "f"),
+    )
 
 
 @pytest.mark.slow_after_first

@@ -22,7 +22,6 @@ import numpy
 import pytest
 import zmq.auth
 
-from tests.harness.program_parts import HEAD
 from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
@@ -42,7 +41,7 @@ from tiercluster.values.serialization import (
     unseal,
 )
 
-from .data_files import IMPORTS, defined, home, write
+from .data_files import defined, home, write
 
 __all__ = ["home"]  # a fixture
 
@@ -147,8 +146,16 @@ def test_a_file_that_appears_later_counts(project: Project, body: str) -> None:
 def test_a_file_counts_that_appears_in_a_directory_which_the_run_has_made(
     project: Project, read: str
 ) -> None:
-    opened = "def opened():\n with contextlib.suppress(OSError): return open('inbox/a.txt').close"
-    app = defined(project, f"os.makedirs('inbox', exist_ok=True)\n return bool({read})", "", opened)
+    opened = """
+        def opened():
+            with contextlib.suppress(OSError):
+                return open("inbox/a.txt").close
+    """
+    body = f"""
+        os.makedirs("inbox", exist_ok=True)
+        return bool({read})
+    """
+    app = defined(project, body, above=opened)
     assert (app.f(), bool(app.f.explain())) == (False, True)
     Path("inbox/a.txt").touch()
     assert not app.f.explain()
@@ -185,14 +192,22 @@ def test_the_last_of_a_long_list_of_files_counts(project: Project) -> None:
     "body",
     [
         "return polars.read_csv(os.environ['SOURCE']).item()",
-        "time.sleep(0.02)\n (t := polars.read_csv(at('a1'))).write_csv(at('b'))\n return t.item()",
+        pytest.param(
+            """
+            time.sleep(0.02)
+            table = polars.read_csv(at("a1"))
+            table.write_csv(at("b"))
+            return table.item()
+            """,
+            id="the pattern of an output",
+        ),
     ],
 )
 def test_a_name_may_come_from_a_variable_or_from_the_pattern_of_an_output(
     project: Project, monkeypatch: Patch, body: str
 ) -> None:
     monkeypatch.setenv("SOURCE", "data/a1.csv")
-    app = defined(project, body, above="import time\ndef at(name): return f'data/{name}.csv'")
+    app = defined(project, body, above="def at(name): return f'data/{name}.csv'")
     app.f()
     assert app.f.explain()
     write(2)
@@ -209,7 +224,12 @@ def test_a_link_counts_although_the_code_resolves_it(project: Project) -> None:
 
 
 def test_a_directory_that_the_result_names_is_made_again(project: Project) -> None:
-    app = defined(project, "os.mkdir('out'), Path('out', 'a').write_text('1')\n return 'out'")
+    body = """
+        os.mkdir("out")
+        Path("out", "a").write_text("1")
+        return "out"
+    """
+    app = defined(project, body)
     app.f()
     assert app.f.explain()
     shutil.rmtree("out")
@@ -300,8 +320,11 @@ def test_a_private_argument_is_not_stored_as_a_name(
 
 @pytest.mark.parametrize("name", ["'data/new.csv'", "DATA / 'new.csv'"])
 def test_a_file_that_a_worker_has_not_found_counts(project: Project, name: str) -> None:
-    above = "from multiprocessing.dummy import Pool\nPOOL = Pool(1)"  # older, and so not watched
-    app = defined(project, f"return POOL.apply(os.path.exists, [{name}])", above=above)
+    pool = """
+        from multiprocessing.dummy import Pool
+        POOL = Pool(1)  # older than the call
+    """
+    app = defined(project, f"return POOL.apply(os.path.exists, [{name}])", above=pool)
     with app.POOL:
         assert (app.f("new"), app.f("new"), len(app.RUNS)) == (False, False, 1)
         Path("data/new.csv").touch()
@@ -309,8 +332,12 @@ def test_a_file_that_a_worker_has_not_found_counts(project: Project, name: str) 
 
 
 def test_a_file_that_a_memo_has_not_found_counts(project: Project) -> None:
-    above = "import functools\n@functools.cache\ndef has(name): return os.path.exists('new.json')"
-    app = defined(project, "return has(n[0])", above=above)
+    memo = """
+        @functools.cache
+        def has(name):
+            return os.path.exists("new.json")
+    """
+    app = defined(project, "return has(n[0])", above=memo)
     assert not app.f(["new.json", 1])
     assert not app.f(["new.json", 2])
     Path("new.json").touch()
@@ -339,9 +366,13 @@ def test_an_absent_file_counts_although_it_resembles_a_secret(
 
 
 def test_a_function_that_deletes_its_working_directory_still_returns(project: Project) -> None:
+    body = """
+        os.chdir("gone")
+        os.rmdir("../gone")
+        return polars.read_csv and 1
+    """
     os.mkdir("gone")
-    app = defined(project, "os.chdir('gone'), os.rmdir('../gone')\n return polars.read_csv and 1")
-    assert app.f() == 1
+    assert defined(project, body).f() == 1
 
 
 def test_a_task_is_watched_although_an_import_runs_its_loop(project: Project) -> None:
@@ -383,7 +414,11 @@ def test_an_async_function_is_watched_in_its_threads(served: ServedCluster) -> N
 
 
 def test_a_caller_gets_the_inputs_of_an_inner_hit(project: Project, monkeypatch: Patch) -> None:
-    inner = "@cache.cached\ndef g(): return Path('vsc.1a/atad'[::-1]).read_text(), os.getenv('x')"
+    inner = """
+        @cache.cached
+        def g():
+            return Path("vsc.1a/atad"[::-1]).read_text(), os.getenv("x")
+    """
     app = defined(project, "return g()", above=inner)
     app.g(), app.f()
     write(2)
@@ -392,9 +427,11 @@ def test_a_caller_gets_the_inputs_of_an_inner_hit(project: Project, monkeypatch:
 
 
 def test_a_database_counts_with_its_log(project: Project) -> None:
-    body = "import time; time.sleep(0.02)\n"  # the clock of the file system ticks meanwhile
-    body += " with contextlib.closing(sqlite3.connect('w')) as db:\n"
-    body += "  return db.execute('select * from t').fetchall()"
+    body = """
+        time.sleep(0.02)  # the clock of the file system ticks meanwhile
+        with contextlib.closing(sqlite3.connect("w")) as db:
+            return db.execute("select * from t").fetchall()
+    """
     app = defined(project, body)
     with closing(sqlite3.connect("w")) as writer:
         writer.executescript("pragma journal_mode=wal; create table t(a)")
@@ -404,9 +441,12 @@ def test_a_database_counts_with_its_log(project: Project) -> None:
 
 
 def test_a_commit_to_the_log_during_the_run_leaves_no_result(project: Project) -> None:
-    body = "with contextlib.closing(sqlite3.connect('w')) as db:\n"
-    body += "  rows = db.execute('select * from t').fetchall()\n"
-    body += " meanwhile()\n return rows"
+    body = """
+        with contextlib.closing(sqlite3.connect("w")) as db:
+            rows = db.execute("select * from t").fetchall()
+        meanwhile()
+        return rows
+    """
     app = defined(project, body, "untracked=['meanwhile']")
     with closing(sqlite3.connect("w")) as writer:
         writer.executescript("pragma journal_mode=wal; create table t(a)")
@@ -420,11 +460,20 @@ def test_a_commit_to_the_log_during_the_run_leaves_no_result(project: Project) -
 def test_colleagues_share_results_as_far_as_their_files_are_equal(
     project: Project, monkeypatch: Patch, path: str
 ) -> None:
-    source = f"{HEAD}{IMPORTS}NAME = 'a.txt'\n@cache.cached\n"
-    source += f"def f(): return Path({path}).read_text(), os.urandom(8)"
+    program = """
+        import os
+        from pathlib import Path
+        from caches import cache
+
+        NAME = "a.txt"
+
+        @cache.cached
+        def f():
+            return Path($path).read_text(), os.urandom(8)
+    """
     found = []
     for text in "112":
-        app = project.load(source, {"data/a.txt": text})
+        app = project.load(program, {"data/a.txt": text}, path=path)
         monkeypatch.chdir(project.checkout)
         found.append(app.f())
     assert (found[0], found[2][0]) == (found[1], "2")
@@ -455,10 +504,17 @@ def test_no_result_is_stored_if_a_file_changes_during_the_run(project: Project, 
 @pytest.mark.parametrize(
     "body",
     [
-        "Path('out.txt').write_text('1')\n return 'out.txt'",
-        "if not os.path.exists('out.txt'): Path('out.txt').write_text('1')\n"
-        " return Path('out.txt').read_text()",
+        """
+        Path("out.txt").write_text("1")
+        return "out.txt"
+        """,
+        """
+        if not os.path.exists("out.txt"):
+            Path("out.txt").write_text("1")
+        return Path("out.txt").read_text()
+        """,
     ],
+    ids=["its name is returned", "it is read again"],
 )
 def test_an_output_counts_if_a_hit_would_rely_on_it(project: Project, body: str) -> None:
     app = defined(project, body)
@@ -498,10 +554,21 @@ def test_a_large_result_is_checked_before_it_is_read(project: Project) -> None:
 
 
 def test_each_item_of_a_batch_has_its_own_files(project: Project) -> None:
+    program = """
+        import polars
+        from pathlib import Path
+        from caches import RUNS, cache
+
+        def table(n):
+            return polars.read_csv(f"data/a{n}.csv")
+
+        @cache.batched
+        def f(numbers):
+            RUNS.extend(numbers)
+            return [(table(n).item(), Path("data/a1.txt").read_text()) for n in numbers]
+    """
     Path("data/a2.csv").write_text("a\n2")
-    source = "@cache.batched\ndef f(ns):\n RUNS.extend(ns)\n"
-    source += " return [(in_helper(n).item(), Path('data/a1.txt').read_text()) for n in ns]"
-    app = project.load(f"{HEAD}{IMPORTS}{source}")
+    app = project.load(program)
     for name in ("a2.csv", "a1.txt"):
         app.f([1, 2])
         Path("data", name).write_text("a\n5")
@@ -594,15 +661,23 @@ def test_the_place_for_temporary_files_does_not_count(project: Project, monkeypa
 def test_a_variable_that_the_function_sets_does_not_make_it_miss(
     project: Project, monkeypatch: Patch
 ) -> None:
+    body = """
+        os.environ["MODE"] = "fast"
+        return os.getenv("MODE")
+    """
     monkeypatch.setenv("MODE", "slow")
-    app = defined(project, "os.environ['MODE'] = 'fast'\n return os.getenv('MODE')")
+    app = defined(project, body)
     app.f(), app.f()
     monkeypatch.setenv("MODE", "slow")
     assert (app.f(), len(app.RUNS)) == ("fast", 1)
 
 
 def test_what_a_memo_has_read_counts_for_later_calls(project: Project, caplog: Log) -> None:
-    memo = "@functools.cache\ndef load(): return Path('data/a1.csv').read_text()"
+    memo = """
+        @functools.cache
+        def load():
+            return Path("data/a1.csv").read_text()
+    """
     app = defined(project, "return load()", above=memo)
     app.f(1), app.f(2)
     write(2)
@@ -718,11 +793,14 @@ def test_a_miss_does_not_look_at_each_file_of_a_large_directory(
 def test_all_of_many_files_count_unless_python_has_opened_the_one_that_was_meant(
     project: Project, monkeypatch: Patch, opened: str
 ) -> None:
+    helpers = """
+        hidden = lambda: "data/.b.csv!"[:-1]
+        below = lambda: "data/parts/b.csv!"[:-1]
+    """
     monkeypatch.setattr(named_files, "MAX_GUESSED", 2)
     paths = many_tables(6)
     Path("data/.b.csv").touch()
     Path("data/parts/b.csv").touch()
-    helpers = "hidden = lambda: 'data/.b.csv!'[:-1]\nbelow = lambda: 'data/parts/b.csv!'[:-1]"
     body = f"return Path({opened}).read_text(), polars.read_csv(f'data/{{n + 1}}.csv').item()"
     app = defined(project, body, above=helpers)
     for path in paths:

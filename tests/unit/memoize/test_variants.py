@@ -167,10 +167,16 @@ def test_custom_keys_that_differ_in_their_last_digit_are_no_variants(
 def test_pruning_goes_by_the_last_use_and_spares_the_code_that_was_used_last(
     project: Project, cache: Client, monkeypatch: Patch, decorator: str
 ) -> None:
+    program = """
+        from caches import cache
+
+        @cache.$decorator
+        def f(items):
+            return ["$branch"]
+    """
+
     def use(branch: str) -> Any:
-        f = project.load(
-            f"from caches import *\n@cache.{decorator}\ndef f(x): return [{branch!r}]"
-        ).f
+        f = project.load(program, decorator=decorator, branch=branch).f
         f([1])
         cache.functions()  # which reports the hits
         return f
@@ -314,6 +320,17 @@ def test_overlapping_runs_keep_their_results_unless_invalidated(
 def test_a_refresh_deletes_an_older_run_that_has_moved_to_another_key(
     project: Project, monkeypatch: Patch, tmp_path: Path
 ) -> None:
+    program = """
+        import os
+        from caches import cache
+
+        @cache.cached(untracked=["pause"])
+        def f(path):
+            pause()
+            path.write_text("done")
+            return os.environ["BRANCH"]
+    """
+
     def wait() -> None:
         begun.release()
         assert gate.acquire(timeout=WAIT_TIMEOUT_S)
@@ -323,8 +340,7 @@ def test_a_refresh_deletes_an_older_run_that_has_moved_to_another_key(
         older.result()
 
     monkeypatch.setenv("BRANCH", "a")
-    source = WRITER.replace("cached", "cached(untracked=['pause'])")
-    app = project.load(source.replace("    path.", "    pause()\n    path."))
+    app = project.load(program)
     begun = Semaphore(0)
     gate = Semaphore(0)
     app.pause = wait
@@ -339,13 +355,21 @@ def test_a_refresh_deletes_an_older_run_that_has_moved_to_another_key(
 def test_an_older_writer_does_not_replace_the_result_of_the_refresh_switch(
     project: Project, tmp_path: Path
 ) -> None:
+    program = """
+        from caches import cache
+
+        @cache.cached(ignore=["answer", "meanwhile"])
+        def f(out, answer, meanwhile):
+            out.write_text("1")
+            meanwhile()
+            return answer
+    """
+
     def refresh() -> None:
         with cached_refresh():
             app.f(out, "new", int)
 
-    source = "from caches import cache\n@cache.cached(ignore=['answer', 'meanwhile'])\n"
-    source += "def f(out, answer, meanwhile): return (out.write_text('1'), meanwhile(), answer)[-1]"
-    app = project.load(source)
+    app = project.load(program)
     out = tmp_path / "out.txt"
     app.f(out, "old", lambda: Context().run(refresh))
     assert app.f(out, "again", int) == "new"

@@ -20,8 +20,6 @@ from tiercluster.memoize.calls import batches, cached_calls
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.values.serialization import COSTLY_S
 
-from .programs import program
-
 Patch = pytest.MonkeyPatch
 Log = pytest.LogCaptureFixture
 
@@ -99,45 +97,55 @@ def test_every_warning_contains_a_heading_of_the_page_about_warnings() -> None:
     assert [text for text in texts if not any(heading in text for heading in headings)] == []
 
 
-APP = """
-from caches import cache
-RATE = 1
-@cache.{}
-def f(items):
-    return [item * RATE for item in items]
-"""
-
-
 @pytest.mark.parametrize("decorator", ["cached", "batched"])
 def test_recomputing_a_costly_result_after_a_change_is_silent(
     project: Project, caplog: Log, monkeypatch: Patch, decorator: str
 ) -> None:
+    program = """
+        from caches import cache
+
+        RATE = 1
+
+        @cache.$decorator
+        def f(items):
+            return [item * RATE for item in items]
+    """
     clock = itertools.count(step=2 * COSTLY_S)  # Every run seems to be costly.
     for module in (cached_calls, batches):
         monkeypatch.setattr(module, "monotonic", lambda: next(clock))
 
-    app = project.load(APP.format(decorator))
+    app = project.load(program, decorator=decorator)
     for app.RATE in (1, 2):
         assert app.f([1]) == [app.RATE]
     assert caplog.messages == []
-
-
-TAGGER = """
-class Tagger:
-    def __init__(self, name): self.model = [name]
-    def tag(self):
-        self.model.append("a new word")
-        return self.model[0]
-"""
 
 
 @pytest.mark.parametrize("name", ["x", "tagger"])
 def test_the_advice_for_an_object_that_changes_with_use_keeps_it_in_the_key(
     project: Project, caplog: Log, name: str
 ) -> None:
-    def run(made: str) -> tuple[str, int]:
-        above = f"import tiercluster{TAGGER}tagger = {made}"
-        app = project.load(program(above, f"return {name}.tag()"))
+    program = """
+        import tiercluster
+        from caches import RUNS, cache
+
+        class Tagger:
+            def __init__(self, name):
+                self.model = [name]
+
+            def tag(self):
+                self.model.append("a new word")
+                return self.model[0]
+
+        tagger = $value
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            return $name.tag()
+    """
+
+    def run(value: str) -> tuple[str, int]:
+        app = project.load(program, value=value, name=name)
         return app.f(app.tagger if name == "x" else 0), len(app.RUNS)
 
     run("Tagger('a')")
@@ -150,39 +158,60 @@ def test_the_advice_for_an_object_that_changes_with_use_keeps_it_in_the_key(
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("name", ["x", "dice"])
-@pytest.mark.parametrize("made", ["random.Random(1)", "numpy.random.default_rng(1)"])
+@pytest.mark.parametrize("value", ["random.Random(1)", "numpy.random.default_rng(1)"])
 def test_the_advice_for_a_generator_object_is_a_seed(
-    project: Project, caplog: Log, name: str, made: str
+    project: Project, caplog: Log, name: str, value: str
 ) -> None:
-    app = project.load(program(f"import numpy, random\ndice = {made}", f"return {name}.random()"))
+    program = """
+        import numpy, random
+        from caches import cache
+
+        dice = $value
+
+        @cache.cached
+        def f(x):
+            return $name.random()
+    """
+    app = project.load(program, value=value, name=name)
     app.f(app.dice if name == "x" else 0)
     (warning,) = caplog.messages
     assert "a seed" in warning
     assert "constant" not in warning
 
 
-LAZY_LOADER = """
-import importlib, sys
-def attach(package):
-    def load(name):
-        value = getattr(importlib.import_module(f"{package}.basic"), name)
-        setattr(sys.modules[package], name, value)
-        return value
-    return lambda name: load(name) if name == "scale" else getattr(object(), name)
-"""
-
-
 def test_an_attribute_that_a_package_loads_on_first_use_is_cached_in_silence(
     project: Project, caplog: Log
 ) -> None:
+    program = """
+        import tools
+        from caches import RUNS, cache
+
+        @cache.cached
+        def f(x):
+            RUNS.append(x)
+            return tools.scale(x) if x else 0
+    """
+    files = {
+        "tools/__init__.py": """
+            import lazy
+            __getattr__ = lazy.attach(__name__)
+        """,
+        "tools/basic.py": "def scale(x): return $factor * x",
+        "lazy.dist-info/RECORD": "lazy.py,,",
+        "lazy.py": """
+            import importlib, sys
+
+            def attach(package):
+                def load(name):
+                    value = getattr(importlib.import_module(f"{package}.basic"), name)
+                    setattr(sys.modules[package], name, value)
+                    return value
+                return lambda name: load(name) if name == "scale" else getattr(object(), name)
+        """,
+    }
+
     def run(factor: int) -> tuple[int, int]:
-        files = {
-            "lazy.py": LAZY_LOADER,
-            "lazy.dist-info/RECORD": "lazy.py,,",
-            "tools/__init__.py": "import lazy\n__getattr__ = lazy.attach(__name__)",
-            "tools/basic.py": f"def scale(x): return {factor} * x",
-        }
-        app = project.load(program("import tools", "return tools.scale(x) if x else 0"), files)
+        app = project.load(program, files, factor=factor)
         return app.f(1), len(app.RUNS)
 
     assert [run(2), run(2), run(3)] == [(2, 1), (2, 0), (3, 1)]
