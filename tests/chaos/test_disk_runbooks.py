@@ -198,9 +198,9 @@ def test_a_drain_that_the_guard_refuses_is_done_once_the_other_tier_is_back(
         assert site.found() == len(site.values)
 
 
-@pytest.mark.parametrize("is_called_off", [False, True])
+@pytest.mark.parametrize("is_drain_cancelled", [False, True])
 def test_a_drain_waits_for_the_disk_of_another_node(
-    tmp_path: Path, disk: Ext4Disk, is_called_off: bool
+    tmp_path: Path, disk: Ext4Disk, is_drain_cancelled: bool
 ) -> None:
     with Site(tmp_path, TIERCLUSTER_MAX_UNAVAILABLE="0.7") as site:
         disk.cut_power()
@@ -208,13 +208,13 @@ def test_a_drain_waits_for_the_disk_of_another_node(
         stuck = site.order("tier", "drain", "n3/cold", "--wait", "--timeout", "3")
         assert (stuck.code, site.states()["n3/cold"]) == (5, "DRAINING")
         assert "n2 is missing replicas" in stuck.err
-        if is_called_off:
+        if is_drain_cancelled:
             site.do("tier", "restore", "n3/cold", *WAIT)
         site.do("tier", "drain", REF, *WAIT)
         disk.unplug()
         Ext4Disk(tmp_path / "new disk", site.cold, "64M")
         site.do("tier", "restore", REF, *WAIT)
-        site.wait_state("n3/cold", "UP" if is_called_off else "DRAINED")
+        site.wait_state("n3/cold", "UP" if is_drain_cancelled else "DRAINED")
         site.do("tier", "restore", "n3/cold", *WAIT)
         site.has_lost_nothing()
 

@@ -26,7 +26,7 @@ DIGESTS = {
     8: "1dd0ebd1066607a6",
     9: "b2a25220ad88f689",
     10: "58bfa94c7d130a06",
-    11: "cdb6d732086af9c6",
+    11: "7640fef866e89def",
 }
 EXCHANGED_FORMATS = "map", "parts", "raft", "values"
 

@@ -68,11 +68,11 @@ class ControlSeat:
     def barrier(self, barrier_id: str) -> None:
         self._consensus.barrier(self._name, barrier_id)
 
-    def subscribe_to_feed(self, state: MapState, first: str, anew: bool) -> None:
+    def subscribe_to_peer(self, state: MapState, first: str, anew: bool) -> None:
         if any(member.id != self._name for member in state.map.members):
             self._consensus.set_subscribed(self._name, is_subscribed=True)
 
-    def leave_feed(self) -> None:
+    def unsubscribe(self) -> None:
         self._consensus.set_subscribed(self._name, is_subscribed=False)
 
     def suspect(self, node: str) -> None:

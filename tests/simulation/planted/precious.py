@@ -10,7 +10,7 @@ from tests.simulation.worlds import world
 from tests.simulation.worlds.ordeals import GOES_ON
 from tests.simulation.worlds.precious import STAYS
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.peers.replication.intake import Intake
+from tiercluster.node.peers.replication.intake import CopyAdmission
 from tiercluster.node.peers.replication.reconciler import Reconciler
 from tiercluster.node.store.ledger.ledger_table import LedgerTable
 from tiercluster.values.serialization import COST
@@ -21,7 +21,7 @@ THREE_NODES = {"nodes": 3, "late": 0, "voters": 0, "replicas": 2}
 
 
 def _without_cost(original: Any) -> Any:
-    def take(self: Intake, record: Record, *rest: Any) -> None:
+    def take(self: CopyAdmission, record: Record, *rest: Any) -> None:
         original(self, record._replace(flags=record.flags & ~COST), *rest)
 
     return take
@@ -52,7 +52,7 @@ PRECIOUS_BUGS: dict[str, Bug] = {
         ordeals=("pause", "crash"),
     ),
     "the cost is lost in a backfill": _bug(
-        wrapped(Intake, "store_or_decline", _without_cost),
+        wrapped(CopyAdmission, "store_or_decline", _without_cost),
         1,
         STAYS,
         ordeals=("replace_disk", "roll", "crash"),

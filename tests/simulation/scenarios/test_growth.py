@@ -9,7 +9,7 @@ import pytest
 from tiercluster.node.control.rebalance import Rebalancer
 from tiercluster.node.peers.replication import peering
 from tiercluster.node.peers.replication.backfill import Backfill
-from tiercluster.node.peers.replication.returns import Returns
+from tiercluster.node.peers.replication.returns import ReturnNotices
 from tiercluster.tiermap import Tier, has_working_disk
 
 from .staged_absences import RESUMED_S, change, judge, operators_of, reported, stock
@@ -80,7 +80,9 @@ def test_rows_whose_slots_have_moved_are_not_forgotten_in_a_restart(
     assert bool(reported(cluster)) == (how == "crash")
 
 
-@pytest.mark.parametrize("held_up", [(Returns, "tick"), (Backfill, "tick")], ids=["news", "copies"])
+@pytest.mark.parametrize(
+    "held_up", [(ReturnNotices, "tick"), (Backfill, "tick")], ids=["news", "copies"]
+)
 def test_a_disk_that_returns_just_before_the_slots_move_has_lost_nothing(
     make: Make, held_up: tuple[type, str]
 ) -> None:

@@ -291,13 +291,14 @@ class LedgerLag:
 
     Attributes:
         seq: The number of the last replication message with such a change.
-        due: The number of the ledger commit that makes this message durable, and all before it.
+        required_commit: The number of the ledger commit that makes this message durable, and all
+            before it.
         has_row: From a replica, a byte for each op of message ``seq``: whether it has changed a key
             that the ledger may have. Answers about the other keys need not wait.
     """
 
     seq: Unsigned
-    due: Unsigned
+    required_commit: Unsigned
     has_row: bytes
 
 
@@ -471,14 +472,14 @@ class ReplicaPage(Result):
         lacking: The requested slots in which the replica lacks entries.
         slot: The slot in which the next page begins; -1 at the end.
         key_hash: The position in that slot at which the next page begins.
-        whole: The requested slots that are complete.
+        complete_slots: The requested slots that are complete.
     """
 
     keys: ManyKeys
     lacking: Int32s
     slot: int
     key_hash: Unsigned
-    whole: Int32s = ()
+    complete_slots: Int32s = ()
 
 
 @message
@@ -615,8 +616,8 @@ class Pong(Result):
 
     Attributes:
         lease_ms: How long the ping's sender may serve, from when it sent the ping; 0 for no lease.
-        awaits: The answering node grants no leases, or cannot yet confirm that earlier owners of
-            keys have stopped serving.
+        withholds_confirmation: The answering node grants no leases, or cannot yet confirm that
+            earlier owners of keys have stopped serving.
         cluster_id: As in `TierMap`.
     """
 
@@ -626,7 +627,7 @@ class Pong(Result):
     map_version: int
     digest: str
     lease_ms: Unsigned
-    awaits: bool = False
+    withholds_confirmation: bool = False
     cluster_id: str = ""
 
 
@@ -1075,11 +1076,11 @@ class Ping(Fields):
         sent_ms: The time on the sender's clock, which the `Pong` echoes.
         map_version: The version of the map that the sender's shard has applied.
         fully_synced: The sender has all entries that this map assigns to it.
-        awaits: The sender grants no leases, or cannot yet confirm that earlier owners of keys have
-            stopped serving.
+        withholds_confirmation: The sender grants no leases, or cannot yet confirm that earlier
+            owners of keys have stopped serving.
         hands_over: The sender was asked to stop, and waits until the others are fully synced.
         lacking: In how many of its slots the sender may lack entries.
-        asks: The sender wants a ping in return.
+        wants_ping_back: The sender wants a ping in return.
         sole_parts: How many of the sender's parts of large values may be on no member that stays.
         commit: The last commit of the sender's ledger.
         has_suspended: The sender has persistent entries that it may use again only after learning
@@ -1095,10 +1096,10 @@ class Ping(Fields):
     digest: str
     leaving: bool
     fully_synced: bool = False
-    awaits: bool = False
+    withholds_confirmation: bool = False
     hands_over: bool = False
     lacking: Unsigned = 0
-    asks: bool = False
+    wants_ping_back: bool = False
     sole_parts: Unsigned = 0
     commit: Unsigned = 0
     has_suspended: bool = False
@@ -1156,7 +1157,7 @@ class Replicate(Fields):
         cleared: After the operations, delete the entries in these slots that the selector
             ``prefix`` covers, with a version up to ``cleared_version``.
         backfilled: The slots that have now been sent completely, for the `StartBackfill` with
-            ``ticket``.
+            ``loss_number``.
         position: How many bytes the owner has queued for more than one replica so far.
         replicated: The position up to which all replicas have those bytes.
         kept: The versions from the replica's `VersionsPage` that are current after these
@@ -1183,7 +1184,7 @@ class Replicate(Fields):
     cleared: Int32s = ()
     backfilled: Int32s = ()
     cleared_version: Unsigned = 0
-    ticket: Unsigned = 0
+    loss_number: Unsigned = 0
     position: Unsigned = 0
     replicated: Unsigned = 0
     kept: Int64s = ()
@@ -1225,8 +1226,8 @@ class StartBackfill(Fields):
     """Asks the receiver to copy all entries of these slots to ``node`` (a backfill).
 
     Attributes:
-        ticket: The loss number of the sender (`Completeness`), which comes back with each slot that
-            is completely copied. Another name for the field would need a new PROTOCOL.
+        loss_number: The loss number of the sender (`Completeness`), which comes back with each slot
+            that is completely copied. Another name for the field would need a new PROTOCOL.
         has_more: Asks for the reverse: the receiver should start a backfill of its own, because
             ``node`` can again read entries that earlier backfills have skipped.
     """
@@ -1235,7 +1236,7 @@ class StartBackfill(Fields):
     incarnation: str
     to: str
     slots: Int32s
-    ticket: Unsigned = 0
+    loss_number: Unsigned = 0
     has_more: bool = False
 
 

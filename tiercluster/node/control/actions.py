@@ -56,22 +56,22 @@ class AskBarrier:
 
 
 @dataclass(frozen=True, slots=True)
-class SubscribeToFeed:
+class SubscribeToPeer:
     """Get maps from another member, because this node's Raft worker cannot deliver them.
 
     Attributes:
         state: The state to start from.
         first: The address to try first; may be empty.
-        anew: Switch to ``first`` even if a subscription is running already.
+        replaces_current: Switch to ``first`` even if a subscription is running already.
     """
 
     state: MapState
     first: str = ""
-    anew: bool = False
+    replaces_current: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class LeaveFeed:
+class Unsubscribe:
     """End the subscription to another member, because this node's Raft worker works again."""
 
 
@@ -88,12 +88,12 @@ class UseVoters:
 
     Attributes:
         state: The state in which the voters, or a pending change of them, have changed.
-        is_ours: This process made the map by a forced reconfiguration. No earlier process can have
-            voted under that map, so the new worker may vote at once.
+        is_forced_by_us: This process made the map by a forced reconfiguration. No earlier process
+            can have voted under that map, so the new worker may vote at once.
     """
 
     state: MapState
-    is_ours: bool = False
+    is_forced_by_us: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,8 +133,8 @@ Action = (
     | ProposeFrame
     | AskBarrier
     | AskStatuses
-    | SubscribeToFeed
-    | LeaveFeed
+    | SubscribeToPeer
+    | Unsubscribe
     | Suspect
     | UseVoters
     | BecomeReady

@@ -451,7 +451,7 @@ class Coordinator:
         is_pending_change_different = new_map.voter_change.since != old_map.voter_change.since
         are_voters_different = new_map.raft_voters != old_map.raft_voters
         if is_new_voter_group or is_pending_change_different or are_voters_different:
-            self._actions.append(UseVoters(state, is_ours=is_forced_by_us))
+            self._actions.append(UseVoters(state, is_forced_by_us=is_forced_by_us))
 
     def _warn_about_dropped_entries(self, stats: ShardStats) -> None:
         """Warn the operator that entries are being dropped as too large, or as damaged.
@@ -837,7 +837,12 @@ class Coordinator:
         is_being_drained = me is not None and me.is_draining_all_tiers
         are_keys_moving = bool(tier_map.old_ring) or is_being_drained
 
-        if self._is_idle and not are_keys_moving and self._tiers.is_well and self._admin.is_idle:
+        if (
+            self._is_idle
+            and not are_keys_moving
+            and self._tiers.are_all_healthy
+            and self._admin.is_idle
+        ):
             self._skip_checks_until = now + SKIP_CHECKS_S
         else:
             self._skip_checks_until = None

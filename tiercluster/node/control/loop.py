@@ -20,12 +20,12 @@ from .actions import (
     BecomeReady,
     ControlEvent,
     Finish,
-    LeaveFeed,
     Log,
     ProposeFrame,
-    SubscribeToFeed,
+    SubscribeToPeer,
     Suspect,
     TellShard,
+    Unsubscribe,
     UseVoters,
     log,
 )
@@ -136,14 +136,14 @@ class ControlLoop:
                     self._consensus.barrier(barrier_id)
                 case AskStatuses(members):
                     self._shell.ask_statuses(members)
-                case SubscribeToFeed(state, first, anew):
-                    self._consensus.subscribe_to_feed(state, first, anew)
-                case LeaveFeed():
-                    self._consensus.leave_feed()
+                case SubscribeToPeer(state, first, replaces_current):
+                    self._consensus.subscribe_to_peer(state, first, replaces_current)
+                case Unsubscribe():
+                    self._consensus.unsubscribe()
                 case Suspect(node):
                     self._consensus.suspect(node)
-                case UseVoters(state, is_ours):
-                    self._consensus.use_voters(state, is_ours)
+                case UseVoters(state, is_forced_by_us):
+                    self._consensus.use_voters(state, is_forced_by_us)
                 case BecomeReady():
                     self._shell.become_ready()
                 case Finish():

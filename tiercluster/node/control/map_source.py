@@ -40,7 +40,7 @@ class Voter(Source, Protocol):
     def stalled_s(self) -> float: ...
 
 
-class MemberFeed(Source, Protocol):
+class Subscription(Source, Protocol):
     """A subscription to another member's map, for a node without a working Raft worker."""
 
     def use_keys(self, keys: NodeKeys) -> None: ...
@@ -73,7 +73,7 @@ class Consensus:
 
     Args:
         worker: The Raft worker; None on a non-voter.
-        make_feed: Makes a subscription from a state and the first address to try.
+        make_subscription: Makes a subscription from a state and the first address to try.
         workers: Makes the next Raft worker when the voters change.
         node: This node's id.
         saved: The map that the node starts with.
@@ -82,7 +82,7 @@ class Consensus:
     def __init__(
         self,
         worker: Voter | None,
-        make_feed: Callable[[MapState, str], MemberFeed],
+        make_subscription: Callable[[MapState, str], Subscription],
         workers: RaftWorkerMaker,
         node: str,
         saved: MapState = NO_STATE,
@@ -90,8 +90,8 @@ class Consensus:
         self._node = node
         self._worker = worker
         self._worker_maker = workers
-        self._make_subscription = make_feed
-        self._subscription = make_feed(saved, "") if worker is None else None
+        self._make_subscription = make_subscription
+        self._subscription = make_subscription(saved, "") if worker is None else None
 
     def start(self) -> None:
         for source in (self._worker, self._subscription):
@@ -127,15 +127,18 @@ class Consensus:
         if self._subscription is not None:
             self._subscription.use_keys(keys)
 
-    def subscribe_to_feed(self, state: MapState, first: str = "", anew: bool = False) -> None:
+    def subscribe_to_peer(
+        self, state: MapState, first: str = "", replaces_current: bool = False
+    ) -> None:
         """Start to get maps from another member, if one is known.
 
         Args:
             state: The state to start from.
             first: The address to try first; may be empty.
-            anew: Whether to replace a running subscription with one that begins at ``first``.
+            replaces_current: Whether to replace a running subscription with one that begins at
+                ``first``.
         """
-        if anew and first and self._subscription is not None:
+        if replaces_current and first and self._subscription is not None:
             self._subscription.stop(0.0)
             self._subscription = None
         if self._subscription is not None:
@@ -151,20 +154,20 @@ class Consensus:
         if self._subscription is not None:
             self._subscription.suspect(node)
 
-    def leave_feed(self) -> None:
+    def unsubscribe(self) -> None:
         """Stop getting maps from another member, unless this node has no Raft worker."""
         if self._subscription is not None and self._worker is not None:
             self._subscription.stop(0.0)
             self._subscription = None
 
-    def use_voters(self, state: MapState, is_ours: bool = False) -> None:
+    def use_voters(self, state: MapState, is_forced_by_us: bool = False) -> None:
         """Start, replace or stop the Raft worker, to match the voters that the tier map names.
 
-        ``is_ours`` says that this process replaced the voters by force, so the new worker may vote
-        at once (see `UseVoters`).
+        ``is_forced_by_us`` says that this process replaced the voters by force, so the new worker
+        may vote at once (see `UseVoters`).
         """
         if not self._worker_maker.fits(state.map):
-            self._replace_worker(state, is_ours)
+            self._replace_worker(state, is_forced_by_us)
         self._worker_maker.use_map(state.map)
 
     def _replace_worker(self, state: MapState, is_forced_by_us: bool) -> None:
@@ -180,11 +183,11 @@ class Consensus:
 
         self._worker = self._worker_maker.next(state, had_vote or is_forced_by_us)
         if self._worker is None:
-            self.subscribe_to_feed(state)
+            self.subscribe_to_peer(state)
             return
 
         if self._worker.has_vote:
-            self.leave_feed()
+            self.unsubscribe()
         self._worker.start()
 
     def stop(self) -> None:

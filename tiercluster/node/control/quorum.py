@@ -29,7 +29,7 @@ from tiercluster.tiermap.raft import (
 )
 from tiercluster.tiermap.types import MAX_COUNT
 
-from .actions import Action, ControlEvent, LeaveFeed, SubscribeToFeed, log
+from .actions import Action, ControlEvent, SubscribeToPeer, Unsubscribe, log
 
 BARRIER_TIMEOUT_S = 5.0
 # Wait before subscribing; an election is faster, and delivers the missing maps.
@@ -153,10 +153,10 @@ class QuorumStatus:
         self._log_error = reason
 
         if state.map.members:
-            subscribe = SubscribeToFeed(state)
+            subscribe = SubscribeToPeer(state)
         else:
             # There is no map with members' addresses yet, so begin at the configured address.
-            subscribe = SubscribeToFeed(state, first=self._seed)
+            subscribe = SubscribeToPeer(state, first=self._seed)
         line = log(
             "error",
             "out_of_voting",
@@ -206,7 +206,7 @@ class QuorumStatus:
             effect="`tiercluster voter recover` was run without this node, which now follows the "
             "new voters",
         )
-        return [line, SubscribeToFeed(state, first=address, anew=True)]
+        return [line, SubscribeToPeer(state, first=address, replaces_current=True)]
 
     def compare_voters(self, tier_map: TierMap, now: float) -> None:
         """Record a warning for `status` if the Raft worker and the map keep naming other voters."""
@@ -301,7 +301,7 @@ class QuorumStatus:
             "voting_again",
             effect="this node has recovered, and takes part in votes again",
         )
-        return [line, LeaveFeed()]
+        return [line, Unsubscribe()]
 
     def _set_stalled(self, is_stalled: bool, now: float) -> None:
         """Record that the Raft worker has begun to hang, or has resumed."""
@@ -376,7 +376,7 @@ class QuorumStatus:
         self._resubscribed_at = -math.inf
         if self._log_error is not None or self.needs_subscription:
             return []
-        return [LeaveFeed()]
+        return [Unsubscribe()]
 
     def _switch_map_source(self, state: MapState, now: float) -> list[Action]:
         """Subscribe to another member when the Raft worker falls behind, and return afterwards."""
@@ -387,10 +387,10 @@ class QuorumStatus:
         self.needs_subscription = self._is_stalled or self._is_cut_off
 
         if self.needs_subscription and not needed_subscription:
-            return [SubscribeToFeed(state, first=self._best_peer_address(state.map))]
+            return [SubscribeToPeer(state, first=self._best_peer_address(state.map))]
         if needed_subscription and not self.needs_subscription:
             self._use_status(self._worker_status, now)
-            return [LeaveFeed()]
+            return [Unsubscribe()]
         return []
 
     def _best_peer_address(self, tier_map: TierMap) -> str:

@@ -1,11 +1,11 @@
 """Decides when to probe a failed storage tier, after a hold-down, and when it may return.
 
-    IN_USE --out, by the map or by the breaker--> HOLDING --hold-down over--> PROBING
-    PROBING --probe failed--> HOLDING (a relapse if one had succeeded before)
-    PROBING --its breaker trips--> HOLDING
+    IN_USE --out, by the map or by the breaker--> HELD_DOWN --hold-down over--> PROBING
+    PROBING --probe failed--> HELD_DOWN (a relapse if one had succeeded before)
+    PROBING --its breaker trips--> HELD_DOWN
     PROBING --not now, its breaker is open--> PROBING, the next probe when it is half-open
     PROBING --N successes in a row over a stable time--> TierRecovered is committed: IN_USE
-    IN_USE --out again--> HOLDING, the hold-down doubled (a relapse)
+    IN_USE --out again--> HELD_DOWN, the hold-down doubled (a relapse)
     any --too many relapses in the window--> LATCHED --an operator's restore--> PROBING at once
 
 An operator's restore shows in the map as RECOVERING without evidence; this node's own proposals
@@ -33,7 +33,7 @@ class Phase(StrEnum):
     """Where a tier is on its way back into service. The module docstring shows the transitions."""
 
     IN_USE = "in_use"
-    HOLDING = "holding"
+    HELD_DOWN = "holding"
     PROBING = "probing"
     LATCHED = "latched"
 
@@ -175,10 +175,10 @@ class Prober:
         probed. The failed requests show that the successful probes so far prove nothing.
         """
         state = self._states[tier]
-        if state.phase not in (Phase.HOLDING, Phase.PROBING):
+        if state.phase not in (Phase.HELD_DOWN, Phase.PROBING):
             return
 
-        state.phase = Phase.HOLDING
+        state.phase = Phase.HELD_DOWN
         state.probe_sent_at = None
         state.success_streak = 0
         state.next_probe_at = max(state.next_probe_at, now + self.hold_down_s(tier))
@@ -254,7 +254,7 @@ class Prober:
     def _advance_recovery(self, state: _TierState, now: float) -> list[Step]:
         """Return the probe and the changes of health that are now due for one tier."""
         is_probe_due = now >= state.next_probe_at
-        if state.phase is Phase.HOLDING and is_probe_due:
+        if state.phase is Phase.HELD_DOWN and is_probe_due:
             state.phase = Phase.PROBING
 
         steps: list[Step] = []
@@ -362,7 +362,7 @@ class Prober:
         Random jitter keeps tiers that failed together from returning together.
         """
         jitter_factor = 1 + self._settings.jitter * jitter
-        state.phase = Phase.HOLDING
+        state.phase = Phase.HELD_DOWN
         state.next_probe_at = now + self.hold_down_s(state.tier) * jitter_factor
 
     def _forget_probes(self, state: _TierState) -> None:

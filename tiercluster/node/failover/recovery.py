@@ -229,7 +229,7 @@ class Recovery(Job):
             can_shrink=has_entries_to_evict and operation.is_write,
             is_read_only=tier.is_read_only,
             reads_work=remedies.reads_work,
-            has_other_tier=self._tier_health.has_other(tier_index),
+            has_other_tier=self._tier_health.has_other_tier(tier_index),
         )
 
     def _apply_strategy(

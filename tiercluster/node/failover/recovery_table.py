@@ -147,7 +147,7 @@ class FailoverAttempt:
     deadline: float
 
 
-def judge_failover(
+def check_failover(
     attempt: FailoverAttempt, tier_map: TierMap, outcome: OutcomeCode | None, now: float
 ) -> AttemptResult | None:
     """Judge whether a failover has succeeded or failed.

@@ -44,7 +44,7 @@ from tiercluster.tiermap import (
 )
 
 from .prober import ProbeNow, Prober, ProposeFailed, ProposeRecovered, ProposeRecovering, Step
-from .recovery_table import AttemptResult, FailoverAttempt, judge_failover
+from .recovery_table import AttemptResult, FailoverAttempt, check_failover
 from .tier_health import is_trip_over
 
 # After this many reports of an open breaker in a row, assume a lost TierTripped.
@@ -111,7 +111,7 @@ class TierFailover:
         return tier in self._trips
 
     @property
-    def is_well(self) -> bool:
+    def are_all_healthy(self) -> bool:
         """Whether all tiers are healthy and nothing is to be done until the next event."""
         if self._member is None or self._trips or self._attempts:
             return False
@@ -439,7 +439,7 @@ class TierFailover:
         finished = []
         for tier, attempt in list(self._attempts.items()):
             outcome = self._failure_outcomes.get(tier)
-            verdict = judge_failover(attempt, tier_map, outcome, now)
+            verdict = check_failover(attempt, tier_map, outcome, now)
             if verdict is None:
                 continue  # The failover is still in progress.
 

@@ -42,17 +42,17 @@ class LocalTier:
     error_at: float = 0.0
 
     @property
-    def is_barred(self) -> bool:
+    def is_taken_out(self) -> bool:
         """Whether this node avoids the tier: its breaker has opened, or its drain has ended."""
         return self.record_at_trip is not None or self.drained_generation is not None
 
     @property
     def is_readable(self) -> bool:
-        return self.record is not None and self.record.is_readable and not self.is_barred
+        return self.record is not None and self.record.is_readable and not self.is_taken_out
 
     @property
     def is_usable(self) -> bool:
-        may_be_written = not self.is_barred and not self.is_read_only
+        may_be_written = not self.is_taken_out and not self.is_read_only
         return self.record is not None and self.record.is_usable and may_be_written
 
     @property
@@ -207,7 +207,7 @@ class TierHealth:
         others = (member for member in self._view.map.up if member.id != self._node)
         return not all(has_working_disk(member) for member in others)
 
-    def has_other(self, tier_index: TierIndex) -> bool:
+    def has_other_tier(self, tier_index: TierIndex) -> bool:
         """Return whether another tier, on any node, can take over from the tier at this index."""
         if any(
             tier_state.is_usable
@@ -218,7 +218,7 @@ class TierHealth:
         return has_cold_elsewhere(self._view.map, self._node)
 
     @property
-    def is_unplaced(self) -> bool:
+    def is_disk_excluded(self) -> bool:
         """Whether this node's disk is excluded, so that other members store its copies."""
         return self._node in self._view.map.excluded_disks
 
@@ -299,7 +299,7 @@ class TierHealth:
         self.tiers[tier_index].drained_generation = self.generation(tier_index)
         self._refresh()
 
-    def is_called_off(self, tier_index: TierIndex) -> bool:
+    def is_drain_cancelled(self, tier_index: TierIndex) -> bool:
         """Return whether the tier's drain was cancelled after this node had closed the tier."""
         tier_state = self.tiers[tier_index]
         if tier_state.record is None or tier_state.drained_generation is None:

@@ -475,7 +475,7 @@ class Drains(Job):
 
     def _reopen_if_cancelled(self, tier_index: TierIndex, now: float) -> None:
         """Put a closed tier back into use, empty, if its drain was cancelled just as it ended."""
-        if not self._tier_health.is_called_off(tier_index):
+        if not self._tier_health.is_drain_cancelled(tier_index):
             return
 
         if tier_index != COLD:
@@ -488,7 +488,7 @@ class Drains(Job):
     def _finish_reopening(self, outcome: ColdResult, now: float) -> None:
         """Finish reopening the cold tier, and trip its breaker if the store did not open."""
         self._is_opening = False
-        if not self._tier_health.is_called_off(COLD):
+        if not self._tier_health.is_drain_cancelled(COLD):
             return  # another drain has begun meanwhile
         self._tier_health.reopen(COLD)
         if isinstance(outcome, Failure):

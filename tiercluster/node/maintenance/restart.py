@@ -1,9 +1,10 @@
 """Decides which entries a starting node reuses, of those that a stop or a crash left on its disk.
 
-    OPENING --> SAVED, CRASHED or BARE --this process is in a running map--> DECIDED
+    OPENING --> SAVED, CRASHED or NO_INDEX --this process is in a running map--> DECIDED
        '--it fails--> MISSING --the node has not joined, or a probe is due--> OPENING
 
-`FATES` says what then becomes of the disk: by what it has, and by its `Standing` in that map.
+`DISK_ACTIONS` says what then becomes of the disk: by what it has, and by its `Validity` in that
+map.
 
 The index of a clean stop (`shutdown.py`) covers the slots that the node held when its store was
 sealed: just before a map took the slots away, or when the node stopped serving.
@@ -114,13 +115,13 @@ class DiskState(Enum):
     SAVED = auto()  # it has the marker and the index of a clean stop
     # There was no clean stop, but the ledger has a header to recover from.
     CRASHED = auto()
-    BARE = auto()  # it has neither
+    NO_INDEX = auto()  # it has neither
     MISSING = auto()  # it did not open, and nothing has touched it since
-    # Its contents have been reused or discarded (see `Fate`), or a probe has emptied it.
+    # Its contents have been reused or discarded (see `DiskAction`), or a probe has emptied it.
     DECIDED = auto()
 
 
-class Standing(Enum):
+class Validity(Enum):
     """Whether the entries found on disk at startup are still valid, according to the tier map."""
 
     CURRENT = auto()  # they have missed no acknowledged write
@@ -130,7 +131,7 @@ class Standing(Enum):
     FOREIGN = auto()  # they are another cluster's, or newer than the map, so it cannot judge them
 
 
-class Fate(Enum):
+class DiskAction(Enum):
     """What a starting node does with the contents of its disk."""
 
     # Serve the entries of `_valid_slots`, and hide the others until they are validated.
@@ -142,19 +143,19 @@ class Fate(Enum):
     LEAVE = auto()  # close the disk unchanged; the control worker ends the node (`identity.py`)
 
 
-FATES: Mapping[tuple[DiskState, Standing], Fate] = {
-    (DiskState.SAVED, Standing.CURRENT): Fate.ADOPT,
-    (DiskState.SAVED, Standing.OUTDATED): Fate.CHECK,
-    (DiskState.SAVED, Standing.UNCHECKABLE): Fate.KEEP_PARTS,
-    (DiskState.SAVED, Standing.UNWANTED): Fate.WIPE,
-    (DiskState.SAVED, Standing.FOREIGN): Fate.LEAVE,
-    (DiskState.CRASHED, Standing.CURRENT): Fate.ADOPT,
-    (DiskState.CRASHED, Standing.OUTDATED): Fate.CHECK,
-    (DiskState.CRASHED, Standing.UNCHECKABLE): Fate.KEEP_PARTS,
-    (DiskState.CRASHED, Standing.UNWANTED): Fate.WIPE,
-    (DiskState.CRASHED, Standing.FOREIGN): Fate.LEAVE,
-    (DiskState.BARE, Standing.UNCHECKABLE): Fate.KEEP_PARTS,
-    (DiskState.BARE, Standing.UNWANTED): Fate.WIPE,
+DISK_ACTIONS: Mapping[tuple[DiskState, Validity], DiskAction] = {
+    (DiskState.SAVED, Validity.CURRENT): DiskAction.ADOPT,
+    (DiskState.SAVED, Validity.OUTDATED): DiskAction.CHECK,
+    (DiskState.SAVED, Validity.UNCHECKABLE): DiskAction.KEEP_PARTS,
+    (DiskState.SAVED, Validity.UNWANTED): DiskAction.WIPE,
+    (DiskState.SAVED, Validity.FOREIGN): DiskAction.LEAVE,
+    (DiskState.CRASHED, Validity.CURRENT): DiskAction.ADOPT,
+    (DiskState.CRASHED, Validity.OUTDATED): DiskAction.CHECK,
+    (DiskState.CRASHED, Validity.UNCHECKABLE): DiskAction.KEEP_PARTS,
+    (DiskState.CRASHED, Validity.UNWANTED): DiskAction.WIPE,
+    (DiskState.CRASHED, Validity.FOREIGN): DiskAction.LEAVE,
+    (DiskState.NO_INDEX, Validity.UNCHECKABLE): DiskAction.KEEP_PARTS,
+    (DiskState.NO_INDEX, Validity.UNWANTED): DiskAction.WIPE,
 }
 
 
@@ -420,7 +421,7 @@ class Startup(Job):
             self.found_on_disk = replace(opened, index=ledger.header)
             report = self._record_crash(ledger)
         else:
-            self.state = DiskState.BARE
+            self.state = DiskState.NO_INDEX
             report = _NOTHING_TO_KEEP
 
         if self.found_on_disk.index:
@@ -492,7 +493,7 @@ class Startup(Job):
         # Forget the index, so that it is neither loaded nor saved again. A backfill would otherwise
         # skip the entries that it lists, although their values are gone.
         self.found_on_disk = _EMPTY_DISK
-        self.state = DiskState.BARE
+        self.state = DiskState.NO_INDEX
         self.saved_entry_count = 0
         self._decoded_index = None
         self._reject_ledger()
@@ -542,37 +543,37 @@ class Startup(Job):
 
         That depends on how the process ended, and on how far the tier map still trusts its entries.
         """
-        validity = self._judge_standing(me, disk)
+        validity = self._assess_validity(me, disk)
         has_only_copies = self.saved_entry_count > 0 and self.view.map.copies == 1
         if has_only_copies and not me.disk_counts_as_copy:
             self._count_uncopied_slots(disk.snapshot, validity)
 
-        match FATES[self.state, validity]:
-            case Fate.ADOPT:
+        match DISK_ACTIONS[self.state, validity]:
+            case DiskAction.ADOPT:
                 self._resume(disk, now)
-            case Fate.CHECK:
+            case DiskAction.CHECK:
                 self._load_unchecked(disk, now)
-            case Fate.KEEP_PARTS:
+            case DiskAction.KEEP_PARTS:
                 self._keep_only_parts(now)
-            case Fate.WIPE:
+            case DiskAction.WIPE:
                 self.wipe(now)
-            case Fate.LEAVE:
+            case DiskAction.LEAVE:
                 self._leave_disk(disk.opened, now)
-            case fate:
-                assert_never(fate)
+            case action:
+                assert_never(action)
 
         self.state = DiskState.DECIDED
         self.found_on_disk = None
         self.missed_changes = None
         self.saved_entry_count = 0
 
-    def _count_uncopied_slots(self, snapshot: SlotSnapshot, validity: Standing) -> None:
+    def _count_uncopied_slots(self, snapshot: SlotSnapshot, validity: Validity) -> None:
         """Report a loss for each slot that moved away before this failed disk could be copied."""
-        if validity in (Standing.UNWANTED, Standing.FOREIGN):
+        if validity in (Validity.UNWANTED, Validity.FOREIGN):
             return
 
         uncopied_slots = snapshot.owned
-        if validity is Standing.CURRENT:
+        if validity is Validity.CURRENT:
             uncopied_slots -= self._valid_slots(snapshot)
 
         if uncopied_slots:
@@ -591,31 +592,31 @@ class Startup(Job):
         self.store.tier_health.trip(COLD, self._open_failure or _NOT_OPEN, now)
         self._use_opened_disk(_EMPTY_DISK, self.missed_changes.ledger)
 
-    def _judge_standing(self, me: Member, disk: _OpenedDisk) -> Standing:
+    def _assess_validity(self, me: Member, disk: _OpenedDisk) -> Validity:
         """Work out from the tier map how far the entries on the disk can still be trusted."""
         if self._is_disk_current(me, disk):
-            return Standing.CURRENT
+            return Validity.CURRENT
 
         tier_health = self.store.tier_health
         has_index = bool(disk.opened.index)
         if has_index and self._has_values and not self.view.map.descends_from(disk.snapshot.map):
-            return Standing.FOREIGN  # Such a disk has opened too late to prevent the join.
+            return Validity.FOREIGN  # Such a disk has opened too late to prevent the join.
 
         is_of_other_cluster = has_index and disk.snapshot.map.cluster_id != self.view.map.cluster_id
         if is_of_other_cluster or tier_health.is_drained(COLD):
-            return Standing.UNWANTED
+            return Validity.UNWANTED
 
         # If the disk opened late, the store may hold keys already. The saved index cannot be loaded
         # then, because a key must not be both in memory and in that index.
         can_load_index = tier_health.tiers[COLD].is_usable and self.store.entry_count == 0
         if can_load_index and self._can_be_checked(disk):
-            return Standing.OUTDATED
+            return Validity.OUTDATED
 
-        return Standing.UNCHECKABLE
+        return Validity.UNCHECKABLE
 
     def _is_disk_current(self, me: Member, disk: _OpenedDisk) -> bool:
         """Return whether the disk has slots of this node, and has missed no acknowledged write."""
-        if not me.saved_incarnation or self.state is DiskState.BARE:
+        if not me.saved_incarnation or self.state is DiskState.NO_INDEX:
             return False
         if not self._is_expected_disk(me, disk):
             return False

@@ -449,7 +449,11 @@ class Shutdown(Job):
         tier_health = self.store.tier_health
         cold_tier = tier_health.tiers[COLD]
         unused_disk = self.startup.found_on_disk
-        if unused_disk is not None and unused_disk.marker is not None and not cold_tier.is_barred:
+        if (
+            unused_disk is not None
+            and unused_disk.marker is not None
+            and not cold_tier.is_taken_out
+        ):
             # The node stops before it has loaded the disk, so keep the previous process's index.
             return _CleanStop(unused_disk.marker, unused_disk.index)
 

@@ -452,7 +452,7 @@ class ShardCore:
             case Ping() as ping:
                 pong = self._heartbeats.answer_ping(ping, now)
                 self._replies.send(origin, Status.OK, pong, b"", now)
-                if ping.asks:
+                if ping.wants_ping_back:
                     self._heartbeats.ping_back(ping.node, now, self._is_fully_synced(now))
 
                 # The ping may bring our next heartbeat forward, and the loop must wake up for it.

@@ -60,15 +60,15 @@ from tiercluster.node.maintenance.restart import Startup
 from tiercluster.node.maintenance.shutdown import Shutdown
 from tiercluster.node.peers.replication.auditor import Auditor
 from tiercluster.node.peers.replication.backfill import Backfill
-from tiercluster.node.peers.replication.check import Checks
+from tiercluster.node.peers.replication.check import DiskComparisons
 from tiercluster.node.peers.replication.guest_slots import GuestSlots
-from tiercluster.node.peers.replication.intake import Intake
+from tiercluster.node.peers.replication.intake import CopyAdmission
 from tiercluster.node.peers.replication.peering import Peering
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
 from tiercluster.node.peers.replication.reconciler import Reconciler
 from tiercluster.node.peers.replication.replica_reads import ReplicaAnswers, ReplicaReads
 from tiercluster.node.peers.replication.replica_state import ReplicaState
-from tiercluster.node.peers.replication.returns import Returns
+from tiercluster.node.peers.replication.returns import ReturnNotices
 from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.background import BackgroundBudget
@@ -207,7 +207,7 @@ class ShardEngine:
         """Build the components that copy entries to the nodes that are missing them."""
         store = self.store
         self.peering = Peering(self.view, store, self.replica_state, self.sender)
-        self._checks = Checks(
+        self._checks = DiskComparisons(
             store=store,
             versions=self._versions,
             sender=self.sender,
@@ -215,7 +215,7 @@ class ShardEngine:
             outbox=self.outbox,
         )
 
-        self._intake = Intake(self.view, store, self.tiering, self.second_copies)
+        self._intake = CopyAdmission(self.view, store, self.tiering, self.second_copies)
         self.backfill = Backfill(
             store=store,
             tiering=self.tiering,
@@ -229,7 +229,7 @@ class ShardEngine:
         )
 
         # These two offer the entries that this node brings back after an absence.
-        self.returns = Returns(self.view, store, self.replica_state, self.peers)
+        self.returns = ReturnNotices(self.view, store, self.replica_state, self.peers)
         self.guest_slots = GuestSlots(
             view=self.view,
             store=store,

@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 class MapSubscriberWorker:
     """The thread that gets maps from another member, and forwards proposals to that member.
 
-    It implements `MemberFeed`. See `MapSubscriber` for the arguments.
+    It implements `Subscription`. See `MapSubscriber` for the arguments.
     """
 
     def __init__(

@@ -30,9 +30,9 @@ from tiercluster.node.common.messages import (
 from tiercluster.node.control.actions import (
     Action,
     Finish,
-    LeaveFeed,
     StopRequested,
-    SubscribeToFeed,
+    SubscribeToPeer,
+    Unsubscribe,
     UseVoters,
 )
 from tiercluster.node.control.handovers import HAND_OVER_S
@@ -70,7 +70,7 @@ def test_while_its_raft_worker_is_out_a_node_follows_the_others() -> None:
     world = CoordinatorUnderTest("n2")
     world.other_actions.clear()
     world.tell(Sick("the disk of DATA/raft is full"))
-    assert world.other_actions == [SubscribeToFeed(world.state)]
+    assert world.other_actions == [SubscribeToPeer(world.state)]
     behind, known = world.state, world.state.map.version
     world.commit(Barrier(id="b", by="n2"))
     world.commit(join("n3"))
@@ -78,7 +78,7 @@ def test_while_its_raft_worker_is_out_a_node_follows_the_others() -> None:
     world.tell(Applied(behind))  # of the Raft worker, which lags behind the feed
     assert world.node.state == world.state
     world.tell(Healed())
-    assert world.other_actions[1:] == [LeaveFeed()]
+    assert world.other_actions[1:] == [Unsubscribe()]
 
 
 def test_the_quorum_of_the_feed_is_ignored_once_the_raft_worker_is_back() -> None:
@@ -111,7 +111,7 @@ def hear_of_newer(world: CoordinatorUnderTest) -> None:
 
 
 def followed(world: CoordinatorUnderTest) -> list[Action]:
-    return [a for a in world.other_actions if isinstance(a, SubscribeToFeed | LeaveFeed)]
+    return [a for a in world.other_actions if isinstance(a, SubscribeToPeer | Unsubscribe)]
 
 
 def test_a_voter_cut_off_from_the_leader_follows_a_member_with_a_newer_map() -> None:
@@ -122,13 +122,13 @@ def test_a_voter_cut_off_from_the_leader_follows_a_member_with_a_newer_map() -> 
     world.run(0.4)
     assert followed(world) == [], "an election may bring it"
     world.run(0.3)
-    assert followed(world) == [SubscribeToFeed(world.state, "n2:1")]
+    assert followed(world) == [SubscribeToPeer(world.state, "n2:1")]
     assert not world.of(ConsensusReport)[-1].voting, "nobody should follow this node"
     world.tell(LeaderStatus("n3", False, True, 0))  # of the feed
     assert world.of(ConsensusReport)[-1].quorum
     world.run(5)
     world.tell(LEADS)
-    assert followed(world)[1:] == [LeaveFeed()]
+    assert followed(world)[1:] == [Unsubscribe()]
     assert world.of(ConsensusReport)[-1].voting
 
 
@@ -151,7 +151,7 @@ def test_a_node_long_without_a_quorum_asks_known_members_for_a_newer_map() -> No
     world.run(4)
     assert followed(world) == []
     world.run(2)
-    assert followed(world) == [SubscribeToFeed(world.state, "n3:1")]
+    assert followed(world) == [SubscribeToPeer(world.state, "n3:1")]
     assert world.of(ConsensusReport)[-1].voting, "it is in a minority, as far as anybody knows"
     world.tell(LeaderStatus("n3", False, True, 0))  # of the feed
     world.run(0.1)
@@ -163,12 +163,12 @@ def test_a_voter_whose_raft_worker_hangs_follows_another_member_at_once() -> Non
     world = CoordinatorUnderTest("n2", "n3")
     world.tell(Stalled(True))
     assert not world.of(ConsensusReport)[-1].quorum
-    assert [type(action) for action in followed(world)] == [SubscribeToFeed]
+    assert [type(action) for action in followed(world)] == [SubscribeToPeer]
     world.tell(LeaderStatus("n3", False, True, 0))  # of the feed
     assert world.of(ConsensusReport)[-1].quorum
     world.run(2)
     world.tell(Stalled(False))
-    assert followed(world)[1:] == [LeaveFeed()]
+    assert followed(world)[1:] == [Unsubscribe()]
     assert world.of(ConsensusReport)[-1].quorum
 
 
@@ -179,7 +179,7 @@ def test_a_raft_worker_that_resumes_gets_the_proposals_even_before_it_has_a_quor
     world.tell(Stalled(True))
     world.run(2)
     world.tell(Stalled(False))
-    assert [type(action) for action in followed(world)] == [SubscribeToFeed, LeaveFeed]
+    assert [type(action) for action in followed(world)] == [SubscribeToPeer, Unsubscribe]
 
 
 def test_a_raft_worker_that_resumes_but_is_cut_off_stays_with_the_other_member() -> None:
@@ -189,7 +189,7 @@ def test_a_raft_worker_that_resumes_but_is_cut_off_stays_with_the_other_member()
     hear_of_newer(world)
     world.run(1)
     world.tell(Stalled(False))
-    assert [type(action) for action in followed(world)] == [SubscribeToFeed]
+    assert [type(action) for action in followed(world)] == [SubscribeToPeer]
 
 
 def test_a_raft_worker_that_goes_out_while_it_is_left_behind_is_waited_for() -> None:
@@ -199,10 +199,10 @@ def test_a_raft_worker_that_goes_out_while_it_is_left_behind_is_waited_for() -> 
     world.run(1)
     world.tell(Sick("the disk of DATA/raft is full"))
     world.run(1)
-    assert LeaveFeed() not in followed(world)
+    assert Unsubscribe() not in followed(world)
     world.tell(LEADS)
     world.tell(Healed())
-    assert followed(world)[-1] == LeaveFeed()
+    assert followed(world)[-1] == Unsubscribe()
 
 
 def test_a_voter_that_never_had_a_map_asks_the_member_that_it_was_given() -> None:
@@ -210,7 +210,7 @@ def test_a_voter_that_never_had_a_map_asks_the_member_that_it_was_given() -> Non
     seeded, unseeded = (QuorumStatus("t", "", 0.0, seed) for seed in ("cluster:7701", ""))
     for now in (1.0, 5.1):  # a new cluster may take that long
         assert seeded.subscribe_if_behind(MapState(), now) == []
-    assert SubscribeToFeed(MapState(), "cluster:7701") in seeded.subscribe_if_behind(
+    assert SubscribeToPeer(MapState(), "cluster:7701") in seeded.subscribe_if_behind(
         MapState(), 5.7
     )
     assert [unseeded.subscribe_if_behind(MapState(), now) for now in (1.0, 5.1, 5.7, 60.0)] == [
@@ -234,7 +234,7 @@ def test_a_node_can_follow_a_member_again_after_the_voters_changed() -> None:
     assert world.of(UseVoters)[-1] == UseVoters(world.state)
     hear_of_newer(world)
     world.run(1)
-    assert followed(world)[1:] == [SubscribeToFeed(world.state, "n2:1")]
+    assert followed(world)[1:] == [SubscribeToPeer(world.state, "n2:1")]
 
 
 def test_a_sick_raft_worker_is_forgotten_when_the_voters_change() -> None:
@@ -245,7 +245,7 @@ def test_a_sick_raft_worker_is_forgotten_when_the_voters_change() -> None:
     world.tell(LOST)
     hear_of_newer(world)
     world.run(1)
-    assert followed(world)[-1] == SubscribeToFeed(world.state, "n2:1")
+    assert followed(world)[-1] == SubscribeToPeer(world.state, "n2:1")
 
 
 def test_lost_orders_are_sent_to_the_shard_again() -> None:

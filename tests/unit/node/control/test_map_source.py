@@ -77,11 +77,11 @@ def test_a_voter_proposes_through_its_raft_worker() -> None:
 
 def test_while_its_raft_worker_is_out_a_voter_follows_from_the_state_it_has() -> None:
     world = MapSourceUnderTest()
-    world.consensus.subscribe_to_feed(STATE)
-    world.consensus.subscribe_to_feed(STATE)  # told twice
+    world.consensus.subscribe_to_peer(STATE)
+    world.consensus.subscribe_to_peer(STATE)  # told twice
     assert world.consensus.propose(b"x")
-    world.consensus.leave_feed()
-    world.consensus.leave_feed()
+    world.consensus.unsubscribe()
+    world.consensus.unsubscribe()
     assert world.consensus.propose(b"y")
     assert world.states == [STATE]
     assert world.log == [
@@ -96,20 +96,20 @@ def test_while_its_raft_worker_is_out_a_voter_follows_from_the_state_it_has() ->
 def test_before_a_map_names_others_there_is_nobody_to_follow() -> None:
     world = MapSourceUnderTest()
     for state in (MapState(), ALONE):
-        world.consensus.subscribe_to_feed(state)
+        world.consensus.subscribe_to_peer(state)
     assert world.log == ["worker starts"]
 
 
 def test_one_other_member_in_the_map_is_enough_to_follow() -> None:
     world = MapSourceUnderTest()
-    world.consensus.subscribe_to_feed(MapState(TierMap(members=STATE.map.members[1:2])))
+    world.consensus.subscribe_to_peer(MapState(TierMap(members=STATE.map.members[1:2])))
     assert world.log == ["worker starts", "feed starts"]
 
 
 def test_a_non_voter_has_no_raft_worker_to_return_to() -> None:
     world = MapSourceUnderTest(votes=False)
-    world.consensus.leave_feed()
-    world.consensus.subscribe_to_feed(STATE)
+    world.consensus.unsubscribe()
+    world.consensus.subscribe_to_peer(STATE)
     assert world.consensus.propose(b"x")
     world.consensus.stop()
     assert world.log == ["feed starts", "feed proposes x", "feed stops"]
@@ -122,9 +122,9 @@ def test_only_a_voter_has_a_raft_worker_that_can_hang() -> None:
 
 def test_without_a_map_a_voter_follows_only_a_given_address() -> None:
     world = MapSourceUnderTest()
-    world.consensus.subscribe_to_feed(MapState())
+    world.consensus.subscribe_to_peer(MapState())
     assert world.states == []
-    world.consensus.subscribe_to_feed(MapState(), "cluster:7701")
+    world.consensus.subscribe_to_peer(MapState(), "cluster:7701")
     assert world.states == [MapState()]
 
 
@@ -154,18 +154,18 @@ class Votes(NoVote):
         return worker
 
 
-@pytest.mark.parametrize("is_ours", [False, True])
+@pytest.mark.parametrize("is_forced_by_us", [False, True])
 @pytest.mark.parametrize("has_vote", [False, True])
 def test_a_non_voter_that_gets_a_raft_worker_subscribes_until_that_may_vote(
-    has_vote: bool, is_ours: bool
+    has_vote: bool, is_forced_by_us: bool
 ) -> None:
     log: list[str] = []
     votes = Votes(log, has_vote)
     consensus = Consensus(None, lambda *_: Source("feed", log), votes, "n1")
     consensus.use_voters(STATE)
     assert log == []
-    consensus.use_voters(MapState(replace(STATE.map, voters_since=7)), is_ours)
+    consensus.use_voters(MapState(replace(STATE.map, voters_since=7)), is_forced_by_us)
     consensus.propose(b"x")
-    assert votes.had_votes == [is_ours]
+    assert votes.had_votes == [is_forced_by_us]
     assert "next starts" in log
     assert log[-1] == ("next proposes x" if has_vote else "feed proposes x")

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.node.control.coordinator_world import LEADS, SETTINGS
-from tiercluster.node.control.actions import SubscribeToFeed
+from tiercluster.node.control.actions import SubscribeToPeer
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.control.quorum import BARRIER_TIMEOUT_S, QuorumStatus
 from tiercluster.tiermap import MapState
@@ -34,7 +34,7 @@ def test_a_sick_raft_worker_reports_no_first_hand_quorum() -> None:
 
 def test_a_voter_whose_raft_worker_is_out_before_any_map_follows_its_seed() -> None:
     node = Coordinator(replace(SETTINGS, join="seed:7701"), "t", lambda: "id", lambda: 0.5, 0.0)
-    assert SubscribeToFeed(MapState(), "seed:7701") in node.handle(
+    assert SubscribeToPeer(MapState(), "seed:7701") in node.handle(
         Sick("its disk is full"), 1.0, 1.0
     )
 

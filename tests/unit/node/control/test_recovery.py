@@ -14,7 +14,7 @@ from tiercluster.node.common.messages import (
     SplitBrainLost,
     Withhold,
 )
-from tiercluster.node.control.actions import LeaveFeed, SubscribeToFeed, UseVoters
+from tiercluster.node.control.actions import SubscribeToPeer, Unsubscribe, UseVoters
 from tiercluster.node.control.coordinator import SKIP_CHECKS_S
 from tiercluster.node.control.quorum import LONG_QUORUM_LOSS_S, VOTER_MISMATCH_GRACE_S
 from tiercluster.tiermap import RecoverVoters, ResolveSplitBrain, apply
@@ -48,7 +48,7 @@ def test_a_node_makes_itself_the_only_voter_once_its_quorum_is_long_gone(
     ask(world, recovery(world, node))
     world.run(1)
     assert [answer.status for answer in world.of(AdminAnswer)] == [status]
-    assert (UseVoters(world.node.state, is_ours=True) in world.other_actions) == (
+    assert (UseVoters(world.node.state, is_forced_by_us=True) in world.other_actions) == (
         status is Status.OK
     )
     assert not world.of(RecoverVoters), "no log may commit it later"
@@ -61,11 +61,11 @@ def test_a_node_that_hears_of_a_recovery_serves_nothing_until_it_has_that_map() 
     after = apply(world.state, recovery(world, "n2"))
     for _ in range(2):
         world.tell(SplitBrainLost("n2:1", after.map.version))
-    assert world.other_actions == [SubscribeToFeed(world.state, "n2:1", anew=True)]
+    assert world.other_actions == [SubscribeToPeer(world.state, "n2:1", replaces_current=True)]
     assert not world.of(Withhold)[-1].ready
     world.state = after
     world.tell(Applied(after))
-    assert world.other_actions[1:] == [UseVoters(after), LeaveFeed()]
+    assert world.other_actions[1:] == [UseVoters(after), Unsubscribe()]
     assert world.of(Withhold)[-1].ready
 
 

@@ -62,4 +62,4 @@ def test_a_drain_that_has_ended_here_is_called_off_if_the_map_has_the_tier_in(
     health = alone().shard.tier_health
     health.close(0)
     health.tiers[0].apply_record(replace(health.tiers[0].record, admin=admin), 1.0)
-    assert health.is_called_off(0) is (admin is AdminState.IN)
+    assert health.is_drain_cancelled(0) is (admin is AdminState.IN)

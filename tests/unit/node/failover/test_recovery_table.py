@@ -15,8 +15,8 @@ from tiercluster.node.failover.recovery_table import (
     FailoverAttempt,
     RecoveryContext,
     Strategy,
+    check_failover,
     decide,
-    judge_failover,
     opens_breaker,
     shrunk_capacity,
 )
@@ -114,9 +114,9 @@ def a_map(**changes: object) -> TierMap:
 
 
 def test_a_failover_is_done_only_when_its_down_is_applied() -> None:
-    assert judge_failover(ATTEMPT, a_map(), None, 11.0) is None
-    assert judge_failover(ATTEMPT, a_map(), OutcomeCode.STALE, 11.0) is None
-    verdict = judge_failover(ATTEMPT, a_map(health=Health.DOWN), OutcomeCode.DONE, 11.0)
+    assert check_failover(ATTEMPT, a_map(), None, 11.0) is None
+    assert check_failover(ATTEMPT, a_map(), OutcomeCode.STALE, 11.0) is None
+    verdict = check_failover(ATTEMPT, a_map(health=Health.DOWN), OutcomeCode.DONE, 11.0)
     assert verdict is not None
     assert verdict.ok
 
@@ -134,7 +134,7 @@ def test_a_failover_is_done_only_when_its_down_is_applied() -> None:
 def test_a_failover_that_does_not_complete_is_reported_as_failed(
     tier_map: TierMap, outcome: OutcomeCode | None, now: float, why: str
 ) -> None:
-    verdict = judge_failover(ATTEMPT, tier_map, outcome, now)
+    verdict = check_failover(ATTEMPT, tier_map, outcome, now)
     assert verdict is not None
     assert not verdict.ok
     assert why in verdict.reason
@@ -143,8 +143,8 @@ def test_a_failover_that_does_not_complete_is_reported_as_failed(
 def test_the_last_tier_of_a_cluster_has_no_failover_target() -> None:
     down = tuple(TierRecord(t, Health.DOWN) for t in (Tier.HOT, Tier.WARM))
     alone = TierMap(members=(Member("n1", "a:1", tiers=(*down, TierRecord(Tier.COLD))),))
-    verdict = judge_failover(ATTEMPT, alone, None, 10.0)
+    verdict = check_failover(ATTEMPT, alone, None, 10.0)
     assert verdict is not None
     assert not verdict.ok
     with_n2 = replace(alone, members=(*alone.members, Member("n2", "b:1")))
-    assert judge_failover(ATTEMPT, with_n2, None, 10.0) is None
+    assert check_failover(ATTEMPT, with_n2, None, 10.0) is None

@@ -50,8 +50,8 @@ def test_the_failover_is_idle_only_for_a_member_whose_tiers_all_work() -> None:
     tiers = TierFailover("n1", SETTINGS.recovery)
     for member in (None, ME, with_cold(**DOWN), with_cold(suspect=True)):
         tiers.sync_with_map(member, 0.0, 0.5)
-        assert tiers.is_well is (member is ME)
-    assert not tripped().is_well
+        assert tiers.are_all_healthy is (member is ME)
+    assert not tripped().are_all_healthy
 
 
 def test_two_tiers_that_trip_together_are_both_proposed_with_their_evidence() -> None:

@@ -107,16 +107,18 @@ def test_long_grants_show_a_busy_host_on_which_a_silent_member_is_pinged_rarely(
 def test_a_member_that_stops_asks_all_others_a_few_at_a_time() -> None:
     world = NonVoter(40)
     world.step(HandOver())
-    beats = [{node for node, ping in world.run(0.1) if ping.asks} for _ in range(4)]
+    beats = [{node for node, ping in world.run(0.1) if ping.wants_ping_back} for _ in range(4)]
     assert (max(map(len, beats)), len(set().union(*beats))) == (MAX_AWAITED_PER_BEAT, 43)
 
 
 def test_a_member_pings_back_when_it_is_asked_and_grants_nothing() -> None:
     world = NonVoter(10)
-    reply = world.requested(Kind.PEER_PING, Ping("f003", "x", 0, 1, "digest", False, asks=True))
-    assert [(node, ping.asks) for node, ping in world.pings] == [("f003", False)]
+    reply = world.requested(
+        Kind.PEER_PING, Ping("f003", "x", 0, 1, "digest", False, wants_ping_back=True)
+    )
+    assert [(node, ping.wants_ping_back) for node, ping in world.pings] == [("f003", False)]
     assert isinstance(reply.fields, Pong)
-    assert (reply.fields.lease_ms, reply.fields.awaits) == (0, True)
+    assert (reply.fields.lease_ms, reply.fields.withholds_confirmation) == (0, True)
 
 
 def test_that_a_member_is_fully_synced_is_believed_only_while_this_one_asks() -> None:

@@ -520,10 +520,10 @@ class Heartbeats:
             digest=self._view.map.digest,
             leaving=self.is_leaving,
             fully_synced=is_fully_synced,
-            awaits=not self._grants.confirms,
+            withholds_confirmation=not self._grants.confirms,
             hands_over=self.hands_over,
             lacking=self._replica_state.incomplete_slot_count,
-            asks=wants_ping_back,
+            wants_ping_back=wants_ping_back,
             sole_parts=self._sole_parts,
             commit=self._sender.last_durable_commit,
             has_suspended=self._has_suspended,
@@ -562,7 +562,7 @@ class Heartbeats:
             map_version=self._view.version,
             digest=self._view.map.digest,
             lease_ms=int(lease_s * 1000),
-            awaits=not self._grants.confirms,
+            withholds_confirmation=not self._grants.confirms,
             cluster_id=self._view.map.cluster_id,
         )
 
@@ -635,7 +635,7 @@ class Heartbeats:
         self._confirm_map_if_safe(now)
 
         # If the sender is a grantor, it may be confirming the map to us.
-        confirms_map = not message.awaits
+        confirms_map = not message.withholds_confirmation
         if confirms_map and message.node in self._view.members:
             self._ownership.confirm(message.node, message.incarnation, message.map_version, now)
 

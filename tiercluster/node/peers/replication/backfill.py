@@ -53,8 +53,8 @@ from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.walk import END, Listing, Walk
 from tiercluster.values.serialization import PERSISTENT
 
-from .check import Check, Checks, SharedEntry
-from .intake import MAX_WANTED, Intake
+from .check import DiskComparison, DiskComparisons, SharedEntry
+from .intake import MAX_WANTED, CopyAdmission
 from .positions import join_position, split_position
 from .replica_reads import ReplicaReads
 from .sender import ReplicationSender
@@ -101,7 +101,7 @@ class _BackfillJob:
     keys: Keys = field(default_factory=list)
     prefetched: Fetched = field(default_factory=dict)
     requested_keys: dict[bytes, None] = field(default_factory=dict)
-    check: Check | None = None
+    check: DiskComparison | None = None
     is_busy: bool = False
     next_step_at: float = 0.0
     unpaid_s: float = 0.0
@@ -129,9 +129,9 @@ class Backfill(Job):
     walk: Walk
     replica_reads: ReplicaReads
     sender: ReplicationSender
-    checks: Checks
+    checks: DiskComparisons
     background: BackgroundBudget
-    intake: Intake
+    intake: CopyAdmission
 
     def __post_init__(self) -> None:
         self._completeness = self.store.completeness
@@ -206,7 +206,7 @@ class Backfill(Job):
         They do after waiting OUTAGE_S for those tiers, or once other members hold the copies in
         place of this node's disk.
         """
-        return self.store.tier_health.is_unplaced or now > self._no_outage_at + OUTAGE_S
+        return self.store.tier_health.is_disk_excluded or now > self._no_outage_at + OUTAGE_S
 
     def _receiver_pressure(self, job: _BackfillJob) -> int:
         """Return the back-pressure flags (busy, no room) of the node that receives the copies."""
@@ -421,7 +421,7 @@ class Backfill(Job):
             job.page_slots = sorted(job.loss_numbers)
 
     def _list_local_keys(
-        self, job: _BackfillJob, check: Check, limits: BatchLimits, now: float
+        self, job: _BackfillJob, check: DiskComparison, limits: BatchLimits, now: float
     ) -> None:
         """List the next page of this node's keys, except those that the replica already has.
 
@@ -441,7 +441,9 @@ class Backfill(Job):
         )
         self.walk.keys(listing, partial(self._on_keys_listed, job, listing.fetched), now)
 
-    def _on_versions_offered(self, job: _BackfillJob, check: Check | None, now: float) -> None:
+    def _on_versions_offered(
+        self, job: _BackfillJob, check: DiskComparison | None, now: float
+    ) -> None:
         """Save the list of versions on the replica's disk, so that those entries are not sent.
 
         If no list came, ask again after a pause.
@@ -451,7 +453,11 @@ class Backfill(Job):
         job.next_step_at = now if check else now + PAUSE_S
 
     def _on_versions_compared(
-        self, job: _BackfillJob, check: Check, shared_entries: list[SharedEntry], now: float
+        self,
+        job: _BackfillJob,
+        check: DiskComparison,
+        shared_entries: list[SharedEntry],
+        now: float,
     ) -> None:
         """Tell the replica which entries on its disk are still current, and so will not be sent."""
         job.is_busy = False

@@ -29,7 +29,7 @@ class ReplicaBarrier:
         stream: The stream to that replica.
         seq: The message that the replica must confirm.
         position: The other replicas must remember the changes after this position meanwhile.
-        due: The number of the disk commit that the replica must complete; 0 for none.
+        required_commit: The number of the disk commit that the replica must complete; 0 for none.
         slots: The slots whose logs are in the messages up to ``seq``.
         keys: The keys whose changes await the commit.
         clear: The prefix delete that awaits the commit, if any.
@@ -39,7 +39,7 @@ class ReplicaBarrier:
     stream: Stream
     seq: int
     position: int
-    due: int = 0
+    required_commit: int = 0
     slots: frozenset[int] = frozenset()
     keys: frozenset[bytes] = frozenset()
     clear: Clear | None = None
@@ -82,7 +82,7 @@ class Barriers:
             stream=stream,
             seq=message.seq,
             position=message.position,
-            due=lag.due,
+            required_commit=lag.required_commit,
             keys=frozenset(op.key for op in ops if is_change(op.kind, op.flags)),
             clear=message.clear,
         )
@@ -130,7 +130,11 @@ class Barriers:
         barriers = self.active
         self.active = []
         for barrier in barriers:
-            if barrier.stream is stream and barrier.seq <= applied and barrier.due <= durable:
+            if (
+                barrier.stream is stream
+                and barrier.seq <= applied
+                and barrier.required_commit <= durable
+            ):
                 self._answers.count_confirmation(barrier.held)
             else:
                 self.active.append(barrier)

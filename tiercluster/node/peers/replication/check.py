@@ -42,7 +42,7 @@ SharedEntry = tuple[int, int, float]
 
 
 @dataclass(slots=True, eq=False)
-class Check:
+class DiskComparison:
     """The comparison of one page of a replica's disk with the owner's.
 
     - ``first``, ``end``: the positions in ``slots`` between which the page lies.
@@ -65,7 +65,7 @@ class Check:
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
-class Checks:
+class DiskComparisons:
     """Finds the entries that a replica still has on disk, so that a backfill can skip them.
 
     This class has both the owner's and the replica's side of the exchange.
@@ -93,7 +93,7 @@ class Checks:
         node: str,
         slots: Sequence[int],
         start: int,
-        on_done: Callable[[Check | None, float], None],
+        on_done: Callable[[DiskComparison | None, float], None],
         now: float,
     ) -> None:
         """Ask a replica which entry versions it has on disk, so that those need not be sent.
@@ -122,7 +122,7 @@ class Checks:
 
     def _begin_check(
         self, node: str, slots: Sequence[int], start: int, page: VersionsPage
-    ) -> Check:
+    ) -> DiskComparison:
         """Prepare to compare the local disk with a page of versions that a replica has listed.
 
         ``node`` is the replica, and ``start`` is where the page begins in the listing of ``slots``.
@@ -141,7 +141,7 @@ class Checks:
         end = join_page_end(page.slot, page.key_hash)
         # With no versions, there is nothing to compare, so the comparison starts at its end.
         position = start if versions_by_slot else end
-        return Check(
+        return DiskComparison(
             node=node,
             slots=frozenset(slots),
             first=start,
@@ -151,7 +151,7 @@ class Checks:
         )
 
     def compare(
-        self, check: Check, on_done: Callable[[list[SharedEntry], float], None], now: float
+        self, check: DiskComparison, on_done: Callable[[list[SharedEntry], float], None], now: float
     ) -> None:
         """Find the entries in the next range of this node's disk that the replica has too.
 
@@ -171,7 +171,7 @@ class Checks:
         self.versions.read(slots, check.position, check.end, on_versions_read, now)
 
     def _compare_slot(
-        self, check: Check, slot: int, key_hashes: range, now: float
+        self, check: DiskComparison, slot: int, key_hashes: range, now: float
     ) -> list[SharedEntry]:
         """Return the live entries in part of a slot that the replica has in the same version.
 
@@ -199,7 +199,9 @@ class Checks:
 
         return shared_entries
 
-    def confirm_current_entries(self, check: Check, shared_entries: Iterable[SharedEntry]) -> None:
+    def confirm_current_entries(
+        self, check: DiskComparison, shared_entries: Iterable[SharedEntry]
+    ) -> None:
         """Tell the replica that its copies of these entries are current, so it may use them."""
         expiries_by_slot = defaultdict[int, dict[int, float]](dict)
         for slot, version, expires in shared_entries:

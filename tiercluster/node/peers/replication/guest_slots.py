@@ -30,7 +30,7 @@ from tiercluster.node.store.entries.lookup import NOT_NOW
 from tiercluster.tiermap import members_that_must_sync
 
 from .replica_state import ReplicaState
-from .returns import Returns
+from .returns import ReturnNotices
 from .sender import ReplicationSender
 
 ASK_AGAIN_S = 0.1  # after a holder has said that it is not done
@@ -51,7 +51,7 @@ class GuestSlots(Job):
     store: EntryStore
     replica_state: ReplicaState
     sender: ReplicationSender
-    returns: Returns
+    returns: ReturnNotices
     peers: PeerRequests
 
     def __post_init__(self) -> None:
@@ -102,7 +102,7 @@ class GuestSlots(Job):
 
             is_suspended = slot in self.store.ledger_index.suspended
             if not is_suspended:
-                # Marking the values as never sent makes `Returns` notify the new owner.
+                # Marking the values as never sent makes `ReturnNotices` notify the new owner.
                 completeness.note_unshared_entries((slot,))
 
     def tick(self, now: float) -> None:

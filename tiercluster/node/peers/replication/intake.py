@@ -56,7 +56,7 @@ class _ExpectedCopy(NamedTuple):
     asked_at: float
 
 
-class Intake:
+class CopyAdmission:
     """Decides which copies of existing entries this node stores when its disk is full.
 
     Attributes:

@@ -16,20 +16,20 @@ def is_change(kind: int, flags: int) -> bool:
     return kind != OpKind.COPY and (kind, flags) != (OpKind.DROP, EVICTION)
 
 
-class OwnLag:
+class CommitLag:
     """Tracks which messages of a stream this node has applied but not yet committed to disk."""
 
     def __init__(self) -> None:
         self._seq = 0
         self._has_row = b""
-        self.due = 0  # the commit that ends the lag; 0 if there is none
+        self.required_commit = 0  # the commit that ends the lag; 0 if there is none
 
-    def note(self, seq: int, due: int, has_row: bytes = b"") -> None:
-        """Record that a message awaits the commit ``due``, unless that is 0. See `LedgerLag`."""
-        if due:
+    def note(self, seq: int, required_commit: int, has_row: bytes = b"") -> None:
+        """Record that a message awaits ``required_commit``, unless that is 0. See `LedgerLag`."""
+        if required_commit:
             self._seq = max(self._seq, seq)
             self._has_row = has_row
-            self.due = max(self.due, due)
+            self.required_commit = max(self.required_commit, required_commit)
 
     def report(self, ledger: LedgerTable) -> LedgerLag | None:
         """Describe for the peer which applied messages are not on this disk yet; None if all are.
@@ -37,9 +37,9 @@ class OwnLag:
         The result is also None if this node's ledger is invalid, because nobody will trust its
         rows.
         """
-        is_committed = self.due <= ledger.durable_commit
+        is_committed = self.required_commit <= ledger.durable_commit
         if is_committed or not (ledger.dirty or ledger.cleared):
-            self.due = 0
+            self.required_commit = 0
             return None
 
-        return LedgerLag(self._seq, self.due, self._has_row)
+        return LedgerLag(self._seq, self.required_commit, self._has_row)

@@ -70,7 +70,7 @@ def _slot_of_row(row_id: int) -> int:
     return row_id >> ROW_BITS
 
 
-class Copies(Enum):
+class CopyStatus(Enum):
     """Whether this node's valuable rows are fully replicated.
 
     The state becomes CHECKING when owners or replicas change, and LACKING when a peer has not
@@ -125,7 +125,7 @@ class Offers:
         self.is_leaving = False
         # Whether a row must reach all of those disks. Otherwise one is enough.
         self._needs_all_disks = True
-        self.copies = Copies.COMPLETE
+        self.copies = CopyStatus.COMPLETE
         self.under_replicated_slots: set[int] = set()
         self.slots_without_other_disk: set[int] = set()
         self.too_large = 0
@@ -199,7 +199,7 @@ class Offers:
 
         self.is_leaving = is_leaving
         self._needs_all_disks = needs_all
-        self.copies = Copies.CHECKING
+        self.copies = CopyStatus.CHECKING
         self._eviction_candidates.clear()  # A new holder that has no room has evicted nothing.
         self._pass.cancel()
         self._next_pass_at = -inf
@@ -266,7 +266,7 @@ class Offers:
 
         has_nothing_to_offer = not self._slots_to_recheck and not ledger.worths.lacking.count
         if has_nothing_to_offer:
-            self.copies = Copies.COMPLETE
+            self.copies = CopyStatus.COMPLETE
             self._eviction_candidates.clear()
             self._next_pass_at = min(self._next_pass_at, now + MIN_PAUSE_S)
 
@@ -305,9 +305,9 @@ class Offers:
             failed_states = yield from self._offer_batch(rows)
             failures.update(failed_states)
             if failures:
-                self.copies = Copies.LACKING
+                self.copies = CopyStatus.LACKING
 
-        self.copies = Copies.LACKING if failures else Copies.COMPLETE
+        self.copies = CopyStatus.LACKING if failures else CopyStatus.COMPLETE
         self.too_large = failures[RowState.TOO_LARGE]
         self._schedule_next_pass(
             duration_s=self._now - started_at,

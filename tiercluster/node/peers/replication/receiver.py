@@ -65,11 +65,11 @@ from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.tiermap import Member, NodeState
 
 from .backfill import Backfill
-from .check import Checks
+from .check import DiskComparisons
 from .contact import Contact
 from .guest_slots import GuestSlots
-from .intake import Intake
-from .lag import OwnLag, is_change
+from .intake import CopyAdmission
+from .lag import CommitLag, is_change
 from .peering import Peering
 from .replica_state import ReplicaState
 from .stream import Clear, Op, keeps_in
@@ -96,7 +96,7 @@ class _Source:
     incarnation: str
     epoch: int
     applied: int = 0
-    lag: OwnLag = field(default_factory=OwnLag)
+    lag: CommitLag = field(default_factory=CommitLag)
     waiting: Origin | None = None  # of the last message that was confirmed with a lag
 
 
@@ -117,8 +117,8 @@ class ReplicationReceiver(Job):
     backfill: Backfill
     contact: Contact
     uncommitted: UncommittedSuffix
-    checks: Checks
-    intake: Intake
+    checks: DiskComparisons
+    intake: CopyAdmission
     background: BackgroundBudget
     peering: Peering
     guest_slots: GuestSlots
@@ -312,7 +312,7 @@ class ReplicationReceiver(Job):
         lag = None
         if applied_seq:
             source = self._sources[message.node]
-            if source.lag.due:
+            if source.lag.required_commit:
                 lag = source.lag.report(self.store.ledger_index)
                 source.waiting = origin
 
@@ -339,7 +339,7 @@ class ReplicationReceiver(Job):
         """
         ledger = self.store.ledger_index
         for source in self._sources.values():
-            if not source.lag.due or source.waiting is None:
+            if not source.lag.required_commit or source.waiting is None:
                 continue
 
             confirmed = Confirmed(
@@ -490,7 +490,7 @@ class ReplicationReceiver(Job):
 
     def _finish_backfill(self, message: Replicate) -> None:
         """Record that the owner has sent all entries of some slots, and delete the leftovers."""
-        self.replica_state.note_backfilled(message.node, message.backfilled, message.ticket)
+        self.replica_state.note_backfilled(message.node, message.backfilled, message.loss_number)
         self.store.end_checks(message.backfilled)
 
         complete_slots = set(message.backfilled) - self.store.completeness.incomplete
@@ -502,7 +502,7 @@ class ReplicationReceiver(Job):
             if 0 <= keep.slot < SLOTS and self.replica_state.owner_of(keep.slot) == message.node:
                 self.checks.unhide_confirmed_entries(keep)
 
-    def _note_lag(self, lag: OwnLag, message: Replicate) -> None:
+    def _note_lag(self, lag: CommitLag, message: Replicate) -> None:
         """Record which disk commit will make a message's changes durable on this replica.
 
         Until that commit, a crash could bring older values back. So the owner delays its answers
@@ -544,7 +544,7 @@ class ReplicationReceiver(Job):
         owner_lag = message.lag
         required_commit = 0
         if owner_lag and message.seq <= owner_lag.seq:
-            required_commit = owner_lag.due
+            required_commit = owner_lag.required_commit
         self.uncommitted.add(message.incarnation, message.position, ops, clear, required_commit)
 
         # If the owner's disk is not behind, every commit counts as completed.
@@ -717,7 +717,7 @@ class ReplicationReceiver(Job):
                 incarnation=me.incarnation,
                 to=owner.incarnation,
                 slots=slots,
-                ticket=self.store.completeness.loss_number,
+                loss_number=self.store.completeness.loss_number,
             )
             self.outbox.append(ToPeer(owner_id, Kind.BACKFILL, request, b"", 0))
 
@@ -753,7 +753,7 @@ class ReplicationReceiver(Job):
                 valid_slots.append(slot)
 
         if valid_slots:
-            self.backfill.begin(message.node, tuple(valid_slots), message.ticket)
+            self.backfill.begin(message.node, tuple(valid_slots), message.loss_number)
         return ACK
 
     def counters(self) -> Counters:

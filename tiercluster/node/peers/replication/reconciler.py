@@ -55,8 +55,8 @@ from tiercluster.operations.ranking import Amount, is_valuable
 from tiercluster.values.keys import is_token
 
 from .backfill import Backfill
-from .intake import Intake
-from .offers import RECENT_WRITE_S, Copies, Offers
+from .intake import CopyAdmission
+from .offers import RECENT_WRITE_S, CopyStatus, Offers
 from .replica_state import ReplicaState
 from .sender import ReplicationSender
 
@@ -87,7 +87,7 @@ class Reconciler(Job):
     replica_state: ReplicaState
     sender: ReplicationSender
     backfill: Backfill
-    intake: Intake
+    intake: CopyAdmission
     second_copies: SecondCopies
     peers: PeerRequests
     outbox: Outbox
@@ -127,7 +127,7 @@ class Reconciler(Job):
     def counters(self) -> Counters:
         offers = self._offers
         return (
-            ("rows_to_copy", self.rows_to_copy if offers.copies is Copies.CHECKING else 0),
+            ("rows_to_copy", self.rows_to_copy if offers.copies is CopyStatus.CHECKING else 0),
             ("rows_too_large", min(offers.too_large, self.rows_to_copy)),
             ("copies_declined", self.intake.declined),
         )
@@ -137,7 +137,7 @@ class Reconciler(Job):
         """The number of valuable rows known to have too few copies."""
         offers = self._offers
         return self._amount_in(
-            offers.under_replicated_slots, with_lacking=offers.copies is Copies.LACKING
+            offers.under_replicated_slots, with_lacking=offers.copies is CopyStatus.LACKING
         ).values
 
     @property
@@ -145,7 +145,7 @@ class Reconciler(Job):
         """The count and size of valuable rows that may be only here."""
         offers = self._offers
         rows = self._amount_in(
-            offers.slots_without_other_disk, with_lacking=offers.copies is not Copies.COMPLETE
+            offers.slots_without_other_disk, with_lacking=offers.copies is not CopyStatus.COMPLETE
         )
         return Amount(rows.values, self.store.budget.disk_bytes_of_rows(rows.size_bytes))
 

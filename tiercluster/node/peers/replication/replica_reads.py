@@ -105,7 +105,7 @@ class ReplicaReads:
 
     def __post_init__(self) -> None:
         self.timeout_multiplier = 1.0
-        self._complete_on_replica: set[int] = set()  # see `have_all`
+        self._complete_on_replica: set[int] = set()  # see `has_complete_replica`
         self.forget = self.sender.unwatch
         self.is_new = self.replica_state.is_new
 
@@ -116,7 +116,7 @@ class ReplicaReads:
         """Whether the slot has a replica that can be asked."""
         return bool(self.sender.replicas_of(slot))
 
-    def have_all(self, slot: int) -> bool:
+    def has_complete_replica(self, slot: int) -> bool:
         """Whether a replica said that the slot was complete, when it last listed its keys."""
         return slot in self._complete_on_replica and self.exist(slot)
 
@@ -362,7 +362,9 @@ class ReplicaReads:
 
         self._complete_on_replica.difference_update(listing.slots)
         for page in listing.pages:
-            self._complete_on_replica.update(slot for slot in page.whole if slot in replica_counts)
+            self._complete_on_replica.update(
+                slot for slot in page.complete_slots if slot in replica_counts
+            )
 
 
 def _decode_outcomes(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
@@ -558,5 +560,7 @@ class ReplicaAnswers:
             lacking=tuple(slot for slot in slots if self.completeness.has_permanent_loss(slot)),
             slot=next_slot,
             key_hash=next_hash,
-            whole=tuple(slot for slot in slots if slot not in self.completeness.incomplete),
+            complete_slots=tuple(
+                slot for slot in slots if slot not in self.completeness.incomplete
+            ),
         )

@@ -36,7 +36,7 @@ def _count_entries(index: PackedIndex, slots: set[int]) -> int:
     return sum(len(leaf.key_hashes) for slot in slots for leaf in index.leaves.get(slot, ()))
 
 
-class Returns(Job):
+class ReturnNotices(Job):
     """Tells other nodes when entries that could not be copied to them are readable again.
 
     A backfill skips entries in a failed tier, and notes their slots in

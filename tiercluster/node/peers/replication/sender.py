@@ -508,8 +508,8 @@ class ReplicationSender(Job):
         required_commit = self._ledger_index.commit_needed_for(
             (*map(key_of, message.ops), selector)
         )
-        stream.own_lag.note(message.seq, required_commit)
-        return stream.own_lag.report(self._ledger_index)
+        stream.commit_lag.note(message.seq, required_commit)
+        return stream.commit_lag.report(self._ledger_index)
 
     # --- back-pressure --------------------------------------------------------------------------
 
@@ -738,7 +738,9 @@ class ReplicationSender(Job):
     @property
     def waits_for_disk(self) -> bool:
         """Whether answers are held, or writes refused, because a replica's disk is behind."""
-        return self.is_any_replica_behind or any(barrier.due for barrier in self._barriers.active)
+        return self.is_any_replica_behind or any(
+            barrier.required_commit for barrier in self._barriers.active
+        )
 
     def must_wait(self, origin: Origin) -> bool:
         """Return whether the answer to a request could show a change that is not replicated yet."""
@@ -762,8 +764,8 @@ class ReplicationSender(Job):
             return True
 
         # Hot path: this runs for each request, and a loop is quicker than `any`.
-        for stream in self._streams.values():  # noqa: SIM110
-            if stream.unconfirmed or stream.own_lag.due:
+        for stream in self._streams.values():
+            if stream.unconfirmed or stream.commit_lag.required_commit:
                 return True
         return False
 
@@ -809,7 +811,7 @@ class ReplicationSender(Job):
         ledger = self._ledger_index
         replica_clock_ms = self.contact.clock_ms(stream.node, now)
 
-        may_have_uncommitted = ledger.dirty or ledger.cleared or stream.own_lag.due
+        may_have_uncommitted = ledger.dirty or ledger.cleared or stream.commit_lag.required_commit
         lag = self._report_own_lag(stream, message) if may_have_uncommitted else None
 
         fields, body = stream.pack(
@@ -901,7 +903,9 @@ class ReplicationSender(Job):
 
         # Report a finished disk commit soon. Until then the replica treats the keys as unsaved, and
         # would log them as changed if this node left.
-        has_commit_to_report = 0 < stream.own_lag.due <= self._ledger_index.durable_commit
+        has_commit_to_report = (
+            0 < stream.commit_lag.required_commit <= self._ledger_index.durable_commit
+        )
         if has_commit_to_report:
             return POLL_S
 

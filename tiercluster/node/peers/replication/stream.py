@@ -43,7 +43,7 @@ from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY
 from tiercluster.node.store.entries.entry_store import ReplicaEntries
 from tiercluster.node.store.tiers.entry import NEVER
 
-from .lag import OwnLag
+from .lag import CommitLag
 
 MAX_MESSAGE_OPS = 1000
 MESSAGE_BYTES = 2**20  # of values; a larger value goes alone
@@ -197,7 +197,7 @@ class Stream:
     - ``last_copy_seq``: the number of the newest message with copies of a backfill.
     - ``backfill_paused_until``: until when the replica has asked its backfill to pause, for its
       clients.
-    - ``own_lag``: what this node's ledger lacks of the messages (`lag`).
+    - ``commit_lag``: what this node's ledger lacks of the messages (`lag`).
     - ``needs_status_update``: since the last poll, the replica was sent changes that were not yet
       on all replicas or on the owner's disk. It keeps them until a later message says that they
       are.
@@ -213,7 +213,7 @@ class Stream:
         self.last_copy_seq = 0  # the number of the newest message with a backfill's copies
         self.backfill_paused_until = -NEVER
         self.needs_status_update = False
-        self.own_lag = OwnLag()  # which of the sent changes are not on this node's disk yet
+        self.commit_lag = CommitLag()  # which of the sent changes are not on this node's disk yet
         self.unconfirmed: deque[Message] = deque()
         self.size = 0  # bytes in the unconfirmed messages
         self.ops = 0  # changes in the unconfirmed messages
@@ -458,7 +458,7 @@ class Stream:
             cleared=cleared_slots,
             backfilled=message.backfilled,
             cleared_version=cleared_version,
-            ticket=message.loss_number,
+            loss_number=message.loss_number,
             position=position,
             replicated=replicated,
             kept=kept_versions,

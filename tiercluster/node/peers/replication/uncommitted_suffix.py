@@ -48,15 +48,15 @@ class _Changeset:
         position: All replicas have the changes once that owner reports this position as replicated.
         keys: The changed keys.
         clear: The message's prefix delete, if any.
-        due: The commit of the owner's ledger that includes the changes; 0 if that ledger has no
-            older values of the keys.
+        required_commit: The commit of the owner's ledger that includes the changes; 0 if that
+            ledger has no older values of the keys.
     """
 
     source: str
     position: int
     keys: list[bytes] = field(default_factory=list)
     clear: Clear | None = None
-    due: int = 0
+    required_commit: int = 0
 
 
 class Change(NamedTuple):
@@ -90,7 +90,12 @@ class UncommittedSuffix:
         return bool(self._last_changes or self._changesets)
 
     def add(
-        self, source: str, position: int, ops: Iterable[Op], clear: Clear | None, due: int = 0
+        self,
+        source: str,
+        position: int,
+        ops: Iterable[Op],
+        clear: Clear | None,
+        required_commit: int = 0,
     ) -> None:
         """Remember a replication message's changes until all replicas are known to have them.
 
@@ -99,9 +104,10 @@ class UncommittedSuffix:
             position: All replicas have the changes once `mark_replicated` gets this position.
             ops: The changes of single keys.
             clear: A prefix delete, if any.
-            due: The number of the owner's disk commit that must also complete first; 0 for none.
+            required_commit: The number of the owner's disk commit that must also complete first; 0
+                for none.
         """
-        changeset = _Changeset(source, position, clear=clear, due=due)
+        changeset = _Changeset(source, position, clear=clear, required_commit=required_commit)
         self._changesets[source].append(changeset)
 
         for op in ops:
@@ -150,7 +156,7 @@ class UncommittedSuffix:
 
         while changesets and changesets[0].position <= position:
             changeset = changesets.popleft()
-            is_on_owners_disk = changeset.due <= durable
+            is_on_owners_disk = changeset.required_commit <= durable
             if not is_on_owners_disk:
                 awaiting_commit.append(changeset)
                 continue

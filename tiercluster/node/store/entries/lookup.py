@@ -327,7 +327,7 @@ class Replicas(Protocol):
             False if there is no replica to ask.
         """
 
-    def have_all(self, slot: int) -> bool:
+    def has_complete_replica(self, slot: int) -> bool:
         """Whether a replica reported having all of this slot's entries in its last key listing."""
 
     def is_new(self, slots: Sequence[int], now: float) -> bool:

@@ -539,7 +539,7 @@ class Tiering(Job):
 
         # Nobody waits for a node whose disk is excluded, so it does not ask again for entries that
         # it has had to drop.
-        has_dropped_while_excluded = health.is_unplaced and store.completeness.postponed
+        has_dropped_while_excluded = health.is_disk_excluded and store.completeness.postponed
         return self._has_memory_room() and not has_dropped_while_excluded
 
     def _has_memory_room(self, size_bytes: int = 0) -> bool:

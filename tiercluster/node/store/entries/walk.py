@@ -357,7 +357,7 @@ class Walk:
             if page is not None and is_backfill:
                 # Remember the slots whose entries in a failed tier this page has skipped.
                 completeness.note_unshared_entries(
-                    slot for slot in listing.hidden if not self._replicas.have_all(slot)
+                    slot for slot in listing.hidden if not self._replicas.has_complete_replica(slot)
                 )
 
             # List the page again if this node's backfill has ended since the page was chosen. The

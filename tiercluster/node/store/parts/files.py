@@ -115,7 +115,7 @@ class PartFiles:
     def state_of(self, part: Part) -> PartState:
         """Return what this node tells others about a part, such as that it is stored or absent."""
         held_part = self._table.held_parts.get(part)
-        if self.is_starting() and not self._tier.is_barred:
+        if self.is_starting() and not self._tier.is_taken_out:
             return PartState.BUSY  # the node has yet to decide whether it keeps its disk's files
 
         if held_part is None:

@@ -300,7 +300,7 @@ def test_owners_are_asked_for_incomplete_slots_until_they_have_sent_them() -> No
     assert {f.to for f in is_backfilling} == {"i1", "i2", "i4"}
     assert world.tick(REQUEST_SOON_S * 0.9) == []
     assert world.tick(REQUEST_SOON_S * 0.2)
-    world.take(1, backfilled=tuple(wanted["n1"]), ticket=is_backfilling[0].ticket)
+    world.take(1, backfilled=tuple(wanted["n1"]), loss_number=is_backfilling[0].loss_number)
     world.tick(REQUEST_SOON_S)
     assert world.tick(REQUEST_AGAIN_S * 0.9) == []  # something comes
     assert {f.to for f in world.tick(REQUEST_AGAIN_S * 0.2)} == {"i2", "i4"}

@@ -283,7 +283,7 @@ def test_a_disk_that_is_full_for_three_seconds_costs_few_values_and_none_with_re
     else:  # probes shrink it SHRINK_LIMIT times, unless the failure of a part trips it sooner
         assert kept(nodes, keys) == 20
         assert 0 < nodes.count("reallocations") <= SHRINK_LIMIT
-        assert node.core.engine.tier_health.tiers[COLD].is_barred
+        assert node.core.engine.tier_health.tiers[COLD].is_taken_out
 
 
 def test_a_full_file_system_costs_files(make: Make) -> None:
