@@ -1146,11 +1146,14 @@ class Api:
         ttl_s: float | None,
         expected: int = 0,
         attachment: Attachment | None = None,
+        *,
+        may_sync_later: bool = False,
     ) -> Procedure[int]:
         """Add, replace or compare-and-set a large value. Return its version, or 0 if refused.
 
         The value's files are uploaded first, and then the manifest that describes them is written
         under the key if the condition holds. An ADD also replaces an entry that reads as a miss.
+        `StoreOp` describes ``may_sync_later``.
         """
         dead_version = None  # the version of an entry that reads as a miss, for an ADD to replace
 
@@ -1170,7 +1173,13 @@ class Api:
                     return 0
                 dead_version = stored_entry.version
 
-        write = functools.partial(_store_entry_if, flags=flags, ttl_s=ttl_s, attachment=attachment)
+        write = functools.partial(
+            _store_entry_if,
+            flags=flags,
+            ttl_s=ttl_s,
+            attachment=attachment,
+            may_sync_later=may_sync_later,
+        )
 
         def store_manifest(manifest: bytes) -> Procedure[int]:
             if dead_version is not None:
@@ -1390,6 +1399,7 @@ def _store_entry_if(
     ttl_s: float | None,
     expected: int = 0,
     attachment: Attachment | None = None,
+    may_sync_later: bool = False,
 ) -> Procedure[int]:
     """Send one add, replace or compare-and-set. Return the new version, or 0 if it was refused.
 
@@ -1400,6 +1410,7 @@ def _store_entry_if(
         Unavailable: The condition held, but the store had no room for the entry.
     """
     write = OnceStoreOp(mode, (encoded_key,), (data,), bytes((flags,)), ttl_s, expected)
+    write.may_sync_later = may_sync_later
     if attachment is not None:
         write.attachments = (attachment,)
         # Only the results of cached functions have attachments, and the store may decline those.

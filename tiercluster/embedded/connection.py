@@ -71,7 +71,7 @@ class EmbeddedConnection:
 
     def call(self, operation: Operation, timeout: float) -> None:
         """Run an operation, and fill in its results."""
-        if manifests := persistent_large_values(operation):
+        if manifests := files_to_sync_first(operation):
             self.sync_files(manifests, timeout)
         self.execute(operation, timeout)
 
@@ -102,6 +102,8 @@ class EmbeddedConnection:
         if self._size_limit is not None:
             self._size_limit.apply_once(engine, lock_timeout_s)
         handle_operation(engine, operation, lock_timeout_s)
+        if isinstance(operation, StoreOp) and operation.may_sync_later:
+            self._sync_in_background(operation, lock_timeout_s)
         operation.store_id = engine.store_id
 
         # Postpone the deadline by the time spent, so that the caller's next operation has time too.
@@ -109,6 +111,11 @@ class EmbeddedConnection:
         operation.until += operation.extra_time_s
 
         self._counts.calls += operation.calls
+
+    def _sync_in_background(self, write: StoreOp, timeout_s: float) -> None:
+        if any(flags & PERSISTENT for flags in write.flags):
+            folders = self._engine.folders(timeout_s)
+            self._engine.background_sync.add(folders, _persistent_large_values(write))
 
     def counts(self) -> Counts:
         return copy(self._counts)
@@ -118,13 +125,17 @@ class EmbeddedConnection:
         self._engine.disconnect(self._token, may_block=True)
 
 
-def persistent_large_values(operation: Operation) -> list[Manifest]:
-    """Return the large values in a write that must survive a crash, and so need an fsync."""
-    if not isinstance(operation, StoreOp):
-        return []
+def files_to_sync_first(operation: Operation) -> list[Manifest]:
+    """Return the large values whose files must be on disk before the operation is applied."""
+    if isinstance(operation, StoreOp) and not operation.may_sync_later:
+        return _persistent_large_values(operation)
+    return []
 
+
+def _persistent_large_values(write: StoreOp) -> list[Manifest]:
+    """Return the large values in a write that must survive a crash, and so need an fsync."""
     manifests = []
-    for value, flags in zip(operation.datas, operation.flags, strict=True):
+    for value, flags in zip(write.datas, write.flags, strict=True):
         if flags & PERSISTENT:
             manifest = manifest_in(value, flags)
             if manifest is not None:  # Only large values have a manifest, which lists their files.

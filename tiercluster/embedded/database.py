@@ -94,7 +94,6 @@ class Database:
         own_claims: The headers of placeholders that this process has stored, by key. They are as
             the commit ``own_claims_commit`` has left them, which saves reading them again.
         log_limit_bytes: The size of the write-ahead log that triggers a checkpoint.
-        synced_at: The monotonic time at which this process last waited for the disk.
         is_disk_nearly_full: Whether little space was free at the last `adjust_log_limit`.
         is_log_oversized: Whether the log was far too large at the last `is_current`.
     """
@@ -106,7 +105,6 @@ class Database:
         self.own_claims: dict[bytes, EntryHeader] = {}
         self.own_claims_commit = 0
         self.log_limit_bytes = 0
-        self.synced_at = -inf
         self.is_disk_nearly_full = False
         self.is_log_oversized = False
         self.compressor = ZstdCompressor(level=1)
@@ -235,7 +233,6 @@ class Database:
     def sync(self) -> None:
         """Wait until all commits so far are on disk. This needs no lock of any kind."""
         sync_data(self._log_file.descriptor)
-        self.synced_at = monotonic()
 
     def extend_log(self) -> None:
         """Append zeros to a log that has grown, before a `sync`. This needs the directory's lock.

@@ -34,6 +34,7 @@ from tiercluster.operations.local_directory import LocalDirectory
 from tiercluster.platforms.portable import system
 
 from . import eviction, value_files
+from .background_sync import BackgroundSync
 from .database import Database, create_database
 from .directory import CacheFolders, LockBusy, remove_dead_process_markers
 from .entries import MAX_PENDING_HITS, Transaction
@@ -132,10 +133,12 @@ class Engine:
 
     Attributes:
         store_id: The id of the database that was opened last. It is empty before the first use.
+        background_sync: The writes that have not waited for the disk, but must reach it soon.
     """
 
     def __init__(self, parent: Path) -> None:
         self.store_id = b""
+        self.background_sync = BackgroundSync()
         self._directory = LocalDirectory(parent)
         self._connection_tokens: set[object] = set()
         self._mutex = threading.RLock()
@@ -559,11 +562,12 @@ class Engine:
                 self._mutex.release()
 
     def close(self) -> None:
-        """Save the pending hit counts, and close the database until its next use."""
+        """Save the pending hit counts and writes, and close the database until its next use."""
         with self._mutex:
             if self._is_call_running:
                 return  # A signal handler or a finalizer has interrupted a call in this thread.
 
+            self.background_sync.finish()
             with suppress(OSError):
                 if self._database is not None and self._database.is_current():
                     self.flush_hits(force=True)

@@ -11,7 +11,7 @@ from tiercluster.common.threads import process
 from tiercluster.operations.interface import Counts
 from tiercluster.operations.operations import Operation
 
-from .connection import EmbeddedConnection, persistent_large_values
+from .connection import EmbeddedConnection, files_to_sync_first
 
 FILE_THREADS: Final = 4
 
@@ -25,7 +25,7 @@ class AsyncEmbeddedConnection:
 
     async def call(self, operation: Operation, timeout: float) -> None:
         """Run an operation in a background thread, and fill in its results."""
-        manifests = persistent_large_values(operation)
+        manifests = files_to_sync_first(operation)
         if manifests:
             sync_files = partial(self._connection.sync_files, manifests, timeout)
             await in_thread(self.file_threads(), sync_files)

@@ -15,7 +15,6 @@ from functools import partial
 from math import inf
 from typing import Final, Generic, TypeVar
 
-from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable
 from tiercluster.operations.interface import Overloaded
 from tiercluster.operations.operations import (
@@ -35,7 +34,6 @@ from tiercluster.operations.steps import Procedure
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.result_keys import variant_keys
 from tiercluster.values.serialization import (
-    COSTLY_S,
     ENCODING,
     INT,
     MAX_INT,
@@ -315,8 +313,7 @@ def _store_batch(operation: StoreOp, batch: slice, transaction: Transaction) -> 
         )
         versions.append(version)
 
-    # A sync covers all earlier commits, so quick batches of one call can share one.
-    if operation.has_sequel and monotonic() < transaction.database.synced_at + COSTLY_S:
+    if operation.may_sync_later:
         transaction.needs_sync = False  # The transaction still asks for one if it removes a value.
     return versions
 

@@ -258,15 +258,15 @@ class StoreOp(Operation):
         cost_s: The computing time of each value, if it is known more exactly than the flags can
             say. Only the embedded store uses it.
         is_fill: The write follows a miss, so the store may decline it and keep the old entry.
-        has_sequel: The same call will write more. A store that would wait for its disk may leave
-            that to a later write, as long as little work is at risk.
+        may_sync_later: The values were quick to compute. A store that would wait for its disk may
+            sync them in the background instead.
     """
 
     name = "STORE"
     is_write = True
     is_set = True
     is_fill = False
-    has_sequel = False
+    may_sync_later = False
     cost_s = 0.0
     ttls: Sequence[float | None] = ()
     each_expected: Sequence[int] = ()

@@ -16,9 +16,7 @@ from tests.harness.cluster import wait_until
 from tests.harness.memory_node import Going, Memory
 from tiercluster import Client
 from tiercluster.client import background
-from tiercluster.common.clock import monotonic
-from tiercluster.embedded import database, handlers
-from tiercluster.embedded.engine import Engine
+from tiercluster.embedded.background_sync import BackgroundSync
 from tiercluster.memoize.calls import batches, rows
 from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.memoize.catalog.records import MAX_UNSAMPLED_ROWS, QUICK_ROW_S, SAMPLE_ROWS
@@ -325,7 +323,7 @@ def test_a_hit_on_a_row_without_a_record_saves_its_time(
 
 
 @pytest.mark.parametrize(("call_s", "is_synced"), [(COSTLY_S / 2, False), (COSTLY_S * 2, True)])
-def test_a_local_cache_waits_for_the_disk_only_in_a_costly_call(
+def test_a_local_cache_syncs_the_rows_only_of_a_costly_call(
     tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch, call_s: float, is_synced: bool
 ) -> None:
     clock.step_s = call_s / 10
@@ -335,32 +333,9 @@ def test_a_local_cache_waits_for_the_disk_only_in_a_costly_call(
         local.set("first", 1, persist=True)  # leaves nothing that a later write would have to sync
 
         syncs = []
-        monkeypatch.setattr(Engine, "_sync", lambda *args: syncs.append(args))
+        monkeypatch.setattr(BackgroundSync, "add", lambda *args: syncs.append(args))
         cached(range(10 * len(ITEMS)))
         assert bool(syncs) is is_synced
-
-
-@pytest.mark.parametrize(("batch_s", "sync_count"), [(COSTLY_S / 100, 1), (COSTLY_S * 2, 10)])
-def test_quick_batches_share_a_wait_for_the_disk_but_the_last_has_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, batch_s: float, sync_count: int
-) -> None:
-    now = [monotonic()]
-    monkeypatch.setattr(handlers, "monotonic", lambda: now[0])
-    monkeypatch.setattr(database, "monotonic", lambda: now[0])
-    events = []
-    monkeypatch.setattr(database, "sync_data", lambda _: events.append("sync"))
-
-    def work(items: list[int]) -> list[int]:
-        now[0] += batch_s
-        events.append("batch")
-        return items
-
-    with tiercluster.local(tmp_path / "cache") as local:
-        cached = local.batched(batch_size=2, persist=True, key="row:{items}")(work)
-        cached([-1])
-        events.clear()
-        cached(range(20))
-        assert (events.count("sync"), events[-1]) == (sync_count, "sync")
 
 
 @pytest.mark.parametrize("dtype", ["f2", "f4", "i8", "u1", "?", "c16", ">f4", "U3", "M8[s]"])

@@ -917,7 +917,6 @@ class BatchedCalls(CachedCalls):
             self._ttl_s,
             existing_claims=job.early_claims.hand_over(keys),
             mode=mode,
-            has_sequel=job.started_count < len(job.missing_keys),
         )
         outcomes = yield from fill.run(compute)
 

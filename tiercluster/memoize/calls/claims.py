@@ -483,7 +483,7 @@ def store(
     ttl_s: float | None,
     cost_s: float = 0.0,
     *,
-    has_sequel: bool = False,
+    may_sync_later: bool = False,
 ) -> Procedure[None]:
     """Store the entries of one request, which leaves each claim STORED or REJECTED.
 
@@ -495,14 +495,14 @@ def store(
         entries: One group from `group_into_requests`.
         ttl_s: The TTL of the results.
         cost_s: The time that each result took to compute.
-        has_sequel: See `StoreOp`.
+        may_sync_later: See `StoreOp`.
 
     Raises:
         Unavailable: The store has no room, or cannot be reached.
     """
     first = entries[0]
     if not isinstance(first.data, Large):
-        yield from _store_small(entries, ttl_s, cost_s, has_sequel=has_sequel)
+        yield from _store_small(entries, ttl_s, cost_s, may_sync_later=may_sync_later)
         return
 
     # A large entry is always alone in its request.
@@ -515,12 +515,13 @@ def store(
         ttl_s,
         expected=claim.version,
         attachment=first.record,
+        may_sync_later=may_sync_later,
     )
     claim.state = State.STORED if new_version else State.REJECTED
 
 
 def _store_small(
-    entries: Sequence[Entry], ttl_s: float | None, cost_s: float, *, has_sequel: bool
+    entries: Sequence[Entry], ttl_s: float | None, cost_s: float, *, may_sync_later: bool
 ) -> Procedure[None]:
     """Store results in one request, each only if its key still has the version that was claimed."""
     claims = [entry.claim for entry in entries]
@@ -531,7 +532,7 @@ def _store_small(
     write.each_expected = [claim.version for claim in claims]
     write.attachments = [entry.record for entry in entries if entry.record is not None]
     write.cost_s = cost_s
-    write.has_sequel = has_sequel
+    write.may_sync_later = may_sync_later
 
     have_all_nodes_answered = False
     try:

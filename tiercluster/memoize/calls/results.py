@@ -160,7 +160,6 @@ class CacheFill:
         ttl_s: The TTL of the results.
         existing_claims: The claims of the calls, if their reads have made any.
         mode: See `switches.mode`. A refresh must replace the first variant, and takes no other.
-        has_sequel: Whether further batches of the same call follow.
     """
 
     def __init__(
@@ -172,7 +171,6 @@ class CacheFill:
         *,
         existing_claims: Sequence[Claim] = (),
         mode: str = switches.ON,
-        has_sequel: bool = False,
     ) -> None:
         """Set up a fill. Nothing is claimed or computed until `run`."""
         self._context = context
@@ -181,7 +179,6 @@ class CacheFill:
         self._lock_state = lock_state
         self._ttl_s = ttl_s
         self._is_miss = mode == switches.ON
-        self._has_sequel = has_sequel
 
         self._claims = list(existing_claims) or [Claim(context.api, call.key) for call in calls]
         self._backup_claims: dict[int, Claim] = {}  # by index; see `_compute_with_backup_claims`
@@ -571,7 +568,8 @@ class CacheFill:
         assert isinstance(first, Storable)
         code_hashes = self._context.keys.scheme.symbols(first.call)
         writer = _Writer(self._api, self._context.explainer, code_hashes, self._ttl_s)
-        store_once = partial(writer.store, writes, has_sequel=self._has_sequel)
+        is_quick = first.metadata.cost_s * len(self._calls) < COSTLY_S
+        store_once = partial(writer.store, writes, may_sync_later=is_quick)
 
         outcomes = {}
         try:
@@ -632,13 +630,15 @@ class _Writer(NamedTuple):
     symbols: Mapping[str, bytes]
     ttl_s: float | None
 
-    def store(self, writes: Sequence[_Write], *, has_sequel: bool = False) -> Procedure[None]:
+    def store(self, writes: Sequence[_Write], *, may_sync_later: bool = False) -> Procedure[None]:
         """Store the results of one request, each only if its key is still reserved for it."""
         yield from self._persist_tag_tokens(writes)
 
         entries = [write.entry for write in writes]
         cost_s = writes[0].metadata.cost_s  # the same for all, since one run has computed them
-        yield from claims.store(self.api, entries, self.ttl_s, cost_s, has_sequel=has_sequel)
+        yield from claims.store(
+            self.api, entries, self.ttl_s, cost_s, may_sync_later=may_sync_later
+        )
 
     def _persist_tag_tokens(self, writes: Sequence[_Write]) -> Procedure[None]:
         """Make the tags of persistent results survive a restart, like the results themselves.
