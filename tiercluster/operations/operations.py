@@ -83,6 +83,9 @@ class Operation:
         until: The latest allowed deadline, in monotonic seconds. Sending the operation replaces
             this by the actual deadline, which a slow link postpones (`Attempt.allow`).
         store_id: The identity of the store that has answered. Versions mean nothing in another.
+        may_return_early: The connection may return as soon as it has sent the request. It then sets
+            ``in_flight``, and the results arrive when the operation is carried out a second time.
+        in_flight: What the connection needs in order to read the outstanding reply; else None.
     """
 
     name = ""
@@ -95,6 +98,8 @@ class Operation:
     is_transfer = False  # it moves a large value, which lifts the call's overall deadline
     calls: int = 1  # the number of user calls that it serves
     store_id: Hashable = None
+    may_return_early = False
+    in_flight: object = None
 
     # The remaining attributes are used only by a cluster.
     bad_request: ClassVar[type[TierclusterError]] = ProtocolError  # raised for a BAD_REQUEST

@@ -4,7 +4,8 @@ A step is an operation to carry out, a pause, or a function to call. The procedu
 step's answer, or has its error thrown in, and finally returns a result.
 
 `intercepted`, `run` and `run_async` are the same loop around ``yield``, a call and ``await``, which
-no helper could contain. `with_deadline` repeats the first, to save each request a generator.
+no helper could contain. `with_deadline` repeats the first, to save each request a generator, and
+`until_suspended` because it must be able to leave the loop.
 """
 
 from __future__ import annotations
@@ -30,6 +31,10 @@ class Pause(NamedTuple):
 
 class YieldToEventLoop(Pause):
     """A step before slow, blocking work, at which an event loop first serves its other tasks."""
+
+
+class Suspend(Pause):
+    """A step before a wait, at which the caller may do other work first; see `until_suspended`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +101,29 @@ def intercepted(
         # If a signal handler has raised between two steps, the procedure has yet to clean up.
         procedure.close()
         raise
+
+
+def until_suspended(procedure: Procedure[None]) -> Procedure[bool]:
+    """Delegate to a procedure like ``yield from``, but only until it yields `Suspend`.
+
+    Returns:
+        Whether the procedure was suspended. If so, ``yield from procedure`` continues it.
+    """
+    try:
+        step = next(procedure)
+        while type(step) is not Suspend:
+            try:
+                answer = yield step
+            except BaseException as error:  # noqa: BLE001 - the procedure handles it
+                step = procedure.throw(error)
+            else:
+                step = procedure.send(answer)
+    except StopIteration:
+        return False
+    except BaseException:
+        procedure.close()  # as in `intercepted`
+        raise
+    return True
 
 
 def with_one_timeout(procedure: Procedure[T]) -> Procedure[T]:

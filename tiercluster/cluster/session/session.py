@@ -21,7 +21,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import zmq
 
@@ -124,7 +124,7 @@ class Pool:
 
     def call(self, operation: Operation, timeout: float) -> None:
         """Carry out the operation within ``timeout`` seconds, and raise its error if it fails."""
-        session = self._acquire()
+        session = self._acquire() if operation.in_flight is None else self._reclaim(operation)
         if isinstance(session, SharedSession):
             session.call(operation, timeout)
             return
@@ -135,9 +135,21 @@ class Pool:
             self.discard(session)
             raise
 
-        self.release(session)
+        if operation.in_flight is None:  # Otherwise the session stays with the operation.
+            self.release(session)
         if error is not None:
             raise error
+
+    def _reclaim(self, operation: Operation) -> Session | SharedSession:
+        """Return the session on which an operation has returned early.
+
+        The child of a fork must leave that reply to its parent, and sends the request again.
+        """
+        in_flight = cast(InFlight, operation.in_flight)
+        if in_flight.pid == os.getpid():
+            return in_flight.session
+        operation.in_flight = None
+        return self._acquire()
 
     def _acquire(self) -> Session | SharedSession:
         """Return an idle session, or a new one, or the shared one if the pool is full.
@@ -352,7 +364,9 @@ class Session:
 
         attempt: Attempt | None
         try:
-            if must_poll():  # The fast path cannot be used, because it blocks in the kernel.
+            if operation.in_flight is not None:
+                attempt = self._continue_fast_path(operation, now)
+            elif must_poll():  # The fast path cannot be used, because it blocks in the kernel.
                 attempt = self.begin(operation, now, operation.until)
             else:
                 attempt = self.try_fast_path(operation, now, operation.until, monotonic)
@@ -392,9 +406,9 @@ class Session:
     ) -> Attempt | None:
         """Send each node the request for its keys and read the replies, without retry logic.
 
-        Return None if that completes the call, at a quarter of the usual cost. After anything
-        unusual (no connection, a newer map, a reply that is late or not OK), return an `Attempt`:
-        the retry state machine, which the caller continues with `pump`.
+        Return None if that completes the call, at a quarter of the usual cost, or if the operation
+        returns early. After anything unusual (no connection, a newer map, a reply that is late or
+        not OK), return an `Attempt`, which the caller continues with `pump`.
         """
         if now >= self._full_check_at and not self._attempts:
             self.pump(now)
@@ -422,6 +436,34 @@ class Session:
             unanswered.append(_FastRequest(connection, link, subset, rid, link_epoch, deadline_ms))
         unsent = subsets[len(unanswered) :]
 
+        if operation.may_return_early and not unsent and all(map(_has_left, unanswered)):
+            operation.in_flight = InFlight(self, os.getpid(), router, unanswered, now)
+            return None
+        return self._read_fast_replies(operation, router, unanswered, unsent, now, deadline, clock)
+
+    def _continue_fast_path(self, operation: Operation, now: float) -> Attempt | None:
+        """Read the replies to an operation that has returned early; see `try_fast_path`."""
+        in_flight = cast(InFlight, operation.in_flight)
+        operation.in_flight = None
+        operation.until += now - in_flight.sent_at  # The caller's own work is not a delay.
+        return self._read_fast_replies(
+            operation, in_flight.router, in_flight.requests, (), now, operation.until, monotonic
+        )
+
+    def _read_fast_replies(
+        self,
+        operation: Operation,
+        router: Router,
+        unanswered: list[_FastRequest],
+        unsent: Sequence[tuple[str, Link, KeyIndices]],
+        now: float,
+        deadline: float,
+        clock: Callable[[], float],
+    ) -> Attempt | None:
+        """Read the replies to the fast path's requests. Return an `Attempt` for whatever is left.
+
+        ``unsent`` has the subsets that could not be sent, as `_subsets_by_link` returns them.
+        """
         exit_reason = None
         while unanswered:
             exit_reason = self._read_fast_reply(unanswered[0], operation, clock)
@@ -1272,6 +1314,27 @@ class _FastRequest:
     rid: int
     link_epoch: int
     deadline_ms: int  # on the node's clock
+
+
+def _has_left(request: _FastRequest) -> bool:
+    """Return whether a request will reach its node without any further call of the session."""
+    connection = request.connection
+    return not (isinstance(connection, Direct) and connection.is_writing)
+
+
+class InFlight(NamedTuple):
+    """The requests of an operation that has returned early, whose replies are still to be read.
+
+    Attributes:
+        session: It serves no other call until then.
+        pid: The process that has sent the requests.
+    """
+
+    session: Session
+    pid: int
+    router: Router
+    requests: list[_FastRequest]
+    sent_at: float
 
 
 class _FastPathExit(NamedTuple):

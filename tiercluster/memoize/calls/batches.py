@@ -64,6 +64,7 @@ from .cached_calls import (
 from .claims import MAX_BULK_KEYS, EarlyClaims
 from .explanations import Hit, list_inputs
 from .inheritance import current_heir
+from .overlap import Overlap
 from .payoff import NOTICEABLE_CHECK_S
 from .results import CacheFill, RunResults, Storable
 from .rows import Row, Unsplittable
@@ -142,6 +143,7 @@ class _Job:
     mode: str
     missing_keys: list[Key]
     early_claims: EarlyClaims
+    overlap: Overlap
     started_count: int = 0
     is_quick: bool = False
     sampled: tuple[Key, bool] | None = None
@@ -585,7 +587,7 @@ class BatchedCalls(CachedCalls):
             self._api.lookups.hits += len(keys) - len(missing_indexes)
 
         missing_keys = [keys[index] for index in missing_indexes]
-        job = _Job(mode, missing_keys, EarlyClaims(self._api))
+        job = _Job(mode, missing_keys, EarlyClaims(self._api), Overlap(self.caveats))
 
         def compute_batches() -> Procedure[None]:
             with self._progress_bar(total=len(index_by_key), cached=len(all_rows)) as advance:
@@ -599,7 +601,8 @@ class BatchedCalls(CachedCalls):
                         all_rows[keys[index]] = row
                     advance(len(indexes))
 
-        yield from claims.withdraw_on_error(job.early_claims.unused, compute_batches())
+        compute_all = job.overlap.finish_after(compute_batches())
+        yield from claims.withdraw_on_error(job.early_claims.unused, compute_all)
         yield from ignoring_bugs(job.early_claims.withdraw(), self.caveats)
         return all_rows
 
@@ -610,6 +613,8 @@ class BatchedCalls(CachedCalls):
         are_next = [claim.key for claim in early_claims.unused[:1]] == [job.missing_keys[start]]
         if job.is_quick and are_next:
             return
+
+        yield from job.overlap.finish()  # Its connection is then free for the requests below.
 
         # Any claims that are left are for keys that have changed, or might expire before their use.
         yield from early_claims.withdraw()
@@ -895,10 +900,12 @@ class BatchedCalls(CachedCalls):
         whole_call = shared_call.including(item_calls)
         keys = [call.key for call in item_calls]
         sample: list[int] = []  # the indexes of the rows with records, if not all rows have one
+        result_rows: list[Row] = []
 
         # `CacheFill` reserves the keys, calls this, and then stores the results that it returns.
         def compute(item_metadata: Sequence[Metadata | None]) -> Procedure[RunResults]:
             run = yield from self._run_batch(batch, whole_call, item_calls)
+            result_rows.extend(run.rows)
             results = self._results_to_store(run, item_calls, item_metadata, job)
 
             sample.extend(_choose_sample(results, shared_call, job))
@@ -917,18 +924,23 @@ class BatchedCalls(CachedCalls):
             self._ttl_s,
             existing_claims=job.early_claims.hand_over(keys),
             mode=mode,
+            overlap=job.overlap,
         )
-        outcomes = yield from fill.run(compute)
 
-        # The next batch supplies records if ours were not stored, or a `clear` may have taken them.
-        statuses = [outcome.status for outcome in outcomes]
-        is_sample_lost = any(statuses[index] is not Status.STORED for index in sample)
-        if is_sample_lost or Status.SUPERSEDED in statuses:
-            job.sampled = None
+        def compute_and_store() -> Procedure[None]:
+            outcomes = yield from fill.run(compute)
 
-        if mode == switches.REFRESH:
-            yield from self._delete_unreplaced(item_calls, outcomes)
-        return [outcome.value for outcome in outcomes]
+            # A later batch supplies records if ours were not stored, or a `clear` has taken them.
+            statuses = [outcome.status for outcome in outcomes]
+            is_sample_lost = any(statuses[index] is not Status.STORED for index in sample)
+            if is_sample_lost or Status.SUPERSEDED in statuses:
+                job.sampled = None
+
+            if mode == switches.REFRESH:
+                yield from self._delete_unreplaced(item_calls, outcomes)
+
+        yield from job.overlap.run(compute_and_store())
+        return result_rows
 
     def _run_batch(
         self, batch: Batch, whole_call: Call, item_calls: list[Call]

@@ -30,7 +30,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple, TypeVar
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.failures import no_room_error
@@ -48,7 +48,7 @@ from tiercluster.operations.operations import (
     Operation,
     PeekOp,
 )
-from tiercluster.operations.steps import Procedure, with_deadline, with_one_timeout
+from tiercluster.operations.steps import Procedure, Suspend, with_deadline, with_one_timeout
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import CLAIM_S, MAX_VALUE_BYTES
 from tiercluster.values.result_keys import variant_keys
@@ -484,6 +484,7 @@ def store(
     cost_s: float = 0.0,
     *,
     may_sync_later: bool = False,
+    may_suspend: bool = False,
 ) -> Procedure[None]:
     """Store the entries of one request, which leaves each claim STORED or REJECTED.
 
@@ -496,13 +497,19 @@ def store(
         ttl_s: The TTL of the results.
         cost_s: The time that each result took to compute.
         may_sync_later: See `StoreOp`.
+        may_suspend: Yield `Suspend` between sending the request and reading its reply, if the
+            connection can separate the two.
 
     Raises:
         Unavailable: The store has no room, or cannot be reached.
     """
     first = entries[0]
     if not isinstance(first.data, Large):
-        yield from _store_small(entries, ttl_s, cost_s, may_sync_later=may_sync_later)
+        write = _build_result_write(entries, ttl_s)
+        write.cost_s = cost_s
+        write.may_sync_later = may_sync_later
+        write.may_return_early = may_suspend
+        yield from _send_results(write, [entry.claim for entry in entries])
         return
 
     # A large entry is always alone in its request.
@@ -520,23 +527,23 @@ def store(
     claim.state = State.STORED if new_version else State.REJECTED
 
 
-def _store_small(
-    entries: Sequence[Entry], ttl_s: float | None, cost_s: float, *, may_sync_later: bool
-) -> Procedure[None]:
-    """Store results in one request, each only if its key still has the version that was claimed."""
-    claims = [entry.claim for entry in entries]
-    datas = cast("list[bytes]", [entry.data for entry in entries])
-    flags = bytes([entry.flags for entry in entries])
-
-    write = FillOp(Mode.CAS, _keys_of(claims), datas, flags, ttl_s)
+def _build_result_write(entries: Sequence[Entry], ttl_s: float | None) -> FillOp:
+    """Return a write that stores each result only if its key still has the claimed version."""
+    claims, datas, flags, records = zip(*entries, strict=True)
+    write = FillOp(Mode.CAS, _keys_of(claims), datas, bytes(flags), ttl_s)
     write.each_expected = [claim.version for claim in claims]
-    write.attachments = [entry.record for entry in entries if entry.record is not None]
-    write.cost_s = cost_s
-    write.may_sync_later = may_sync_later
+    write.attachments = [record for record in records if record is not None]
+    return write
 
+
+def _send_results(write: FillOp, claims: Sequence[Claim]) -> Procedure[None]:
+    """Carry out a write of results, and update their claims."""
     have_all_nodes_answered = False
     try:
         yield write
+        if write.in_flight is not None:
+            yield Suspend(0.0)
+            yield write
         have_all_nodes_answered = True
     finally:
         # Even if one node fails, the others may have stored their entries.

@@ -42,6 +42,7 @@ from . import claims, rows
 from .claims import Claim, Entry, State
 from .explanations import Explainer
 from .inheritance import Heir, Source, add_inherited
+from .overlap import Overlap
 from .previews import preview_arguments
 from .runs import Exclusions
 from .single_flight import LockState, Outcome, Status
@@ -160,6 +161,7 @@ class CacheFill:
         ttl_s: The TTL of the results.
         existing_claims: The claims of the calls, if their reads have made any.
         mode: See `switches.mode`. A refresh must replace the first variant, and takes no other.
+        overlap: If given, the fill may be suspended while it waits for its results to be stored.
     """
 
     def __init__(
@@ -171,6 +173,7 @@ class CacheFill:
         *,
         existing_claims: Sequence[Claim] = (),
         mode: str = switches.ON,
+        overlap: Overlap | None = None,
     ) -> None:
         """Set up a fill. Nothing is claimed or computed until `run`."""
         self._context = context
@@ -179,6 +182,7 @@ class CacheFill:
         self._lock_state = lock_state
         self._ttl_s = ttl_s
         self._is_miss = mode == switches.ON
+        self._overlap = overlap
 
         self._claims = list(existing_claims) or [Claim(context.api, call.key) for call in calls]
         self._backup_claims: dict[int, Claim] = {}  # by index; see `_compute_with_backup_claims`
@@ -216,6 +220,8 @@ class CacheFill:
         results = yield from self._compute(partial(self._compute_as_heir, compute), metadata)
 
         writes, outcomes = yield from self._encode_all(results)
+        if self._overlap is not None:
+            yield from self._overlap.finish()
         for positions in claims.group_into_requests([write.entry for write in writes]):
             outcomes |= yield from self._store([writes[each] for each in positions], results)
         return [outcomes[index] for index in range(len(results))]
@@ -569,7 +575,10 @@ class CacheFill:
         code_hashes = self._context.keys.scheme.symbols(first.call)
         writer = _Writer(self._api, self._context.explainer, code_hashes, self._ttl_s)
         is_quick = first.metadata.cost_s * len(self._calls) < COSTLY_S
-        store_once = partial(writer.store, writes, may_sync_later=is_quick)
+        # The next batch must know whether records were stored, and must not delay any request.
+        is_only_request = len(writes) == len(results) and writes[0].record is None
+        may_suspend = self._overlap is not None and is_quick and is_only_request
+        store_once = partial(writer.store, writes, may_sync_later=is_quick, may_suspend=may_suspend)
 
         outcomes = {}
         try:
@@ -630,14 +639,21 @@ class _Writer(NamedTuple):
     symbols: Mapping[str, bytes]
     ttl_s: float | None
 
-    def store(self, writes: Sequence[_Write], *, may_sync_later: bool = False) -> Procedure[None]:
+    def store(
+        self, writes: Sequence[_Write], *, may_sync_later: bool = False, may_suspend: bool = False
+    ) -> Procedure[None]:
         """Store the results of one request, each only if its key is still reserved for it."""
         yield from self._persist_tag_tokens(writes)
 
         entries = [write.entry for write in writes]
         cost_s = writes[0].metadata.cost_s  # the same for all, since one run has computed them
         yield from claims.store(
-            self.api, entries, self.ttl_s, cost_s, may_sync_later=may_sync_later
+            self.api,
+            entries,
+            self.ttl_s,
+            cost_s,
+            may_sync_later=may_sync_later,
+            may_suspend=may_suspend,
         )
 
     def _persist_tag_tokens(self, writes: Sequence[_Write]) -> Procedure[None]:
