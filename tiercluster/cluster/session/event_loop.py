@@ -30,7 +30,7 @@ from tiercluster.operations.operations import GetOp, Operation
 from tiercluster.platforms.polling import watches_descriptors
 
 from .attempt import Attempt
-from .operations import ClusterOp, KeyIndices, check, split_body
+from .operations import ClusterOp, KeyIndices, split_values, store_value
 from .session import MAX_SESSIONS, Pool, Session, SharedCall, SharedSession, counts_of
 
 MIN_RETRY_TIME_S = 0.002  # with less time left, a merged read is not retried alone
@@ -507,6 +507,9 @@ class MergedRead(ClusterOp):
     The node answers at once, from memory. Keys that it leaves out (on disk, or only at a replica)
     are requested separately, so no read waits for another read's slow tier.
 
+    Reads of the same key share one value, which is transferred once. All of them have begun before
+    the request is sent, so that value is stale for none. Reads that ask for a claim stay apart.
+
     Attributes:
         answered: Whether each read has been answered.
     """
@@ -515,7 +518,13 @@ class MergedRead(ClusterOp):
 
     def __init__(self, reads: Sequence[GetOp]) -> None:
         self.reads = reads
-        self.keys = [read.keys[0] for read in reads]
+        readers: defaultdict[tuple[bytes, int], list[int]] = defaultdict(list)
+        for number, read in enumerate(reads):
+            readers[read.keys[0], read.claim].append(number)
+        self.keys = [key for key, _ in readers]
+        self._claims = [claim for _, claim in readers]
+        self._readers = list(readers.values())  # for each key, the indices of its reads
+
         self.until = min([read.until for read in reads])
         self.patience = reads[0].patience
         self.meta = reads[0].meta
@@ -524,48 +533,32 @@ class MergedRead(ClusterOp):
 
     def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
         keys = tuple([self.keys[i] for i in subset])
-        claims = tuple([self.reads[i].claim for i in subset])
+        claims = tuple([self._claims[i] for i in subset])
         claims = claims if any(claims) else ()
         inline_bytes = self.reads[0].inline_bytes
         return Get(keys, self.meta, at_once=True, claims=claims, inline_bytes=inline_bytes), b""
 
     def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
-        """Pass each value in the reply to the read that asked for it.
+        """Pass each value in the reply to the reads that asked for it.
 
         Reads whose keys the node has left out stay unanswered, and are retried separately later.
         """
         fields = reply.fields
         assert isinstance(fields, Values)
-        check(len(fields.sizes) == len(fields.flags) == len(subset), "sizes of values")
-        if self.meta:
-            counts = {len(fields.versions), len(fields.ttls), len(fields.found_in)}
-            check(counts == {len(subset)}, "versions, TTLs and tiers")
+        values = split_values(fields, reply.body, len(subset), has_meta=self.meta)
 
-        values = split_body(reply.body, fields.sizes)
         for position, index in enumerate(subset):
             if fields.sizes[position] == LEFT_OUT:
                 continue
-
-            read = self.reads[index]
-            read.note_answer_of(self)
-            self.answered[index] = True
-            self.calls += 1
-            if self.meta:
-                read.fill(
-                    0,
-                    values[position],
-                    flags=fields.flags[position],
-                    version=fields.versions[position],
-                    ttl=fields.ttls[position],
-                    found_in=fields.found_in[position],
-                    node=self.answered_by,
-                )
-            else:
-                read.datas[0] = values[position]
-                read.flags[0] = fields.flags[position]
+            for number in self._readers[index]:
+                read = self.reads[number]
+                read.note_answer_of(self)
+                store_value(read, 0, values[position], fields, position)
+                self.answered[number] = True
+                self.calls += 1
 
         for index, version in zip(subset, fields.claimed, strict=False):
-            self.reads[index].claimed = version
+            self.reads[self._readers[index][0]].claimed = version
         return ()
 
 

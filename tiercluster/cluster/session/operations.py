@@ -176,35 +176,50 @@ def _store_values(
     operation: GetOp, subset: KeyIndices, fields: Values, body: bytes, *, is_complete: bool
 ) -> None:
     """Validate a GET reply, and copy its values and their metadata into the operation."""
-    key_count = len(subset)
-    meta_count = key_count if operation.meta else 0
-    has_all_values = len(fields.sizes) == len(fields.flags) == key_count
-    has_all_meta = len(fields.versions) == len(fields.ttls) == len(fields.found_in) == meta_count
-    check(has_all_values and has_all_meta, "sizes of values")
-
-    values = split_body(body, fields.sizes)
+    values = split_values(fields, body, len(subset), has_meta=operation.meta)
     if not is_complete:
         check(max(fields.sizes) > LEFT_OUT, "nothing")  # At least one key must be answered.
 
-    if key_count == len(operation.keys):
+    if len(subset) == len(operation.keys) and not operation.meta:
         operation.datas = values
         operation.flags = bytearray(fields.flags)
     else:
-        for index, value, flags in zip(subset, values, fields.flags, strict=True):
-            operation.datas[index] = value
-            operation.flags[index] = flags
-
-    if operation.meta:
         for position, index in enumerate(subset):
-            operation.fill(
-                index,
-                values[position],
-                flags=fields.flags[position],
-                version=fields.versions[position],
-                ttl=fields.ttls[position],
-                found_in=fields.found_in[position],
-                node=operation.answered_by,
-            )
+            store_value(operation, index, values[position], fields, position)
+
+
+def split_values(
+    fields: Values, body: bytes, key_count: int, *, has_meta: bool
+) -> list[bytes | None]:
+    """Return the value of each key in a GET reply, as `split_body` does.
+
+    Raises:
+        ProtocolError: The reply does not match a request for ``key_count`` keys.
+    """
+    meta_count = key_count if has_meta else 0
+    has_all_values = len(fields.sizes) == len(fields.flags) == key_count
+    has_all_meta = len(fields.versions) == len(fields.ttls) == len(fields.found_in) == meta_count
+    check(has_all_values and has_all_meta, "sizes of values")
+    return split_body(body, fields.sizes)
+
+
+def store_value(
+    read: GetOp, index: int, value: bytes | None, fields: Values, position: int
+) -> None:
+    """Give the key at ``index`` of a read its value, which is at ``position`` in a GET reply."""
+    if read.meta:
+        read.fill(
+            index,
+            value,
+            flags=fields.flags[position],
+            version=fields.versions[position],
+            ttl=fields.ttls[position],
+            found_in=fields.found_in[position],
+            node=read.answered_by,
+        )
+    else:
+        read.datas[index] = value
+        read.flags[index] = fields.flags[position]
 
 
 def _build_store(operation: StoreOp, subset: KeyIndices) -> tuple[Fields, bytes]:

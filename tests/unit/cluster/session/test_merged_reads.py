@@ -83,3 +83,28 @@ def test_each_read_gets_its_own_value_and_one_left_out_gets_none() -> None:
     assert [read.datas[0] for read in reads] == [b"ab", None, None]
     assert (reads[0].flags[0], reads[0].answered_by) == (1, "n1")
     assert merged.calls == 2
+
+
+def test_reads_of_one_key_share_one_value_in_the_reply() -> None:
+    reads = [call(number).operation for number in (1, 2, 1, 1)]
+    merged = MergedRead(reads)
+    asked, _ = merged.build_request((0, 1))
+    assert asked == Get((b"\0key1", b"\0key2"), at_once=True)
+
+    values = Values((2, LEFT_OUT), b"\1\0")
+    merged.read_reply((0, 1), Reply(Kind.GET, 1, 5, 0, Status.OK, values, b"ab"))
+    assert [read.datas[0] for read in reads] == [b"ab", None, b"ab", b"ab"]
+    assert merged.answered == [True, False, True, True]
+
+
+def test_reads_of_one_key_each_get_the_answer_to_their_own_claim() -> None:
+    reads = [call(1).operation for _ in range(4)]
+    reads[2].claim = 7
+    reads[3].claim = 8
+    merged = MergedRead(reads)
+    asked, _ = merged.build_request((0, 1, 2))
+    assert asked == Get((b"\0key1",) * 3, at_once=True, claims=(0, 7, 8))
+
+    values = Values((MISS,) * 3, bytes(3), claimed=(0, 55, 0))
+    merged.read_reply((0, 1, 2), Reply(Kind.GET, 1, 5, 0, Status.OK, values))
+    assert [read.claimed for read in reads] == [0, 0, 55, 0]
