@@ -11,20 +11,23 @@ copy large arrays. An output that is stored as bytes is in joblib's own format. 
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import io
 import json
 import math
+import sys
 import time
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Self
 
 import joblib
-from joblib import memory
+from joblib import hashing, memory
 from joblib._store_backends import CacheWarning, StoreBackendBase
 
 from tiercluster import Client
@@ -44,6 +47,7 @@ from tiercluster.memoize.calls.single_flight import (
 )
 from tiercluster.memoize.reach.reach import fingerprint
 from tiercluster.operations.steps import Just, Procedure
+from tiercluster.values import digests
 
 from .settings import Location, client_for_bytes, is_directory, without
 from .signing import SignedCodec
@@ -137,6 +141,28 @@ def _hash_code(*codes: object) -> str:
     return fingerprint(list(codes))
 
 
+def _hash_arguments(arguments: dict[str, Any]) -> str:
+    """Return ``joblib.hash(arguments)``, but quickly if the process has hashed these bytes before.
+
+    That is common, as when a grid search passes the same arrays to each candidate. joblib's MD5
+    takes twenty times as long as recognizing them.
+    """
+    # Let joblib traverse the arguments, and collect what it would feed into its hash.
+    buffers: list[Any] = []
+    hasher = hashing.NumpyHasher() if "numpy" in sys.modules else hashing.Hasher()
+    hasher._hash = SimpleNamespace(update=buffers.append)
+    hasher.hash(arguments, return_digest=False)
+
+    def compute_md5() -> bytes:
+        md5 = hashlib.md5(usedforsecurity=False)
+        for buffer in buffers:
+            md5.update(buffer)
+        return md5.digest()
+
+    size_bytes = sum(memoryview(buffer).nbytes for buffer in buffers)
+    return digests.remembered(lambda: [b"joblib", *buffers], compute_md5, size_bytes).hex()
+
+
 class _KeyedByCode(memory.MemorizedFunc):
     """A cached joblib function whose cache keys include a hash of its code.
 
@@ -149,7 +175,7 @@ class _KeyedByCode(memory.MemorizedFunc):
         # 2. The worker runs the old code, and stores the result under the new source.
         # 3. All new workers take that for the result of the new code.
         codes = [getattr(func, "__code__", None) for func in (self.func, inspect.unwrap(self.func))]
-        arguments = super()._get_args_id(*args, **kwargs)
+        arguments = _hash_arguments(memory.filter_args(self.func, self.ignore, args, kwargs))
         return joblib.hash((self.func_code_info[0], _hash_code(*codes), arguments))
 
     def _before_call(self, args: Any, kwargs: Any) -> None:

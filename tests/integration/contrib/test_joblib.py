@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import io
 import os
 import pickle
@@ -22,6 +23,7 @@ from tiercluster.errors import NotCached, SerializationError
 
 joblib = pytest.importorskip("joblib")
 
+from tiercluster.contrib import joblib as adapter  # noqa: E402
 from tiercluster.contrib.joblib import TierclusterMemory  # noqa: E402
 
 SECRET = "sixteen bytes or more"
@@ -374,3 +376,40 @@ def test_with_only_a_miss_raises(memory: Any, monkeypatch: pytest.MonkeyPatch) -
         with pytest.raises(NotCached):
             run()
     assert count() == 1
+
+
+def test_arguments_have_the_same_hash_as_in_joblib() -> None:
+    numpy = pytest.importorskip("numpy")
+    table = numpy.arange(60_000.0).reshape(300, 200)
+    arrays = [table, table.T, table[::2], table[:0], table[0, 0], table.astype("M8[s]")]
+
+    for value in [*arrays, arrays, "text", bytes(100_000), {1, 2}]:
+        for _ in range(2):  # The second time, a large value's hash is remembered.
+            hashed = adapter._hash_arguments({"x": value})  # noqa: SLF001 - keys only show a hash of it
+            assert hashed == joblib.hash({"x": value})
+
+
+def test_a_large_argument_is_hashed_again_only_after_a_change(
+    memory: TierclusterMemory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    table = pytest.importorskip("numpy").ones(100_000)
+    total = memory.cache(lambda values: values.sum())
+    assert total(table) == 100_000
+
+    with monkeypatch.context() as patch:
+        patch.delattr(hashlib, "md5")
+        assert total(table.copy()) == 100_000
+
+    table[-1] = 2
+    assert total(table) == 100_001
+
+
+def test_more_functions_than_are_remembered_keep_their_results(tmp_path: Path) -> None:
+    memory = TierclusterMemory(tmp_path, verbose=0)
+    first = counted(memory)
+    assert first() == 1
+
+    for number in range(adapter.MAX_FUNCTIONS + 1):
+        adapter._hash_code(compile(str(number), "", "eval"))  # noqa: SLF001 - calls would take seconds
+    assert adapter._hash_code.cache_info().currsize == adapter.MAX_FUNCTIONS  # noqa: SLF001
+    assert first() == 1
