@@ -103,11 +103,13 @@ class Claim:
     has_failed = False
     is_contended = False
 
-    def __init__(self, api: Api, key: Key) -> None:
+    def __init__(
+        self, api: Api, key: Key, encoded_key: bytes | None = None, token: int | None = None
+    ) -> None:
         self._api = api
         self.key = key
-        self.encoded_key = api.space.encode_key(key)
-        self.token = chance.getrandbits(63) or 1
+        self.encoded_key = encoded_key or api.space.encode_key(key)
+        self.token = token or _new_token()
 
     @property
     def is_owned(self) -> bool:
@@ -159,6 +161,20 @@ class Claim:
 
         yield delete_old_if_unchanged
         return self.is_taken and delete_old_if_unchanged.found[0]
+
+
+def new_claims(api: Api, keys: Sequence[Key]) -> list[Claim]:
+    """Return a claim for each key, none of which is taken yet. They can all have the same token."""
+    token = _new_token()
+    encoded_keys = api.space.encode_keys(keys)
+    return [
+        Claim(api, key, encoded_key, token)
+        for key, encoded_key in zip(keys, encoded_keys, strict=True)
+    ]
+
+
+def _new_token() -> int:
+    return chance.getrandbits(63) or 1
 
 
 def in_chunks(items: Sequence[T]) -> list[Sequence[T]]:
@@ -241,12 +257,15 @@ class EarlyClaims:
 
     def take(self, keys: Sequence[Key]) -> Procedure[None]:
         """Claim further keys, which the batches will ask for in this order."""
-        new_claims = [Claim(self._api, key) for key in keys]
-        self.unused += new_claims
-        yield from take(self._api, new_claims)
+        claims = new_claims(self._api, keys)
+        self.unused += claims
+        yield from take(self._api, claims)
 
     def hand_over(self, keys: Sequence[Key]) -> list[Claim]:
         """Return a claim for each key of the next batch. Those that were not foreseen are new."""
+        if not self.unused:
+            return new_claims(self._api, keys)
+
         foreseen = {claim.key: claim for claim in self.unused[: len(keys)]}
         claims = [foreseen.pop(key) if key in foreseen else Claim(self._api, key) for key in keys]
         self.unused[: len(keys)] = foreseen.values()
