@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import os
 import threading
 import time
@@ -38,7 +39,7 @@ class Disk:
 
 
 def make_bytes(size_bytes: int) -> bytes:
-    return bytes(size_bytes)
+    return hashlib.shake_128().digest(size_bytes)  # These do not compress.
 
 
 @pytest.fixture
@@ -71,7 +72,7 @@ def test_a_quick_result_is_synced_in_the_background(
 ) -> None:
     local.cached(persist=True)(make_bytes)(size_bytes)
 
-    wait_until(lambda: disk.in_background == syncs, "the sync")
+    wait_until(lambda: disk.in_background == syncs, "the sync", 10.0)
     assert disk.by_caller == []
 
 
@@ -129,8 +130,8 @@ def test_a_failed_sync_is_logged(
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     monkeypatch.setattr(background_sync, "sync_data", fail)
-    assert local.cached(persist=True)(make_bytes)(1) == b"\0"
-    wait_until(lambda: "a power failure may lose them" in caplog.text, "the warning")
+    assert local.cached(persist=True)(make_bytes)(1) == make_bytes(1)
+    wait_until(lambda: "a power failure may lose them" in caplog.text, "the warning", 10.0)
 
 
 def test_the_sync_of_an_inner_result_is_not_an_input_of_the_outer_function(local: Client) -> None:

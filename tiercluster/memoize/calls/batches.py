@@ -592,7 +592,7 @@ class BatchedCalls(CachedCalls):
         def compute_batches() -> Procedure[None]:
             with self._progress_bar(total=len(index_by_key), cached=len(all_rows)) as advance:
                 for indexes in self._in_batches(missing_indexes):
-                    yield from ignoring_bugs(self._claim_ahead(job, len(indexes)), self.caveats)
+                    yield from ignoring_bugs(self._claim_ahead(job), self.caveats)
                     job.started_count += len(indexes)
 
                     missed = lookup.select(indexes)
@@ -606,15 +606,20 @@ class BatchedCalls(CachedCalls):
         yield from ignoring_bugs(job.early_claims.withdraw(), self.caveats)
         return all_rows
 
-    def _claim_ahead(self, job: _Job, batch_size: int) -> Procedure[None]:
-        """Before a batch, claim its keys and those of the following ones, if batches are quick."""
+    def _prepare_next_batch(self, job: _Job) -> Procedure[None]:
+        """Before a batch is stored, make the requests that would otherwise have to wait for it."""
+        yield from job.overlap.finish()
+        if job.is_quick and job.started_count < len(job.missing_keys):
+            yield from ignoring_bugs(self._claim_ahead(job), self.caveats)
+
+    def _claim_ahead(self, job: _Job) -> Procedure[None]:
+        """If batches are quick, claim the keys of the next batch and of the following ones."""
+        batch_size = self._batching.batch_size
         early_claims = job.early_claims
         start = job.started_count
         are_next = [claim.key for claim in early_claims.unused[:1]] == [job.missing_keys[start]]
         if job.is_quick and are_next:
             return
-
-        yield from job.overlap.finish()  # Its connection is then free for the requests below.
 
         # Any claims that are left are for keys that have changed, or might expire before their use.
         yield from early_claims.withdraw()
@@ -924,7 +929,7 @@ class BatchedCalls(CachedCalls):
             self._ttl_s,
             existing_claims=job.early_claims.hand_over(keys),
             mode=mode,
-            overlap=job.overlap,
+            before_store=partial(self._prepare_next_batch, job),
         )
 
         def compute_and_store() -> Procedure[None]:

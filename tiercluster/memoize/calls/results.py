@@ -42,7 +42,6 @@ from . import claims, rows
 from .claims import Claim, Entry, State
 from .explanations import Explainer
 from .inheritance import Heir, Source, add_inherited
-from .overlap import Overlap
 from .previews import preview_arguments
 from .runs import Exclusions
 from .single_flight import LockState, Outcome, Status
@@ -161,7 +160,8 @@ class CacheFill:
         ttl_s: The TTL of the results.
         existing_claims: The claims of the calls, if their reads have made any.
         mode: See `switches.mode`. A refresh must replace the first variant, and takes no other.
-        overlap: If given, the fill may be suspended while it waits for its results to be stored.
+        before_store: Is run between the function and the store. If it is given, the fill may be
+            suspended while it waits for the store; see `overlap`.
     """
 
     def __init__(
@@ -173,7 +173,7 @@ class CacheFill:
         *,
         existing_claims: Sequence[Claim] = (),
         mode: str = switches.ON,
-        overlap: Overlap | None = None,
+        before_store: Callable[[], Procedure[None]] | None = None,
     ) -> None:
         """Set up a fill. Nothing is claimed or computed until `run`."""
         self._context = context
@@ -182,7 +182,7 @@ class CacheFill:
         self._lock_state = lock_state
         self._ttl_s = ttl_s
         self._is_miss = mode == switches.ON
-        self._overlap = overlap
+        self._before_store = before_store
 
         self._claims = list(existing_claims) or [Claim(context.api, call.key) for call in calls]
         self._backup_claims: dict[int, Claim] = {}  # by index; see `_compute_with_backup_claims`
@@ -220,8 +220,8 @@ class CacheFill:
         results = yield from self._compute(partial(self._compute_as_heir, compute), metadata)
 
         writes, outcomes = yield from self._encode_all(results)
-        if self._overlap is not None:
-            yield from self._overlap.finish()
+        if self._before_store is not None:
+            yield from self._before_store()
         for positions in claims.group_into_requests([write.entry for write in writes]):
             outcomes |= yield from self._store([writes[each] for each in positions], results)
         return [outcomes[index] for index in range(len(results))]
@@ -577,7 +577,7 @@ class CacheFill:
         is_quick = first.metadata.cost_s * len(self._calls) < COSTLY_S
         # The next batch must know whether records were stored, and must not delay any request.
         is_only_request = len(writes) == len(results) and writes[0].record is None
-        may_suspend = self._overlap is not None and is_quick and is_only_request
+        may_suspend = self._before_store is not None and is_quick and is_only_request
         store_once = partial(writer.store, writes, may_sync_later=is_quick, may_suspend=may_suspend)
 
         outcomes = {}

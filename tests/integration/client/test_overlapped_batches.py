@@ -1,0 +1,110 @@
+"""A node stores a quick batch while the client computes the next, and nothing is lost by that."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from tests.harness.cluster import wait_until
+from tests.harness.served_cluster import ServedCluster
+from tiercluster import Client
+from tiercluster.cluster.session.session import Session
+from tiercluster.memoize.calls import batches, results
+from tiercluster.memoize.catalog.records import MAX_UNSAMPLED_ROWS
+from tiercluster.operations.operations import Operation
+
+BATCH_SIZE = MAX_UNSAMPLED_ROWS + 8
+ITEMS = list(range(6 * BATCH_SIZE))
+FOURTH_BATCH = 3 * BATCH_SIZE  # its first item
+TIMEOUT_S = 2.0
+
+
+class Script:
+    """The items that `double` has computed, and what it does when the fourth batch begins."""
+
+    computed: list[int]
+    before_fourth_batch: Callable[[], object]
+
+
+def double(items: list[int]) -> list[int]:
+    if items[0] == FOURTH_BATCH:
+        Script.before_fourth_batch()
+    Script.computed += items
+    return [2 * item for item in items]
+
+
+@pytest.fixture
+def client(triple: ServedCluster) -> Iterator[Client]:
+    with Client(triple.address, timeout=TIMEOUT_S) as client:
+        yield client
+
+
+@pytest.fixture
+def cached(client: Client, monkeypatch: pytest.MonkeyPatch) -> Any:
+    # However busy the machine is, each batch counts as quick.
+    monkeypatch.setattr(batches, "is_sampled", lambda *_: True)
+    monkeypatch.setattr(batches, "QUICK_BATCH_S", 60.0)
+    monkeypatch.setattr(results, "COSTLY_S", 60.0)
+
+    Script.computed = []
+    Script.before_fourth_batch = lambda: None
+    return client.batched(batch_size=BATCH_SIZE, untracked=["Script"], watch=False)(double)
+
+
+def recomputed(cached: Any) -> list[int]:
+    """Call the function for all items again, and return those that it had to compute."""
+    Script.computed = []
+    Script.before_fourth_batch = lambda: None
+    assert cached(ITEMS) == [2 * item for item in ITEMS]
+    return Script.computed
+
+
+def test_the_reply_to_a_batch_is_read_after_the_next_has_run(
+    cached: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    computed_counts = []
+    run = Session.run
+
+    def record_late_reads(session: Session, operation: Operation, timeout: float) -> Any:
+        if operation.in_flight is not None:
+            computed_counts.append(len(Script.computed))
+        return run(session, operation, timeout)
+
+    monkeypatch.setattr(Session, "run", record_late_reads)
+    assert cached(ITEMS) == [2 * item for item in ITEMS]
+
+    assert FOURTH_BATCH + BATCH_SIZE in computed_counts
+    assert recomputed(cached) == []
+
+
+def test_a_batch_is_stored_while_the_next_is_still_running(client: Client, cached: Any) -> None:
+    key = cached.key_for([FOURTH_BATCH - 1])
+    Script.before_fourth_batch = lambda: wait_until(lambda: client.exists(key), "the third batch")
+    assert cached(ITEMS) == [2 * item for item in ITEMS]
+
+
+def test_an_exception_keeps_the_earlier_batches(cached: Any) -> None:
+    Script.before_fourth_batch = lambda: 1 / 0
+    with pytest.raises(ZeroDivisionError):
+        cached(ITEMS)
+    assert recomputed(cached) == ITEMS[FOURTH_BATCH:]
+
+
+def test_an_invalidation_wins_over_both_batches(cached: Any) -> None:
+    invalidated = [FOURTH_BATCH - 1, FOURTH_BATCH]
+    Script.before_fourth_batch = lambda: cached.invalidate(invalidated)
+    cached(ITEMS)
+    assert recomputed(cached) == invalidated
+
+
+@pytest.mark.slow
+def test_the_next_batch_may_take_longer_than_the_timeout(
+    cached: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    Script.before_fourth_batch = lambda: time.sleep(1.5 * TIMEOUT_S)
+    cached(ITEMS)
+    assert recomputed(cached) == []
+    assert not caplog.records
