@@ -6,9 +6,9 @@ Run as a program, this prints the keys of all kinds as JSON.
 import json
 from typing import NamedTuple
 
-from tiercluster.memoize.hashing.fingerprints import Description
+from tiercluster.memoize.hashing.fingerprints import Hasher
 from tiercluster.memoize.hashing.labels import Labels
-from tiercluster.memoize.reach.descriptions import VariableDescription
+from tiercluster.memoize.reach.variable_hasher import VariableHasher
 
 
 class Kind(NamedTuple):
@@ -182,7 +182,7 @@ def keys_of(kind: Kind) -> list[list[str]]:
     keys = []
     for code in (kind.make, kind.use, *kind.changes):
         exec(code, known)  # noqa: S102
-        readers = Description(Labels(), {}), VariableDescription(Labels(), {}, "", is_strict=False)
+        readers = Hasher(Labels(), {}), VariableHasher(Labels(), {}, "", is_strict=False)
         keys.append([reader.digest(known["model"]).hex() for reader in readers])
     return keys
 

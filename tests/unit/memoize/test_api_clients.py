@@ -14,7 +14,7 @@ import pytest
 
 from tests.harness.projects import Project, fill
 from tiercluster.memoize.hashing import clients, secrets
-from tiercluster.memoize.hashing.fingerprints import is_inert
+from tiercluster.memoize.hashing.fingerprints import only_logs_or_schedules
 from tiercluster.memoize.hashing.states import state_of
 from tiercluster.memoize.pickles import pickling
 
@@ -428,7 +428,7 @@ def test_a_limiter_and_a_private_cache_of_a_library_do_not_count() -> None:
     model = Model()
     assert hasattr(model, "_serialized")
     assert state_of(model) == state_of(Model())
-    assert is_inert(RateLimiter)
+    assert only_logs_or_schedules(RateLimiter)
 
 
 def test_an_object_of_a_generic_model_is_pickled(start: Start) -> None:

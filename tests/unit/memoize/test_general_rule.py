@@ -22,7 +22,7 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.hashing import fingerprints
 from tiercluster.memoize.hashing.columns import BATCH_ROWS, MIN_ROWS
 from tiercluster.memoize.keys.function_keys import FunctionKeys
-from tiercluster.memoize.reach import descriptions
+from tiercluster.memoize.reach import variable_hasher
 from tiercluster.memoize.reach.reach import fingerprint
 
 Log = pytest.LogCaptureFixture
@@ -378,7 +378,7 @@ def test_under_the_strict_switch_it_raises(cache: Client, monkeypatch: pytest.Mo
 def test_a_large_callable_that_is_partly_unseen_counts_by_its_class(
     project: Project, monkeypatch: pytest.MonkeyPatch, size: int, is_seen: bool
 ) -> None:
-    monkeypatch.setattr(descriptions, "MAX_PARTLY_SEEN", 5)
+    monkeypatch.setattr(variable_hasher, "MAX_PARTLY_SEEN", 5)
     definitions = """
         precision = kit.Precision(1)
         precision.rows = iter([])

@@ -24,7 +24,7 @@ from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.hashing import columns, states
-from tiercluster.memoize.hashing.fingerprints import Description
+from tiercluster.memoize.hashing.fingerprints import Hasher
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.values import digests
 
@@ -197,7 +197,7 @@ def test_a_change_of_one_weight_is_noticed_by_every_route(project: Project) -> N
 
 
 def key(value: Any) -> bytes:
-    return Description(Labels(), {}).fingerprint_argument(value).digest
+    return Hasher(Labels(), {}).fingerprint_argument(value).digest
 
 
 def counted(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str) -> list[None]:
@@ -396,7 +396,7 @@ def test_cycles_and_large_shared_parts_are_not_spelled_out(monkeypatch: pytest.M
     rows = [{"shared": shared} for _ in range(columns.BATCH_ROWS)]
     for number, row in enumerate(rows):
         row |= {"all": rows, "left": rows[number - 1], "right": rows[number - 2]}
-    batches = counted(monkeypatch, Description, "_hash_batch")
+    batches = counted(monkeypatch, Hasher, "_hash_batch")
     before = key(rows)
     assert len(batches) < 100
     shared[-1] = 0

@@ -25,9 +25,9 @@ from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.common.recent import Recent
 from tiercluster.errors import NotRemembered, Unavailable
 from tiercluster.memoize.code import origins
-from tiercluster.memoize.reach.descriptions import MIN_TRUSTED_BYTES
 from tiercluster.memoize.reach.reach import reach_of
 from tiercluster.memoize.reach.tracking import Tracking
+from tiercluster.memoize.reach.variable_hasher import MIN_TRUSTED_BYTES
 
 Log = pytest.LogCaptureFixture
 FRAMEWORKS = {
@@ -462,7 +462,7 @@ def test_a_large_global_is_hashed_once_if_it_cannot_change_unseen(
     app.BIG = [array, pyarrow.array(array), {"words": ["a", "b"]}]
     key = app.f.key_for()
     with monkeypatch.context() as patch:
-        patch.delattr("tiercluster.memoize.reach.descriptions.VariableDescription.describe")
+        patch.delattr("tiercluster.memoize.reach.variable_hasher.VariableHasher.describe")
         patch.delattr("tiercluster.values.digests.xxh3_128")
         assert app.f.key_for() == key
 

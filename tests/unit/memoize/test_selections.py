@@ -13,8 +13,8 @@ from uuid import UUID
 import pytest
 
 from tests.harness.projects import Project, fill
-from tiercluster.memoize.reach.descriptions import VariableDescription
 from tiercluster.memoize.reach.indexed_variables import MAX_REMEMBERED_PARTS, MAX_SHARED_CELLS
+from tiercluster.memoize.reach.variable_hasher import VariableHasher
 
 Log = pytest.LogCaptureFixture
 
@@ -350,14 +350,14 @@ def test_what_calls_share_is_read_once(
     """
     app = project.load(program, size=MAX_SHARED_CELLS + 1, value=value, read=read)
     sizes = []
-    fingerprint = VariableDescription.fingerprint
+    fingerprint = VariableHasher.fingerprint
 
-    def counted(reading: VariableDescription, value: Any) -> Any:
+    def counted(reading: VariableHasher, value: Any) -> Any:
         found = fingerprint(reading, value)
         sizes.append(max(reading.guards.position()))
         return found
 
-    monkeypatch.setattr(VariableDescription, "fingerprint", counted)
+    monkeypatch.setattr(VariableHasher, "fingerprint", counted)
     for key in app.H:
         app.f.key_for(key)
     assert len([size for size in sizes if size > MAX_SHARED_CELLS]) == 1

@@ -35,7 +35,7 @@ STALL_CHECK_INTERVAL_S: Final = 0.2
 MAX_REMEMBERED: Final = 1024  # keys whose latest flight is remembered
 
 
-class Landing(Enum):
+class Ending(Enum):
     """How a flight has ended."""
 
     STORED = auto()
@@ -46,7 +46,7 @@ class Landing(Enum):
 
 class _FinishedFlight(NamedTuple):
     finished_at: float  # a monotonic time
-    landing: Landing
+    ending: Ending
 
 
 class Flight:
@@ -54,7 +54,7 @@ class Flight:
 
     Attributes:
         owns_claim: Whether its leader has claimed the key; see `claims`.
-        landing: How it has ended; None until then.
+        ending: How it has ended; None until then.
     """
 
     def __init__(self, key: Hashable, *, owns_claim: bool) -> None:
@@ -65,7 +65,7 @@ class Flight:
         self._checked_at = 0.0
         self._has_stalled = False
         self.owns_claim = owns_claim
-        self.landing: Landing | None = None
+        self.ending: Ending | None = None
 
     @contextmanager
     def leading(self) -> Iterator[None]:
@@ -74,22 +74,22 @@ class Flight:
         try:
             yield
         finally:
-            self.land(Landing.ABANDONED)
+            self.finish(Ending.ABANDONED)
             with suppress(ValueError):  # an abandoned task is closed in another context
                 _enclosing.reset(token)
 
-    def land(self, landing: Landing) -> None:
+    def finish(self, ending: Ending) -> None:
         """Let the waiting callers go on. A second call does nothing."""
-        if self.landing is not None:
+        if self.ending is not None:
             return
         with fork_lock():
-            _finished_flights.put(self._key, _FinishedFlight(monotonic(), landing))
+            _finished_flights.put(self._key, _FinishedFlight(monotonic(), ending))
             if _flights.get(self._key) is self:
                 del _flights[self._key]
-            self.landing = landing
+            self.ending = ending
         self._stalls.watch = None  # `_flights_of_watch` would otherwise keep the watch alive
 
-    def wait(self) -> Procedure[Landing | None]:
+    def wait(self) -> Procedure[Ending | None]:
         """Wait for the flight, and return how it has ended; None if waiting could last for ever."""
         # This caller may itself be running inside other flights, which then wait too.
         waiting_flights = _enclosing_flights()
@@ -103,7 +103,7 @@ class Flight:
         # Polling needs no wake-up call, which would differ for threads, greenlets and event loops.
         began_at = monotonic()
         try:
-            while self.landing is None:
+            while self.ending is None:
                 waited_s = monotonic() - began_at
                 if waited_s >= MAX_WAIT_S or self._is_stalled():
                     break
@@ -111,7 +111,7 @@ class Flight:
         finally:
             for flight in waiting_flights:
                 flight._awaited.remove(self)
-        return self.landing
+        return self.ending
 
     def _is_stalled(self) -> bool:
         """Look at the flight's thread now and then, however many callers are waiting."""
@@ -152,13 +152,13 @@ def _is_worth_waiting_for(flight: Flight, *, we_own_claim: bool) -> bool:
         return False
 
     previous = _finished_flights.get(flight._key)
-    return previous is None or previous.landing is not Landing.UNCACHEABLE
+    return previous is None or previous.ending is not Ending.UNCACHEABLE
 
 
 def was_stored_since(key: Hashable, moment: float) -> bool:
     """Return whether a flight has stored a result for a key since this monotonic time."""
     latest = _finished_flights.get(key)
-    return latest is not None and latest.finished_at >= moment and latest.landing is Landing.STORED
+    return latest is not None and latest.finished_at >= moment and latest.ending is Ending.STORED
 
 
 def follow_into_threads(watch: Watch) -> None:
@@ -173,4 +173,4 @@ def _enclosing_flights() -> tuple[Flight, ...]:
     flights = _enclosing.get()
     for watch in active_watches()[:1]:
         flights += _flights_of_watch.get(watch, ())
-    return tuple(flight for flight in dict.fromkeys(flights) if flight.landing is None)
+    return tuple(flight for flight in dict.fromkeys(flights) if flight.ending is None)

@@ -53,7 +53,7 @@ from tiercluster.values.serialization import (
 )
 
 from . import flights
-from .flights import Flight, Landing
+from .flights import Ending, Flight
 
 T = TypeVar("T")
 
@@ -100,13 +100,13 @@ class Status(Enum):
     NOT_STORED = auto()  # for any other reason
 
 
-_LANDINGS = {
-    Status.ALREADY_CACHED: Landing.STORED,
-    Status.STORED: Landing.STORED,
-    Status.SUPERSEDED: Landing.FAILED,
-    Status.DEFERRED: Landing.UNCACHEABLE,
-    Status.UNPREPARED: Landing.UNCACHEABLE,
-    Status.NOT_STORED: Landing.UNCACHEABLE,
+_ENDINGS = {
+    Status.ALREADY_CACHED: Ending.STORED,
+    Status.STORED: Ending.STORED,
+    Status.SUPERSEDED: Ending.FAILED,
+    Status.DEFERRED: Ending.UNCACHEABLE,
+    Status.UNPREPARED: Ending.UNCACHEABLE,
+    Status.NOT_STORED: Ending.UNCACHEABLE,
 }
 
 
@@ -355,16 +355,16 @@ def _load_once_in_process(loader: Loader, started_at: float) -> Procedure[Outcom
                 may_be_stored = not loader.owns_claim and flights.was_stored_since(key, started_at)
                 return (yield from _lead(flight, loader, lock_state, read_first=may_be_stored))
 
-        landing = yield from flight.wait()
+        ending = yield from flight.wait()
         lock_state = LockState(has_waited=True)
-        if landing is None or landing is Landing.UNCACHEABLE:
+        if ending is None or ending is Ending.UNCACHEABLE:
             break  # no value can be expected from the other callers
 
         started_at = monotonic()
         cached = yield from loader.read()
         if cached is not None:
             return Outcome(cached.value, Status.ALREADY_CACHED)
-        if landing is not Landing.ABANDONED:  # a cancelled leader does not count
+        if ending is not Ending.ABANDONED:  # a cancelled leader does not count
             failures += 1
 
     return (yield from loader.compute_and_store(lock_state))
@@ -381,11 +381,11 @@ def _lead(
         else:
             outcome = Outcome(cached.value, Status.ALREADY_CACHED)
     except Exception:
-        flight.land(Landing.FAILED)
+        flight.finish(Ending.FAILED)
         raise
 
     # ``unless=`` or ``cache_none=`` may exclude this result, and still accept the next one.
-    flight.land(Landing.FAILED if outcome.reason == EXCLUDED else _LANDINGS[outcome.status])
+    flight.finish(Ending.FAILED if outcome.reason == EXCLUDED else _ENDINGS[outcome.status])
     return outcome
 
 

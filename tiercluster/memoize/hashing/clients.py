@@ -42,7 +42,7 @@ from tiercluster.values.classes import (
 from . import secrets
 from .cache_attributes import AttributeRole, cache_roles, names_in_library
 from .columns import PRIMITIVES
-from .states import has_base, is_compared_by_identity, is_standard
+from .states import has_base, is_compared_by_identity, is_stdlib_class
 
 MAX_DEPTH: Final = 4  # limits the searches for headers and for foreign objects
 MAX_OPTIONS: Final = 16  # a larger private dict in a component is a lookup table, not settings
@@ -119,7 +119,9 @@ def _is_component_class(cls: type, client_class: type) -> bool:
     if native_base(cls) is not object or is_user_code(cls) or issubclass(cls, Enum):
         return False
 
-    client_packages = {package_of(base) for base in client_class.__mro__ if not is_standard(base)}
+    client_packages = {
+        package_of(base) for base in client_class.__mro__ if not is_stdlib_class(base)
+    }
     return is_from_http_library or package_of(cls) in client_packages
 
 

@@ -22,7 +22,7 @@ MAX_HELD: Final = 1024  # limits the values kept alive; an older one is hashed l
 
 @dataclass(eq=False, slots=True)
 class Constant:
-    """What a `Description` has found in a value. Most attributes are explained there.
+    """What a `Hasher` has found in a value. Most attributes are explained there.
 
     Code is held weakly, since its globals or its closure may lead back to the value.
 

@@ -10,7 +10,7 @@ order of a set, which Python does not keep stable, and whether two equal values 
 they are hashed by value, as tuples are. Built-in types, code, arrays and tables have rules of their
 own. Any other object is described by its state, as `states` reads it.
 
-Code and files appear only by name here. A `Description` collects them, so that `reach` and `inputs`
+Code and files appear only by name here. A `Hasher` collects them, so that `reach` and `inputs`
 can add their contents. See docs/design/keys.md#arguments.
 """
 
@@ -88,7 +88,7 @@ from .states import (
     is_compared_by_identity,
     is_record,
     is_sentinel_class,
-    is_standard,
+    is_stdlib_class,
     peek_attribute,
     spoofs_class,
     state_of,
@@ -278,7 +278,7 @@ class _SharingTracker:
         return list(compress(enumerate(first_indexes, start), is_repeat))
 
 
-class Description:
+class Hasher:
     """Converts values to nested lists of primitive values, and hashes those lists.
 
     Each list begins with a tag for the kind of thing that it describes, so different types never
@@ -297,7 +297,7 @@ class Description:
         scope: The cached function that the fingerprints are for.
     """
 
-    # Every hit creates a `Description`, so these defaults are class attributes.
+    # Every hit creates a `Hasher`, so these defaults are class attributes.
     includes_class_code = True
     trusts_constants = True
     has_tensors = False
@@ -669,19 +669,19 @@ class Description:
 
     # --- values that are hashed separately ------------------------------------------------------
 
-    def _create_child(self, hash_by: HashBy) -> Description:
-        """Return a new `Description` for a nested value, which numbers its objects separately."""
-        child = Description(self._labels, hash_by, self._checkout)
+    def _create_child(self, hash_by: HashBy) -> Hasher:
+        """Return a new `Hasher` for a nested value, which numbers its objects separately."""
+        child = Hasher(self._labels, hash_by, self._checkout)
         child.includes_class_code = self.includes_class_code
         child.trusts_constants = self.trusts_constants
         child.scope = self.scope
         return child
 
-    def _merge_child(self, child: Description) -> None:
+    def _merge_child(self, child: Hasher) -> None:
         self.definitions.update(child.definitions)
         self._merge_findings(child)
 
-    def _merge_findings(self, source: Description | Constant) -> None:
+    def _merge_findings(self, source: Hasher | Constant) -> None:
         self.paths += source.paths
         self.secrets |= source.secrets
         self.has_tensors |= source.has_tensors
@@ -765,7 +765,7 @@ class Description:
         hashed before. That is much quicker than describing the rows again.
         """
 
-        def compute_digest(hasher: Description) -> bytes:
+        def compute_digest(hasher: Hasher) -> bytes:
             nesting = Nesting(max_length=columns.MAX_COLUMN_LENGTH_PER_ROW * len(rows))
             return digest_of(hasher._describe_column(rows, max_depth, nesting))
 
@@ -1354,7 +1354,11 @@ class Description:
 
         # A logger or a lock does not affect results, so it is skipped. Inside a library's object,
         # though, a lock must raise an error: it shows that the object is a connection or the like.
-        if self._context.possible_handle is None and is_inert(cls) and not is_user_code(cls):
+        if (
+            self._context.possible_handle is None
+            and only_logs_or_schedules(cls)
+            and not is_user_code(cls)
+        ):
             return ["inert"]
 
         # Within a library's object, that library's own global objects are identified by name.
@@ -1481,7 +1485,7 @@ class Description:
             return _IN_USER_DATA
 
         owned_by, possible_handle = self._context
-        if owned_by is OwnedBy.USER and not is_standard(cls):
+        if owned_by is OwnedBy.USER and not is_stdlib_class(cls):
             owned_by = OwnedBy.LIBRARY
 
         # A client, or a library's object without ``__eq__``, may be a connection, whose state is
@@ -1543,7 +1547,7 @@ class Description:
 
 
 @lru_cache(MAX_CLASSES)
-def is_inert(cls: type) -> bool:
+def only_logs_or_schedules(cls: type) -> bool:
     """Return whether a class only reports on or schedules work, as loggers and locks do."""
     is_rate_limiter = cls.__name__.endswith(("Limiter", "Throttler")) and hasattr(cls, "acquire")
     if is_rate_limiter and not is_user_code(cls):

@@ -211,7 +211,7 @@ def is_sentinel_class(cls: type) -> bool:
 
 def is_proxy(cls: type) -> bool:
     """Return whether a library's class forwards to outside state, such as the current request."""
-    return _looks_like_proxy(cls) and not (is_standard(cls) or is_user_code(cls))
+    return _looks_like_proxy(cls) and not (is_stdlib_class(cls) or is_user_code(cls))
 
 
 @lru_cache(MAX_CLASSES)
@@ -236,7 +236,7 @@ def is_wrapt_wrapper(cls: type) -> bool:
 
 
 @lru_cache(MAX_CLASSES)
-def is_standard(cls: type) -> bool:
+def is_stdlib_class(cls: type) -> bool:
     """Return whether a class is from the standard library."""
     return package_of(cls) in sys.stdlib_module_names
 

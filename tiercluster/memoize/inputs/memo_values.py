@@ -21,7 +21,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from tiercluster.memoize.code.origins import globals_in, is_user_code
-from tiercluster.memoize.hashing.fingerprints import Description, HashBy
+from tiercluster.memoize.hashing.fingerprints import HashBy, Hasher
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.values.classes import derives_from, module_of
 
@@ -123,7 +123,7 @@ class MemoValues:
 
     def _hash(self, value: Any) -> bytes:
         try:
-            return Description(Labels(), self._hash_by).digest(value)
+            return Hasher(Labels(), self._hash_by).digest(value)
         except TypeError:
             return UNHASHABLE
 

@@ -20,7 +20,7 @@ from tiercluster.memoize.hashing.changes import (
     remember_fills,
 )
 from tiercluster.memoize.hashing.columns import PRIMITIVES
-from tiercluster.memoize.hashing.fingerprints import Description
+from tiercluster.memoize.hashing.fingerprints import Hasher
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.reach.findings import LibraryUse
 from tiercluster.memoize.reach.reach import Reach
@@ -114,15 +114,15 @@ class ArgumentHasher:
         """Return the function's name and a hash of ``parts``, as in "shop.price:{3f...}"."""
         return f"{self._settings.prefix}{{{digest_of(parts).hex()}}}"
 
-    def new_description(self) -> Description:
+    def new_description(self) -> Hasher:
         """Return a new object that hashes values by this function's options."""
         settings = self._settings
-        description = Description(Labels(), settings.tracking.hash_by, settings.checkout)
+        description = Hasher(Labels(), settings.tracking.hash_by, settings.checkout)
         description.scope = settings.scope
         return description
 
     def fingerprint(
-        self, argument: Argument, description: Description, function_code: Reach | None = None
+        self, argument: Argument, description: Hasher, function_code: Reach | None = None
     ) -> Fingerprint:
         """Hash one argument.
 

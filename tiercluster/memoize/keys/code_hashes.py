@@ -20,7 +20,6 @@ from tiercluster.memoize.hashing.constants import release_unused
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import files
-from tiercluster.memoize.reach.descriptions import VariableDescription
 from tiercluster.memoize.reach.imports import import_ahead, is_loaded, split_at_loaded_module
 from tiercluster.memoize.reach.indexed_variables import IndexedVariables, SelectedInputs
 from tiercluster.memoize.reach.own_changes import Changes
@@ -28,6 +27,7 @@ from tiercluster.memoize.reach.packages import MAX_TOTAL_WORK
 from tiercluster.memoize.reach.reach import Reach, reach_of
 from tiercluster.memoize.reach.tracking import INTROSPECTED, UnhashableVariable
 from tiercluster.memoize.reach.uses import static_attribute
+from tiercluster.memoize.reach.variable_hasher import VariableHasher
 from tiercluster.memoize.reach.variables import MISSING, closure_of
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 
@@ -253,7 +253,7 @@ class CodeHasher:
             # The source file covers a function's code, but not the values that the function holds.
             value = (value, value.__defaults__, value.__kwdefaults__, closure_of(value))
 
-        hasher = VariableDescription(
+        hasher = VariableHasher(
             Labels(), self._settings.tracking.hash_by, self._settings.checkout, is_strict=False
         )
         return hasher.fingerprint(value).digest

@@ -30,7 +30,7 @@ from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import globals_in
 from tiercluster.memoize.code.pythons import NEWEST_TESTED, RUNNING
 from tiercluster.memoize.hashing.columns import PRIMITIVES
-from tiercluster.memoize.hashing.fingerprints import Description
+from tiercluster.memoize.hashing.fingerprints import Hasher
 from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.memoize.inputs import environment, files
 from tiercluster.memoize.inputs.traces import InputChecker
@@ -421,7 +421,7 @@ class DefaultKeys:
         return PRIMITIVES.difference(self.settings.tracking.hash_by)
 
     def _add_item_contents(
-        self, call: Call, contents: Description, code_cache: dict[int, Reach], torch_state: object
+        self, call: Call, contents: Hasher, code_cache: dict[int, Reach], torch_state: object
     ) -> None:
         """Extend the cache key of one item of a batch to the code, files and tensors in the item.
 

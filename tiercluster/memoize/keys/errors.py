@@ -9,7 +9,7 @@ from typing import Final
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.code.pythons import NEWEST_TESTED, RUNNING
-from tiercluster.memoize.hashing.states import is_proxy, is_standard
+from tiercluster.memoize.hashing.states import is_proxy, is_stdlib_class
 from tiercluster.memoize.hidden_inputs import HiddenInput, describe_reasons, describe_remedies
 from tiercluster.memoize.reach.findings import HashedVariable
 from tiercluster.memoize.symbols import Symbol
@@ -121,7 +121,7 @@ def _has_own_repr(kind: type) -> bool:
     if is_proxy(kind):
         return False
 
-    return any("__repr__" in vars(base) for base in kind.__mro__ if not is_standard(base))
+    return any("__repr__" in vars(base) for base in kind.__mro__ if not is_stdlib_class(base))
 
 
 def _name_in_code(kind: type) -> str | None:

@@ -9,7 +9,7 @@ from typing import Any
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import portable_path
-from tiercluster.memoize.hashing.fingerprints import Description
+from tiercluster.memoize.hashing.fingerprints import Hasher
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.references import DataPath
 from tiercluster.memoize.hidden_inputs import HiddenInput
@@ -50,7 +50,7 @@ class ExternalInputs:
         for depends_on in _depends_on_options(call):
             arguments = self._arguments_for(depends_on, call)
             for symbol, value in depends_on.values(arguments):
-                hasher = Description(labels, settings.tracking.hash_by, settings.checkout)
+                hasher = Hasher(labels, settings.tracking.hash_by, settings.checkout)
                 try:
                     digest = hasher.digest(value)
                 except TypeError as error:

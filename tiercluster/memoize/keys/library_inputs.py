@@ -18,10 +18,14 @@ from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import is_library
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.reach import global_settings
-from tiercluster.memoize.reach.attachments import Attachment, attachments_to, watch_likely_places
 from tiercluster.memoize.reach.docstrings import docstring_of, may_read_docstrings
 from tiercluster.memoize.reach.findings import LibraryUse
 from tiercluster.memoize.reach.guards import Guards
+from tiercluster.memoize.reach.monkey_patches import (
+    MonkeyPatch,
+    guard_against_new_patches,
+    monkey_patches_in,
+)
 from tiercluster.memoize.reach.reach import Reach, fingerprint
 from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.memoize.symbols import Symbol, SymbolKind
@@ -43,7 +47,7 @@ class _Plan:
     """What has to be hashed for the calls that use certain libraries.
 
     Attributes:
-        attached_code: The name and content of each attachment.
+        patch_code: The name and content of each attachment.
         guards: Quick checks that notice most new attachments, and any change of the known ones.
     """
 
@@ -65,20 +69,20 @@ class _Plan:
         for package in {*libraries, *self._other_packages}:
             self.guards.expect(partial(sys.modules.get, package), sys.modules.get(package))
         classes = [kind for use in uses for kind in use.classes]
-        watch_likely_places(modules | self._packages, classes, self._names, self.guards)
+        guard_against_new_patches(modules | self._packages, classes, self._names, self.guards)
 
-        self.attachments = self.find_attachments()
-        for owner, name, _, _ in self.attachments:
+        self.patches = self.find_patches()
+        for owner, name, _, _ in self.patches:
             self.guards.expect(partial(vars(owner).get, name), vars(owner).get(name))
-        self.attached_code = [(each.label, each.content) for each in self.attachments]
+        self.patch_code = [(each.label, each.content) for each in self.patches]
         self.has_guards = not self.guards.is_empty
 
-    def find_attachments(self) -> list[Attachment]:
+    def find_patches(self) -> list[MonkeyPatch]:
         """Search all classes of the libraries, which is too slow for each hit."""
-        found = [each for package in self._packages for each in attachments_to(package)]
+        found = [each for package in self._packages for each in monkey_patches_in(package)]
         for package in self._other_packages:
             if package not in self._packages and package in sys.modules:
-                found += [each for each in attachments_to(package) if each.name in self._names]
+                found += [each for each in monkey_patches_in(package) if each.name in self._names]
 
         distinct = {(id(each.owner), each.name): each for each in found}
         is_untracked = self._tracking.is_variable_untracked
@@ -107,9 +111,9 @@ class LibraryInputs:
 
         # Attached code may use further libraries, which may have attachments too.
         hashed_count = 0
-        while len(plan.attached_code) > hashed_count:
-            hashed_count = len(plan.attached_code)
-            attached = {_ATTACHED_CODE: plan.attached_code}
+        while len(plan.patch_code) > hashed_count:
+            hashed_count = len(plan.patch_code)
+            attached = {_ATTACHED_CODE: plan.patch_code}
             call.reaches, digests = self._code.hash_definitions(attached, call.reaches, {})
             call.libraries += (call.reaches[-1].library_use,)
             plan = self._plan_for(call)
@@ -162,7 +166,7 @@ class LibraryInputs:
             )
 
         # The checks at each call overlook some attachments. Search thoroughly before storing.
-        overlooked = [each.label for each in plan.find_attachments() if not _is_in(each, call)]
+        overlooked = [each.label for each in plan.find_patches() if not _is_in(each, call)]
         if overlooked:
             self._plans = Recent(MAX_PLANS)
             raise SerializationError(
@@ -171,16 +175,16 @@ class LibraryInputs:
             )
 
 
-def _is_in(attachment: Attachment, call: Call) -> bool:
+def _is_in(patch: MonkeyPatch, call: Call) -> bool:
     """Return whether a call's key covers an attachment, which its own code may have made."""
     for code in call.reaches:
         root = code.origin.root
-        if type(root) is list and any(label == attachment.label for label, _ in root):
+        if type(root) is list and any(label == patch.label for label, _ in root):
             return True
 
     definitions = [code.definitions for code in call.reaches]
     covered = [each for found in definitions for each in (*found.functions, *found.classes)]
-    return all(_is_within(definition, covered) for definition in attachment.definitions)
+    return all(_is_within(definition, covered) for definition in patch.definitions)
 
 
 def _is_within(definition: Any, covered: Collection[Any]) -> bool:

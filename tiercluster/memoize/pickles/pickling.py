@@ -37,8 +37,8 @@ from typing import Any, Final, NamedTuple
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.hashing.labels import Labels
-from tiercluster.memoize.hashing.states import is_standard, reducer_of
-from tiercluster.memoize.reach.descriptions import UnguardedDescription
+from tiercluster.memoize.hashing.states import is_stdlib_class, reducer_of
+from tiercluster.memoize.reach.variable_hasher import UnguardedHasher
 from tiercluster.values import library_shapes, shape_registry
 from tiercluster.values.allowed import code_objects_of
 from tiercluster.values.classes import (
@@ -175,7 +175,7 @@ def _hash_attribute(item: Any, name: str) -> bytes | None:
     attrs = attributes(item)
     if name not in attrs:
         return None
-    hasher = UnguardedDescription(Labels(), hash_by={}, checkout="", is_strict=False)
+    hasher = UnguardedHasher(Labels(), hash_by={}, checkout="", is_strict=False)
     return hasher.digest(attrs[name])
 
 
@@ -496,14 +496,14 @@ def _standard_base_that_pickles(cls: type) -> Any | None:
         return None
 
     defining_class = overrides.get("__reduce_ex__") or overrides.get("__reduce__")
-    if defining_class is None or not is_standard(defining_class):
+    if defining_class is None or not is_stdlib_class(defining_class):
         return None
 
     # Use the class that defines ``__reduce__`` or the nearest built-in base, whichever is more
     # specific. For example, ValueError inherits that method from BaseException.
     built_in = native_base(cls)
     base = defining_class if issubclass(defining_class, built_in) else built_in
-    return base if is_standard(base) else None
+    return base if is_stdlib_class(base) else None
 
 
 @lru_cache(MAX_CLASSES)

@@ -22,7 +22,7 @@ messages           the hidden inputs: what the code reads, but a reach cannot in
 Values:
 
 variables          access to globals and closure variables
-descriptions       the hash of one variable's value
+variable_hasher    the hash of one variable's value
 guards             quick checks that a value has not changed since it was hashed
 declarations       `constant`, which exempts a value from those checks
 selections         the part of a variable that ``settings.model`` or ``rates[0]`` reads
@@ -39,7 +39,7 @@ trackers           methods that only do bookkeeping, such as those of a rate lim
 lazy_loads         variables that are loaded on first use
 random_draws       draws from the global random generators
 string_references  the globals that SQL queries and formulas refer to
-attachments        the user's monkey patches in the classes of libraries
+monkey_patches     the user's monkey patches in the classes of libraries
 class_versions     notices quickly that such a class has changed
 docstrings         the definitions whose docstrings a library may read
 imports            imports inside functions

@@ -15,7 +15,7 @@ from tiercluster.memoize.hashing.constants import Constant, declare, forget, rel
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.references import variables_in
 
-from .descriptions import UnguardedDescription
+from .variable_hasher import UnguardedHasher
 
 T = TypeVar("T")
 
@@ -64,7 +64,7 @@ def constant(value: T) -> T:
     return value
 
 
-class _Declaration(UnguardedDescription):
+class _Declaration(UnguardedHasher):
     """Hashes all of a value as it is now, including the parts that were declared before."""
 
     trusts_constants = False

@@ -23,14 +23,13 @@ from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.instructions import parameters_of
 from tiercluster.memoize.code.origins import checkout_of, module_name, portable_path
-from tiercluster.memoize.hashing.fingerprints import Description
+from tiercluster.memoize.hashing.fingerprints import Hasher
 from tiercluster.memoize.hashing.labels import Labels, MergingLabels
 from tiercluster.memoize.inputs.value_strings import HeldString, strings_in
 from tiercluster.memoize.reach.findings import HashedVariable
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.values.classes import named_classes
 
-from .descriptions import VariableDescription
 from .docstrings import find_exposed_definitions
 from .findings import (
     ArgumentLookup,
@@ -50,6 +49,7 @@ from .packages import PackageTooLarge
 from .random_draws import RandomUse, generators_seeded_first, random_use_in
 from .string_references import globals_named_in
 from .tracking import Tracking, UnhashableVariable
+from .variable_hasher import VariableHasher
 from .walk.walk import Walk
 
 MAX_MERGING_WALKS: Final = 8  # after these, copies are hashed separately, which may cause a miss
@@ -116,7 +116,7 @@ def fingerprint(value: Any) -> str:
     Raises:
         TypeError: A part of the value cannot be hashed. The message says which.
     """
-    hasher = Description(Labels(), hash_by={})
+    hasher = Hasher(Labels(), hash_by={})
     hasher.includes_class_code = False  # a class's name is enough
     hasher.trusts_constants = False  # read even the values that were declared with `constant`
     data_digest = hasher.digest(value)
@@ -231,7 +231,7 @@ class Reach(Findings):
 
     def _hash_leniently(self, value: Any) -> bytes:
         """Hash a value with the function's options, leaving out parts that cannot be hashed."""
-        hasher = VariableDescription(
+        hasher = VariableHasher(
             labels=Labels(),
             hash_by=self.origin.tracking.hash_by,
             checkout=self.origin.checkout,

@@ -41,10 +41,10 @@ from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_pa
 from tiercluster.memoize.code.pythons import resolve_lazy_imports
 from tiercluster.memoize.hashing.callables import is_library_closure
 from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS
-from tiercluster.memoize.hashing.fingerprints import is_inert
+from tiercluster.memoize.hashing.fingerprints import only_logs_or_schedules
 from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.hashing.stand_ins import StandsFor
-from tiercluster.memoize.hashing.states import is_connection_class, is_standard, peek_attribute
+from tiercluster.memoize.hashing.states import is_connection_class, is_stdlib_class, peek_attribute
 from tiercluster.memoize.inputs.environment import ENVIRONMENT_ACCESSORS
 from tiercluster.memoize.inputs.seeds import has_seed
 from tiercluster.memoize.inputs.value_strings import strings_in
@@ -853,8 +853,8 @@ def _is_library_connection(cls: type) -> bool:
 def _has_no_state(cls: type) -> bool:
     """Return whether a library's objects are only markers, locks, sort keys or parts of classes."""
     is_internal_helper = cls.__name__ in ("_abc_data", "KeyWrapper") or hasattr(cls, "__get__")
-    is_from_python = is_standard(cls) and cls is not FunctionType
-    return cls is object or is_inert(cls) or (is_internal_helper and is_from_python)
+    is_from_python = is_stdlib_class(cls) and cls is not FunctionType
+    return cls is object or only_logs_or_schedules(cls) or (is_internal_helper and is_from_python)
 
 
 def _is_immutable(cls: type) -> bool:

@@ -23,7 +23,7 @@ from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.code.writes import WRITE_ONLY_METHODS
 from tiercluster.memoize.hashing.columns import PRIMITIVES
-from tiercluster.memoize.hashing.fingerprints import is_inert
+from tiercluster.memoize.hashing.fingerprints import only_logs_or_schedules
 from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.values.classes import MAX_CLASSES, attributes, native_base
 
@@ -101,7 +101,7 @@ def _is_ordinary_user_class(cls: type) -> bool:
 
 def _is_plain_data(value: Any) -> bool:
     cls: type = type(value)
-    return cls in PRIMITIVES or cls in CONTAINERS or is_inert(cls)
+    return cls in PRIMITIVES or cls in CONTAINERS or only_logs_or_schedules(cls)
 
 
 def _uses_of_self(method: Any) -> list[Use] | None:
@@ -145,7 +145,7 @@ def _is_harmless_global(value: Any, use: Use) -> bool:
         return use.name in _HARMLESS_BUILTINS
     cls: type = type(value)
     if _is_plain_data(value):
-        return is_inert(cls) or not may_change(value, use)
+        return only_logs_or_schedules(cls) or not may_change(value, use)
     module = value.__name__ if cls is ModuleType else peek_attribute(value, "__module__")
     return module in _HARMLESS_MODULES
 

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS
 from tiercluster.memoize.hashing.fingerprints import HashBy, Scope
 from tiercluster.memoize.hashing.labels import Labels
-from tiercluster.memoize.reach.descriptions import UnguardedDescription, VariableDescription
 from tiercluster.memoize.reach.guards import Guards, WeakGuards
 from tiercluster.memoize.reach.selections import Selection
+from tiercluster.memoize.reach.variable_hasher import UnguardedHasher, VariableHasher
 
 
 class HashOptions(NamedTuple):
-    """The arguments of a `VariableDescription`, kept so that a variable can be hashed again."""
+    """The arguments of a `VariableHasher`, kept so that a variable can be hashed again."""
 
     labels: Labels
     hash_by: HashBy
@@ -24,7 +24,7 @@ class HashOptions(NamedTuple):
     large_packages: Collection[str]
     scope: Scope
 
-    def factory_for(self, cls: type[VariableDescription]) -> Callable[[], VariableDescription]:
+    def factory_for(self, cls: type[VariableHasher]) -> Callable[[], VariableHasher]:
         return partial(cls, **self._asdict())
 
 
@@ -41,7 +41,7 @@ class HashedValue(NamedTuple):
     digest: bytes
     getter: Callable[[], Any]
     selection: Selection | None
-    hasher: VariableDescription
+    hasher: VariableHasher
 
 
 def add_guards(guards: Guards, hashed: HashedValue, options: HashOptions) -> None:
@@ -56,7 +56,7 @@ def add_guards(guards: Guards, hashed: HashedValue, options: HashOptions) -> Non
         guards.expect(lambda: DECLARED_CONSTANTS.get(id(getter())), constant)
     elif hasher.needs_rehashing:
         # Some values, such as arrays, change in place. Only hashing them again detects that.
-        new_hasher = options.factory_for(UnguardedDescription)
+        new_hasher = options.factory_for(UnguardedHasher)
         is_unchanged = partial(_has_digest, new_hasher, getter, hashed.digest)
         guards.expect(is_unchanged, value=True)
     elif hasher.has_constant:
@@ -92,7 +92,7 @@ def _add_identity_guards(guards: Guards, hashed: HashedValue) -> None:
 
 
 def _has_digest(
-    new_hasher: Callable[[], VariableDescription], getter: Callable[[], Any], digest: bytes
+    new_hasher: Callable[[], VariableHasher], getter: Callable[[], Any], digest: bytes
 ) -> bool:
     try:
         return new_hasher().digest(getter()) == digest
@@ -117,7 +117,7 @@ def _renew_guards(
     Returns:
         The checks. None if the variable has changed, or if only hashing can now detect changes.
     """
-    hasher = VariableDescription(**options._asdict())
+    hasher = VariableHasher(**options._asdict())
     selection = reselect() if reselect else None
     value = selection.value_to_hash() if selection else getter()
     try:

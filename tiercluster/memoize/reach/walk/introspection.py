@@ -8,7 +8,7 @@ from types import FunctionType
 from typing import Any, get_args
 
 from tiercluster.memoize.code.origins import module_name
-from tiercluster.memoize.hashing.fingerprints import Description
+from tiercluster.memoize.hashing.fingerprints import Hasher
 from tiercluster.memoize.reach.findings import VariableRef
 from tiercluster.memoize.reach.members import annotations_of
 from tiercluster.memoize.reach.string_references import globals_in_quoted_hints
@@ -87,7 +87,7 @@ class Introspection:
 
     def _queue_class(self, cls: type, context: Context) -> None:
         """Have a class analyzed later, unless it belongs to a library."""
-        hasher = Description(self._state.labels, hash_by={})
+        hasher = Hasher(self._state.labels, hash_by={})
         hasher.describe_any_class(cls)
         for symbol, definition in hasher.definitions.items():
             self._state.queue.append(QueuedDefinition(symbol, definition, context))

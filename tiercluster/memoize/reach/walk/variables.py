@@ -11,7 +11,6 @@ from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import Scope
 from tiercluster.memoize.inputs.value_strings import held_strings
-from tiercluster.memoize.reach.descriptions import VariableDescription
 from tiercluster.memoize.reach.findings import HashedVariable, VariableId, VariableRef
 from tiercluster.memoize.reach.guards import GuardRange
 from tiercluster.memoize.reach.lazy_loads import take_snapshots
@@ -19,6 +18,7 @@ from tiercluster.memoize.reach.own_changes import latest_harmless_change
 from tiercluster.memoize.reach.packages import WORK_OF_VARIABLE
 from tiercluster.memoize.reach.selections import WHOLE, Selection
 from tiercluster.memoize.reach.tracking import Context, IfUnhashable, UnhashableVariable
+from tiercluster.memoize.reach.variable_hasher import VariableHasher
 from tiercluster.memoize.reach.variables import MISSING
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 
@@ -30,7 +30,7 @@ ROOT_LABEL: Final = "the callable"
 _UNASSIGNED: Final = Fingerprint(b"", b"")  # the hash of a variable that has no value
 
 
-class _ObjectCollectingHasher(VariableDescription):
+class _ObjectCollectingHasher(VariableHasher):
     """A description that also collects the objects that it visits, by their ids."""
 
     def __init__(self, options: HashOptions) -> None:
@@ -255,7 +255,7 @@ class VariableCollector:
             hints.getters.append(selection.values.copy)  # small values can simply be kept
 
     def _omissions_that_matter(
-        self, variable_id: VariableId, hasher: VariableDescription, context: Context
+        self, variable_id: VariableId, hasher: VariableHasher, context: Context
     ) -> dict[type, str]:
         """Return the unhashable parts of a variable, if they keep all calls from being cached."""
         if not hasher.omissions or context.if_unhashable is IfUnhashable.IGNORE:

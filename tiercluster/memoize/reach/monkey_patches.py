@@ -31,7 +31,7 @@ MAX_DEPTH: Final = 4  # of descriptors and wrappers around the user's function
 _IMMUTABLE_TYPE = 1 << 8  # a bit of ``type.__flags__``; most classes that are written in C have it
 
 
-class Attachment(NamedTuple):
+class MonkeyPatch(NamedTuple):
     """A member of a library's class that holds the user's code.
 
     Attributes:
@@ -63,7 +63,7 @@ class _Search(NamedTuple):
         modules: The package's modules that were loaded.
     """
 
-    attachments: list[Attachment]
+    patches: list[MonkeyPatch]
     versions: ClassVersions
     modules: Sequence[str]
 
@@ -71,7 +71,7 @@ class _Search(NamedTuple):
 _searches: Recent[str, _Search] = Recent(MAX_MODULES)
 
 
-def attachments_to(package: str) -> list[Attachment]:
+def monkey_patches_in(package: str) -> list[MonkeyPatch]:
     """Return the user's patches in the classes of a library's loaded modules.
 
     The answer is reused until one of these classes changes, or the library loads another module.
@@ -81,10 +81,10 @@ def attachments_to(package: str) -> list[Attachment]:
     if search is None or search.modules != modules or not search.versions.are_current():
         classes = _with_bases(_classes_in(modules))
         versions = ClassVersions(classes)
-        attachments = [attachment for cls in classes for attachment in _attachments_in(cls)]
-        search = _Search(attachments, versions, modules)
+        patches = [patch for cls in classes for patch in _patches_in(cls)]
+        search = _Search(patches, versions, modules)
         _searches.put(package, search)
-    return search.attachments
+    return search.patches
 
 
 @lru_cache(1)
@@ -96,7 +96,7 @@ def _group_modules(module_count: int) -> dict[str, list[str]]:
     return modules
 
 
-def watch_likely_places(
+def guard_against_new_patches(
     modules: Iterable[str], classes: Iterable[type], names: AbstractSet[str], guards: Guards
 ) -> None:
     """Add guards that notice a new patch in the classes where one is most likely.
@@ -134,7 +134,7 @@ def _with_bases(classes: Iterable[type]) -> Collection[type]:
     ]
 
 
-def _attachments_in(owner: type) -> Iterator[Attachment]:
+def _patches_in(owner: type) -> Iterator[MonkeyPatch]:
     """Yield each member of a library's class that contains a function or class of the user's."""
     library_globals = globals_in(module_defining(owner))
     for name, value in list(vars(owner).items()):
@@ -149,7 +149,7 @@ def _attachments_in(owner: type) -> Iterator[Attachment]:
         member = unpatched(value)  # tiercluster's own patches do not count
         definitions = tuple(_user_definitions_in(member, MAX_DEPTH))
         if definitions:
-            yield Attachment(owner, name, member, definitions)
+            yield MonkeyPatch(owner, name, member, definitions)
 
 
 def _user_definitions_in(value: Any, max_depth: int) -> Iterator[Any]:

@@ -1,6 +1,6 @@
 """Hashes the value of a variable that a cached function reads, and watches it for later changes.
 
-A `VariableDescription` hashes as much as it can, and lists the parts that it has to leave out. The
+A `VariableHasher` hashes as much as it can, and lists the parts that it has to leave out. The
 caller then decides whether the function can still be cached.
 """
 
@@ -28,16 +28,16 @@ from tiercluster.memoize.hashing.clients import Settings
 from tiercluster.memoize.hashing.columns import MIN_ROWS, PRIMITIVES, serialize_quickly
 from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS, Constant
 from tiercluster.memoize.hashing.fingerprints import (
-    Description,
     HashBy,
+    Hasher,
     OwnedBy,
     Scope,
     TooLarge,
-    is_inert,
+    only_logs_or_schedules,
 )
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.stand_ins import StandsFor
-from tiercluster.memoize.hashing.states import State, has_base, is_proxy, is_record, is_standard
+from tiercluster.memoize.hashing.states import State, has_base, is_proxy, is_record, is_stdlib_class
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import slashed, spellings_of
 from tiercluster.values.classes import native_base
@@ -71,7 +71,7 @@ _IMMUTABLE_BASES = PRIMITIVES | {
 }
 
 
-class VariableDescription(Description):
+class VariableHasher(Hasher):
     """Hashes the value of one variable, and collects guards that detect later changes.
 
     Args:
@@ -95,7 +95,7 @@ class VariableDescription(Description):
         checkout: str,
         is_strict: bool,
         large_packages: Collection[str] = (),
-        scope: Scope = Description.scope,
+        scope: Scope = Hasher.scope,
     ) -> None:
         super().__init__(labels, hash_by, checkout)
         self.scope = scope
@@ -432,8 +432,8 @@ class VariableDescription(Description):
             self.needs_rehashing = True
 
 
-class UnguardedDescription(VariableDescription):
-    """Hashes a value like `VariableDescription`, but saves the time of collecting guards."""
+class UnguardedHasher(VariableHasher):
+    """Hashes a value like `VariableHasher`, but saves the time of collecting guards."""
 
     def _reset(self) -> None:
         super()._reset()
@@ -441,7 +441,7 @@ class UnguardedDescription(VariableDescription):
 
 
 def _is_third_party_class(cls: type) -> bool:
-    return not is_user_code(cls) and not is_standard(cls)
+    return not is_user_code(cls) and not is_stdlib_class(cls)
 
 
 def _is_read_only(array: Any) -> bool:
@@ -458,4 +458,4 @@ def _cannot_affect_result(value: Any) -> bool:
     cls: type = type(value)
     if cls in (io.TextIOWrapper, io.BufferedWriter):
         return not value.closed and not value.readable()
-    return is_inert(cls) or has_base(cls, _REPORTING_CLASSES)
+    return only_logs_or_schedules(cls) or has_base(cls, _REPORTING_CLASSES)
