@@ -140,7 +140,7 @@ def far_node(directory: Path, round_trip_ms: float) -> Figures:
 
         def warnings() -> list[str]:
             found = cluster.cli("doctor", "--json", at="n1").json
-            return [one["text"] for one in found if one["check"].startswith("distance")]
+            return [finding["text"] for finding in found if finding["check"].startswith("distance")]
 
         before = warnings()
         network.link(Link(delay_s=round_trip_ms / 2000), between({"n3"}, {"n1", "n2"}))

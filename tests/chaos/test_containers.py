@@ -61,7 +61,7 @@ def test_a_cluster_in_containers_survives_the_steps_of_its_guide(tmp_path: Path)
     if reason := missing():
         pytest.skip(reason)
     blocks = told_by("docs/operate/deployment.md")
-    begin, restart_in_turn, replace_n3 = (one for one in blocks if "docker compose" in one)
+    begin, restart_in_turn, replace_n3 = (block for block in blocks if "docker compose" in block)
     with ComposeProject(tmp_path) as project:
         project.sh("docker compose build")
         project.sh(begin)

@@ -218,7 +218,9 @@ def test_a_stranger_is_critical_for_the_cluster_and_refused_by_new_clients(grown
 
 def doctor(cluster: Growing) -> str:
     return " ".join(
-        one["text"] for one in cluster.cli("doctor", "--json").json if one["level"] == "fail"
+        finding["text"]
+        for finding in cluster.cli("doctor", "--json").json
+        if finding["level"] == "fail"
     )
 
 

@@ -48,9 +48,9 @@ def reader(
 
 
 def release(*readers: subprocess.Popen[str]) -> None:
-    assert {said(one) for one in readers} == {"ready"}
-    for one in readers:
-        print(file=one.stdin, flush=True)
+    assert {said(reader) for reader in readers} == {"ready"}
+    for reader in readers:
+        print(file=reader.stdin, flush=True)
 
 
 def moved_bytes(cluster: ClusterUnderTest) -> int:
@@ -68,7 +68,7 @@ def test_eight_processes_fetch_a_value_once(cluster: ClusterUnderTest, tmp_path:
     before = moved_bytes(cluster)
     with ExitStack() as stack:
         release(*(readers := [stack.enter_context(reader(cluster, tmp_path)) for _ in range(8)]))
-        assert {said(one) for one in readers} == {"True 0"}
+        assert {said(reader) for reader in readers} == {"True 0"}
     wait_until(lambda: moved_bytes(cluster) >= before + SIZE_BYTES, "the bytes are counted")
     assert (moved_bytes(cluster) - before, suffixes(tmp_path)) == (SIZE_BYTES, [""])
 

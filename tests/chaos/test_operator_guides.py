@@ -204,7 +204,8 @@ def values_kept(operator: Host) -> float:
 
 def members(operator: Host, field: str = "state") -> dict[str, Any]:
     return {
-        one["id"]: one[field] for one in json.loads(operator.sh("tiercluster node list --json"))
+        member["id"]: member[field]
+        for member in json.loads(operator.sh("tiercluster node list --json"))
     }
 
 
@@ -307,7 +308,7 @@ def test_a_cluster_keeps_its_map_in_etcd(
     hosts: Hosts, operator: Host, blocks: list[str], tmp_path: Path
 ) -> None:
     (start,) = blocks
-    certify(tmp_path, "etcd", names=",".join(f"IP:{one}" for one in ETCD))
+    certify(tmp_path, "etcd", names=",".join(f"IP:{member}" for member in ETCD))
     etcd = hosts.boot("etcd", *ETCD)
     for file in ("tls.crt", "tls.key"):
         shutil.copy(tmp_path / file, etcd.path(file))
@@ -328,12 +329,12 @@ def test_a_cluster_keeps_its_map_in_etcd(
 
 
 def start_etcd(host: Host) -> None:
-    peers = ",".join(f"{one}=http://{one}:2380" for one in ETCD)
-    for one in ETCD:
+    peers = ",".join(f"{member}=http://{member}:2380" for member in ETCD)
+    for member in ETCD:
         host.start(
-            f"etcd --name {one} --initial-cluster {peers} --auto-compaction-retention=1h"
-            f" --{{listen,advertise}}-client-urls=https://{one}:2379"
-            f" --{{listen,initial-advertise}}-peer-urls=http://{one}:2380"
+            f"etcd --name {member} --initial-cluster {peers} --auto-compaction-retention=1h"
+            f" --{{listen,advertise}}-client-urls=https://{member}:2379"
+            f" --{{listen,initial-advertise}}-peer-urls=http://{member}:2380"
             " --cert-file tls.crt --key-file tls.key"
         )
     host.sh(f"{ASK_ETCD}/health --retry 60 --retry-delay 1 --retry-all-errors")

@@ -134,7 +134,7 @@ def run_job(name: str, address: str, fault: Callable[[], object], serves_again: 
     outside_s.append(time.monotonic() - closed_at)
     healthy_s = sum(outside_s[:HEALTHY_CALLS]) * CALLS / HEALTHY_CALLS
     lost_s = sum(outside_s) - healthy_s
-    stalls_s = [one for one in outside_s[HEALTHY_CALLS:] if one > STALL_S]
+    stalls_s = [seconds for seconds in outside_s[HEALTHY_CALLS:] if seconds > STALL_S]
     report("outage", fault=name, healthy_outside_s=healthy_s, lost_s=lost_s, stalls_s=stalls_s)
     assert results == [n * n for n in range(CALLS)]
     assert max(lost_s, sum(stalls_s)) <= TIMEOUT_S + CALLS * WORK_S / 10

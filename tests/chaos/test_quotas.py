@@ -51,7 +51,7 @@ def test_a_team_that_writes_three_times_the_disks_evicts_only_its_own_values() -
                 assert not client.set_many(written := values(number))
             assert len(client.get_many(written)) == len(written)
             listed = json.loads(cli(cluster, "namespaces", "--json"))["namespaces"]
-            (usage,) = (one for one in listed if one["label"] == "busy")
+            (usage,) = (namespace for namespace in listed if namespace["label"] == "busy")
             print(f"{usage['bytes'] / (ROOM // 4):.0%} of the limit: {usage['quota']}")
             assert 0.6 < usage["bytes"] / usage["quota"]["limit_bytes"] < 1.2
         lost = [n for n in half if quiet.get_many(its := values(n)) != its]

@@ -36,8 +36,8 @@ def missing(machines: Machines, values: Mapping[str, bytes]) -> int:
 def samples(machines: Machines, name: str) -> dict[str, float]:
     """A metric of n1, by shard."""
     families = text_string_to_metric_families(machines.get("n1", "/metrics")[1])
-    found = (one for family in families for one in family.samples if one.name == name)
-    return {one.labels["shard"]: one.value for one in found}
+    found = (sample for family in families for sample in family.samples if sample.name == name)
+    return {sample.labels["shard"]: sample.value for sample in found}
 
 
 def test_one_machine_has_one_door_of_each_kind_and_outlives_a_shard(tmp_path: Path) -> None:

@@ -37,9 +37,9 @@ def test_no_call_fails_and_a_read_moves_its_value_once(
 ) -> None:
     figures = play("everyday", tmp_path, round_trip_ms, loss)
     report("slow link", round_trip_ms=round_trip_ms, loss=loss, **figures)
-    reads = [one for name, one in figures.items() if name.startswith("read")]
+    reads = [figure for name, figure in figures.items() if name.startswith("read")]
     assert len(reads) == 5
-    assert [one for one in reads if one["bytes"] > MAX_COPIES * one["of"] + OTHER_BYTES] == []
+    assert [read for read in reads if read["bytes"] > MAX_COPIES * read["of"] + OTHER_BYTES] == []
 
 
 def test_a_copy_crosses_a_slow_link_between_nodes_once(tmp_path: Path) -> None:

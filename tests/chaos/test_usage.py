@@ -28,8 +28,8 @@ def fill(cluster: ClusterUnderTest) -> None:
 def assert_counted(cluster: ClusterUnderTest, entries: dict[str, int]) -> list[str]:
     """Returns what the figures lack."""
     document = cluster.cli("namespaces", "--json").json
-    found = {one["namespace"]: one for one in document["namespaces"]}
-    assert {name: one["entries"] for name, one in found.items()} == entries
+    found = {usage["namespace"]: usage for usage in document["namespaces"]}
+    assert {name: usage["entries"] for name, usage in found.items()} == entries
     sizes = [found[name]["bytes"] for name in ("models", "pages", "sessions")]
     assert sizes == pytest.approx([LARGE, 3000 * 3011, 1000 * 113], rel=0.04)
     first, second = cluster.cli("keys", "--big", "--limit", "2", "--json").json["keys"]
@@ -43,8 +43,10 @@ def scraped(cluster: ClusterUnderTest, metric: str) -> dict[str, float]:
     for ports in cluster.ports.values():
         with urllib.request.urlopen(f"http://127.0.0.1:{ports.http}/metrics") as answer:
             families = text_string_to_metric_families(answer.read().decode())
-        for one in (one for family in families for one in family.samples if one.name == metric):
-            sums[one.labels["name"]] = sums.get(one.labels["name"], 0) + one.value
+        for sample in (
+            sample for family in families for sample in family.samples if sample.name == metric
+        ):
+            sums[sample.labels["name"]] = sums.get(sample.labels["name"], 0) + sample.value
     return {name: value for name, value in sums.items() if value}
 
 

@@ -102,9 +102,13 @@ def source(name: str) -> str:
     return (ROOT / "tests" / name).read_text()
 
 
-@pytest.mark.parametrize("heading", [one for one in HEADINGS if one not in NOTHING_TO_DO])
+@pytest.mark.parametrize(
+    "heading", [heading for heading in HEADINGS if heading not in NOTHING_TO_DO]
+)
 def test_a_test_carries_out_the_runbook(heading: str) -> None:
-    sections = [one for name in (DISKS, NODES, VOTERS) for one in SECTION.findall(source(name))]
+    sections = [
+        heading for name in (DISKS, NODES, VOTERS) for heading in SECTION.findall(source(name))
+    ]
     assert heading in ELSEWHERE or any(section.startswith(heading) for section in sections)
     for test in ELSEWHERE.get(heading, ()):
         name, _, beginning = test.partition("::")

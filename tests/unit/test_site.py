@@ -140,12 +140,12 @@ def _public() -> dict[str, Any]:
 
 def _members(kind: Any) -> dict[str, Any]:
     """The public members that our own classes define."""
-    ours = [one for one in getattr(kind, "__mro__", ()) if one.__module__.startswith("tiercluster")]
+    ours = [cls for cls in getattr(kind, "__mro__", ()) if cls.__module__.startswith("tiercluster")]
     return {
         name: member
-        for one in reversed(ours)
-        if one is not Nodes  # the machinery of `Cluster`
-        for name, member in vars(one).items()
+        for cls in reversed(ours)
+        if cls is not Nodes  # the machinery of `Cluster`
+        for name, member in vars(cls).items()
         if not name.startswith("_") or name == "__call__"
     }
 
@@ -163,9 +163,9 @@ def _described(one: Any) -> set[str]:
 @pytest.mark.slow
 def test_the_reference_has_every_public_name_and_member(site: dict[str, str]) -> None:
     expected = set(_public()) - {"tiercluster.errors"}
-    for path, one in _public().items():
+    for path, public in _public().items():
         if not path.startswith("tiercluster.telemetry."):  # subclasses that add nothing
-            expected |= {f"{path}.{name}" for name in _members(one).keys() - _described(one)}
+            expected |= {f"{path}.{name}" for name in _members(public).keys() - _described(public)}
     assert sorted(expected - _anchored(site)) == []
 
 
@@ -195,7 +195,7 @@ def test_every_argument_is_described(one: Any) -> None:
 
 def _tree(error: type, start: str = "") -> Iterator[str]:
     """In any order: each error's line, without the drawing, after the names of its ancestors."""
-    standard = [one.__name__ for one in error.__bases__[1:]]
+    standard = [base.__name__ for base in error.__bases__[1:]]
     yield start + error.__name__ + "".join(f" ({name})" for name in standard)
     for child in error.__subclasses__():
         if child.__module__ == error.__module__:

@@ -100,8 +100,8 @@ class Run:
         if self._random.random() < WRITES_FIRST:  # while the nodes may still be reading their disks
             with self._writing() as writing:
                 time.sleep(0.3)
-            for one in writing:
-                one.result()
+            for future in writing:
+                future.result()
         for writer in self._random.sample(self._writers, len(self._writers)):
             writer.check(is_full=reads_all)
 
@@ -134,8 +134,8 @@ class Run:
         with ExitStack() as outage, self._writing() as writing:
             wait_until(lambda: self._calls() > enough or any(map(Future.done, writing)), "calls")
             time.sleep(self._random.uniform(0, 2 * DURABLE_S))
-            for one in filter(Future.done, writing):
-                one.result()  # no call may fail while the nodes run
+            for future in filter(Future.done, writing):
+                future.result()  # no call may fail while the nodes run
             if how == "stop":
                 send(pids := self._site.pids(), signal.SIGTERM)
                 _wait_for_end(pids)
@@ -147,9 +147,9 @@ class Run:
             # No further answer can come, so the calls under way need not wait for their timeout.
             outage.enter_context(patch.object(Session, "wait", _give_up))
             outage.callback(self._close_clients)
-        for one in writing:
+        for future in writing:
             with suppress(Unacknowledged):
-                one.result()
+                future.result()
         self._note(at, how)
 
     def _crash(self) -> float:

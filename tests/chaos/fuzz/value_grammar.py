@@ -108,7 +108,7 @@ def stored(tree: Any) -> tuple[bytes, int]:
                 pieces.append(cbor2.dumps(one))
     if not files:
         return b"".join(pieces), Encoding.CBOR
-    return b"".join(sections.join([pieces, *([one] for one in files)])), Encoding.CBOR_SECTIONS
+    return b"".join(sections.join([pieces, *([file] for file in files)])), Encoding.CBOR_SECTIONS
 
 
 def _head(major: int, number: int) -> bytes:
@@ -135,7 +135,7 @@ def tree_of(value: Any) -> Any:
     return cbor2.loads(
         next(files),
         semantic_decoders={number: decoder(number) for number in TAGS if number not in (2, 3)},
-        object_hook=lambda found, _: Map([one for pair in found.items() for one in pair]),
+        object_hook=lambda found, _: Map([member for pair in found.items() for member in pair]),
     )[0]
 
 
@@ -145,9 +145,9 @@ def rewritten(tree: Any, change: Callable[[Any], Any]) -> Any:
         case Tag(number, item):
             tree = Tag(number, rewritten(item, change))
         case Map(items):
-            tree = Map([rewritten(one, change) for one in items])
+            tree = Map([rewritten(child, change) for child in items])
         case list():
-            tree = [rewritten(one, change) for one in tree]
+            tree = [rewritten(child, change) for child in tree]
     return change(tree)
 
 
@@ -189,7 +189,7 @@ def _scalars() -> Iterator[Any]:
 
 
 def _objects() -> Iterator[Any]:
-    yield from (one(HOLE) for one in (app.Frozen, app.ByIdentity, app.Vector, app.Guarded))
+    yield from (cls(HOLE) for cls in (app.Frozen, app.ByIdentity, app.Vector, app.Guarded))
     yield from (app.Slotted(HOLE, HOLE), app.Model(item=HOLE), app.Model(other=HOLE))
 
 
@@ -245,7 +245,9 @@ def _arrays() -> Iterator[Any]:
 
 
 def _of_pandas() -> Iterator[Any]:
-    yield from (one for one in pandas_values().values() if len(getattr(one, "index", ())) < 99)
+    yield from (
+        sample for sample in pandas_values().values() if len(getattr(sample, "index", ())) < 99
+    )
     yield pandas.MultiIndex.from_product([[0.5, 1.5], ["a", "b"]], sortorder=2)
     yield from (pandas.Period("2026-01-01", freq) for freq in ("Y", "M", "W", "D", "h", "ns"))
 
@@ -305,7 +307,7 @@ def _trees(samples: Callable[..., Iterator[Any]], *arguments: Any) -> list[Any]:
 @cache
 def _spare_items(library: str) -> dict[type, list[Any]]:
     """The distinct items of a library's samples, by type: its words, such as modes, among them."""
-    items = {repr(one): one for one in items_of(_trees(LIBRARY_SAMPLES[library]))}
+    items = {repr(node): node for node in items_of(_trees(LIBRARY_SAMPLES[library]))}
     by_type = defaultdict(list)
     for item in items.values():
         if item is not None and not _is_name(item):
@@ -461,10 +463,10 @@ class Grammar:
         """Other sizes in its shape and its dtype. Their sum or product may wrap around."""
         header, _, elements = npy[10:].partition(b"\n")
         numbers = [*re.finditer(rb"\d+", header)]
-        for one in reversed(numbers):
+        for digits in reversed(numbers):
             if self._chance(1 / len(numbers)):
                 size = self._pick((0, abs(self.number()) % 2**65, self._pick(EDGES) % 2**32 // 4))
-                header = b"%b%d%b" % (header[: one.start()], size, header[one.end() :])
+                header = b"%b%d%b" % (header[: digits.start()], size, header[digits.end() :])
         if self._chance(0.2):
             fields = b"".join(b"('p%d', '|V%d'), " % (at, 2**29) for at in range(8))
             header = header.replace(b"[(", b"[%b(" % fields, 1)
@@ -479,7 +481,7 @@ class Grammar:
         return self._filled(self._pick(_trees(_containers)), lambda: self.value(depth))
 
     def columns(self, depth: int) -> Any:
-        tree = self._pick([one for one in _trees(_long_lists) if type(one) is Tag])
+        tree = self._pick([subtree for subtree in _trees(_long_lists) if type(subtree) is Tag])
         parts = self._filled(tree.item, self.leaf)
         if self._chance(0.4):
             parts[self._random.randrange(1, len(parts))] = self.value(depth)
@@ -491,7 +493,7 @@ class Grammar:
         if self._chance(0.5):
             fields = parts.pop() if len(parts) % 2 else " ".join(parts[::2])
             extra = self._random.choices(self._pick(_attributes()), k=self._pick((1, 3, 10)))
-            added = [one for key, tree in extra for one in (key, self._varied(tree, 0.2))]
+            added = [member for key, tree in extra for member in (key, self._varied(tree, 0.2))]
             if "__pydantic_extra__" in parts and self._chance(0.5):
                 parts[parts.index("__pydantic_extra__") + 1], added = Map(added), []
             parts += [*self._filled(added, self.leaf), fields]
@@ -507,7 +509,7 @@ class Grammar:
         found = [first, *twins, *(self.value(0) for _ in range(self._pick((0, 0, 2))))]
         if self._chance(0.3):  # the same wrapping keeps equal hashes equal
             wrapping = self._wrapping()
-            found = [wrapping(one) for one in found]
+            found = [wrapping(leaf) for leaf in found]
         self._random.shuffle(found)
         return found
 
@@ -523,7 +525,7 @@ class Grammar:
         other = number + hash_info.modulus * (-1 if number < 0 else 1)
         twins = (numpy.int64(number), numpy.int64(other % 2**63), numpy.float64(number), other)
         twins += (Decimal(other), Fraction(other), numpy.timedelta64(number))
-        return [tree_of(one) for one in self._random.sample(twins, 2)]
+        return [tree_of(twin) for twin in self._random.sample(twins, 2)]
 
     def _wrapping(self) -> Callable[[Any], Any]:
         samples = (*_trees(_objects), named("tuple", HOLE), named("frozenset", HOLE), [HOLE])
@@ -534,7 +536,7 @@ class Grammar:
         return self._collection(self.keys(depth))
 
     def _collection(self, keys: list[Any]) -> Any:
-        items = [one for key in keys for one in (key, None)]
+        items = [member for key in keys for member in (key, None)]
         of_keys = (Tag(SET, keys), named("set", *keys), named("frozenset", *keys))
         of_items = (Map(items), named("dict", *items), named("defaultdict", "int", *items))
         return self._pick((*of_keys, *of_items, named("OrderedDict", *items)))

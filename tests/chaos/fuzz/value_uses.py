@@ -38,9 +38,9 @@ def use(value: Any) -> Iterator[str]:
     for check in CHECKS.get(library, ()):
         if _tried(check, value) is False:
             yield f"failed the check {check.__name__}"
-    for one in (value, *(_tried(_columns, value) or ())):
+    for target in (value, *(_tried(_columns, value) or ())):
         for action in (*_OF_ANY, *USES[library]):
-            _tried(action, one)
+            _tried(action, target)
 
 
 def _tried(action: Use, value: Any) -> Any:
@@ -98,7 +98,7 @@ def formats_agree(array: Any) -> bool:
     ones = copy.copy(array)  # not by its constructor, which may mend it
     ones.data = numpy.ones(array.data.shape)
     count = ones.copy().sum()
-    return all(ones.asformat(one).data.sum() == count for one in ("csr", "csc", "coo"))
+    return all(ones.asformat(form).data.sum() == count for form in ("csr", "csc", "coo"))
 
 
 def offsets_survive_a_copy(array: Any) -> bool:

@@ -117,5 +117,5 @@ def _read(directory: Path, case: str, cache: str) -> Observation:
 
 def row(title: str, scores: Sequence[Mapping[str, Score]], caches: Sequence[str]) -> str:
     """A line of the table: the number of cases, and of those that hit under each cache."""
-    hits = [sum(one[cache].verdict is Verdict.HITS for one in scores) for cache in caches]
+    hits = [sum(score[cache].verdict is Verdict.HITS for score in scores) for cache in caches]
     return f"| {title} | {' | '.join(map(str, (len(scores), *hits)))} |"

@@ -59,7 +59,7 @@ class Stamper:
         return await self.awaited(x), self.plain(x)
 
 actors = Stamper.remote(), Stamper.remote()
-first, second = (ray.get(one.both.remote(1)) for one in actors)
+first, second = (ray.get(actor.both.remote(1)) for actor in actors)
 assert first == second
 """
 SPARK = "check(lambda function, x: spark.sparkContext.parallelize([x]).map(function).collect()[0])"
@@ -140,7 +140,7 @@ from nbformat.v4 import new_code_cell, new_notebook
 for hits in (0, 1):
     sources = [*CELLS, f"assert cache.functions()[0].hits == {hits}"]
     notebook = nbclient.execute(new_notebook(cells=[*map(new_code_cell, sources)]))
-    tables = [one.data["text/html"] for one in notebook.cells[-2].outputs]
+    tables = [output.data["text/html"] for output in notebook.cells[-2].outputs]
     for table, text in zip(tables, ("timeout", "total(limit)", "1000", "time saved"), strict=True):
         assert text in table, table
 """

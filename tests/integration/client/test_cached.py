@@ -208,7 +208,7 @@ def test_the_command_lists_and_prunes_what_processes_have_left(
     for rate in ("old", "newer"):
         run(str(tmp_path / "report.py"), cluster_address, namespace, rate)
     listed = json.loads(functions("--json"))["functions"]
-    (one,) = [one for one in listed if one["namespace"] == namespace]
+    (one,) = [function for function in listed if function["namespace"] == namespace]
     assert (one["results"], one["hits"], one["earlier_bytes"]) == (2, 4, 4)
     prune = ("--namespace", namespace, "--prune", "--json")
     assert json.loads(functions(*prune)) == {"deleted": 0}

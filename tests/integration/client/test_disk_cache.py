@@ -112,7 +112,7 @@ def test_each_kind_of_read_uses_the_copy(reader: Any, downloads: list[bytes]) ->
         reader.set("k", value)
         found = [reader.get("k"), reader.gets("k").value, reader.get_many(["k"])["k"]]
         found += [reader.get_or_set("k", "never")]
-        assert {(type(one), one) for one in found} == {(type(value), value)}
+        assert {(type(value), value) for value in found} == {(type(value), value)}
         assert len(downloads) == count
 
 
@@ -165,7 +165,7 @@ def test_arrays_are_private_outlive_the_file_and_hold_no_descriptor(
     arrays[0] += 1
     assert (blocking.get("k") == ARRAY).all()
     shutil.rmtree(tmp_path)
-    assert [(one - ARRAY).max() for one in arrays] == [1, 0, 0]
+    assert [(array - ARRAY).max() for array in arrays] == [1, 0, 0]
     assert not [fd for fd in Path("/proc/self/fd").iterdir() if tmp_path in fd.resolve().parents]
     assert Path("/proc/self/maps").read_text().count(str(tmp_path)) == 3
     arrays.clear()

@@ -71,9 +71,9 @@ def kernel(directory: Path) -> Iterator[Any]:
             cell, timeout=4 * WAIT_TIMEOUT_S, output_hook=told.append
         )
         assert reply["content"]["status"] == "ok", reply["content"]
-        streams = [one["content"] for one in told if one["msg_type"] == "stream"]
-        assert all(one["name"] == "stdout" for one in streams), streams
-        return "".join(one["text"] for one in streams)
+        streams = [message["content"] for message in told if message["msg_type"] == "stream"]
+        assert all(stream["name"] == "stdout" for stream in streams), streams
+        return "".join(stream["text"] for stream in streams)
 
     try:
         client.start_channels()
@@ -96,7 +96,7 @@ class Piece:
     note: str = ""
 
     def filled(self, text: str) -> str:
-        below = ", ".join(one.filled(one.part.read) for one in self.below)
+        below = ", ".join(piece.filled(piece.part.read) for piece in self.below)
         return filled(text, self.name, self.value, f"[{below}]", self.note)
 
     @property
@@ -104,7 +104,7 @@ class Piece:
         return "# above\n" * len(self.note) + self.filled(self.part.definition)
 
     def reach(self) -> set[str]:
-        return {self.name}.union(*(one.reach() for one in self.below))
+        return {self.name}.union(*(piece.reach() for piece in self.below))
 
 
 CACHED_FUNCTION = """
@@ -170,7 +170,7 @@ def test_random_edits_of_modules(
         Project(tmp_path, cache) as project,
     ):
         program.check_edits(lambda *_: eval(OUTCOME, vars(project.load(*program.files()))))  # noqa: S307
-    assert all(EXPECTED in one for one in caplog.messages)
+    assert all(EXPECTED in warning for warning in caplog.messages)
 
 
 @pytest.mark.parametrize("seed", seeds(0, 10, first=100))
@@ -198,7 +198,7 @@ def test_random_edits_of_notebooks(seed: int, caches: str, tmp_path: Path) -> No
 
     def run(piece: Piece | None, is_number: bool) -> Any:
         if piece is None:
-            for source in (HEAD, *(one.source for one in program.pieces)):
+            for source in (HEAD, *(piece.source for piece in program.pieces)):
                 cell(source)
         elif is_number and " = VALUE" in piece.part.change and program.chance.random() < 0.5:
             cell(piece.filled(piece.part.change))

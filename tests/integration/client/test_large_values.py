@@ -122,9 +122,11 @@ def test_a_file_seeks_like_any_and_fetches_little_for_it(
     with caller.open("k") as file:
         file.seek(-10, io.SEEK_END)
         assert file.read() == LARGE[-10:]
-        moves = [one.fields for n in triple.nodes.values() for one in n.asked(Kind.MOVE_PART)]
-        reads = [one for one in moves if one.via == Via.RELAY and not one.is_write]
-        assert [one.end - one.start for one in reads] == [PIECE]
+        moves = [
+            request.fields for n in triple.nodes.values() for request in n.asked(Kind.MOVE_PART)
+        ]
+        reads = [move for move in moves if move.via == Via.RELAY and not move.is_write]
+        assert [read.end - read.start for read in reads] == [PIECE]
         random, model = Random(3), io.BytesIO(LARGE)
         for _ in range(20):
             at, size = random.randrange(len(LARGE) + PIECE), random.randrange(3 * PIECE)

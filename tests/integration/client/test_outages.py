@@ -106,7 +106,11 @@ def test_a_closed_copy_is_no_outage_for_the_others(single: ServedCluster) -> Non
         closed, other = (pickle.loads(pickle.dumps(cache)) for _ in range(2))
     closed.close()
     with other:
-        assert [one.get_or_set("k", n) for n, one in enumerate([closed, other, other])] == [0, 1, 1]
+        assert [caller.get_or_set("k", n) for n, caller in enumerate([closed, other, other])] == [
+            0,
+            1,
+            1,
+        ]
 
 
 def test_with_on_error_raise_functions_raise(connect: Any) -> None:

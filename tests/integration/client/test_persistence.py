@@ -86,11 +86,11 @@ def test_a_file_and_its_token_follow_the_same_rule(triple: ServedCluster, caller
 def written(cluster: ServedCluster) -> set[tuple[bytes, bool]]:
     """The key of each persistent write, and whether that was a claim."""
     return {
-        (key, is_claim(one.body, one.fields.flags[0]))
+        (key, is_claim(request.body, request.fields.flags[0]))
         for node in cluster.nodes.values()
-        for one in node.asked(Kind.STORE)
-        if one.fields.flags[0] & PERSISTENT
-        for key in (one.fields.keys[0], *one.fields.attached_keys)
+        for request in node.asked(Kind.STORE)
+        if request.fields.flags[0] & PERSISTENT
+        for key in (request.fields.keys[0], *request.fields.attached_keys)
     }
 
 
@@ -101,7 +101,7 @@ def test_a_result_is_persistent_but_not_its_claim_lock_or_lease(
         client.cached(key="a", lock=True)(lambda: LARGE)()
         client.cached(key="b", persist=False)(lambda: LARGE)()
     caller.cached(key="c", persist=True)(lambda: 1)()
-    records = {one for one in written(triple) if one[0].startswith(CATALOG, 1)}
+    records = {write for write in written(triple) if write[0].startswith(CATALOG, 1)}
     assert written(triple) - records == {(b"\0a", False), (b"\0c", False)}
     assert len(records) == 2, "a record survives with its result"
 

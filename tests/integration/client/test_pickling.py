@@ -40,7 +40,9 @@ def test_a_pickle_has_all_settings_and_no_key(kind: Any, tmp_path: Path) -> None
     client = kind("a:1,b:2", namespace="shop", serializer="json", credentials=tmp_path, **settings)
     copy = copied(client)
     assert type(copy) is kind
-    of_copy, of_client = (replace(api_of(one).options, values=None) for one in (copy, client))
+    of_copy, of_client = (
+        replace(api_of(compared).options, values=None) for compared in (copy, client)
+    )
     assert of_copy == of_client
     assert connection_of(copy).keys == connection_of(client).keys
     assert connection_of(client).keys.secret not in pickle.dumps(client)

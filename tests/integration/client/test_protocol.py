@@ -104,7 +104,7 @@ def test_all_parts_are_sent_before_any_answer_is_awaited(
     nodes = triple.nodes.values()
 
     def once_all_are_asked(node: MemoryNode, request: Request) -> Answer | None:
-        return node.answer(request) if all(one.asked(Kind.GET) for one in nodes) else None
+        return node.answer(request) if all(node.asked(Kind.GET) for node in nodes) else None
 
     for node in nodes:
         node.script(Kind.GET, partial(once_all_are_asked, node))

@@ -97,7 +97,7 @@ def test_copies_with_other_settings_or_credentials_share_nothing(tmp_path: Path)
         make_keys(tmp_path, name)
     settings: list[Any] = [{}, {"nodes": "b:1"}, {"timeout": 2}, {"on_error": "miss"}]
     settings += [{"credentials": tmp_path}]
-    copies = [copied(Client(**one)) for one in settings * 2]
+    copies = [copied(Client(**options)) for options in settings * 2]
     for file in tmp_path.glob("client.*"):
         file.unlink()
     make_keys(tmp_path, "client")
@@ -108,9 +108,11 @@ def test_copies_with_other_settings_or_credentials_share_nothing(tmp_path: Path)
 @pytest.mark.slow
 def test_only_the_newest_connections_wait_for_another_task() -> None:
     clients = [Client(f"kept:{n + 1}") for n in range(MAX_RECENT_GROUPS + 1)]
-    connections = [weakref.ref(connection_of(copied(one))) for one in clients]
+    connections = [weakref.ref(connection_of(copied(client))) for client in clients]
     gc.collect()
-    assert [one() is not None for one in connections] == [False] + [True] * MAX_RECENT_GROUPS
+    assert [reference() is not None for reference in connections] == [False] + [
+        True
+    ] * MAX_RECENT_GROUPS
 
 
 FORK = """

@@ -49,8 +49,8 @@ def test_a_value_set_through_one_member_is_read_through_any(cluster: ClusterUnde
         """A cache may miss, as it does when a node was silent for a moment."""
         assert cluster.order("set", "greeting", "hello", at="n1").code == 0
         found = [cluster.order("get", "greeting", at=other) for other in cluster.ids]
-        assert {one.out for one in found} <= {"hello\n", ""}
-        return all(one.code == 0 for one in found)
+        assert {result.out for result in found} <= {"hello\n", ""}
+        return all(result.code == 0 for result in found)
 
     wait_until(is_everywhere, "all members find it")
 

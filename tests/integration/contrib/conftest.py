@@ -38,7 +38,7 @@ def _closes_connections(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     pools, loops = all_made(cluster_store, "Pool"), all_made(event_loop, "Loops")
     retriers = all_made(setup, "DeleteRetrier")
     yield
-    for one in (*pools, *loops):
-        one.close()
+    for resource in (*pools, *loops):
+        resource.close()
     for retrier in retriers:
         retrier.pending.clear()

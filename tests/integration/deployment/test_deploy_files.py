@@ -53,7 +53,10 @@ def test_each_pod_is_a_voter_that_the_others_find_by_its_name(number: int, zone:
     name = f"{pods['metadata']['name']}-{number}"
     given = {"TIERCLUSTER_ID": name, "POD_IP": "10.1.2.3"}  # by Kubernetes
     given |= {"TIERCLUSTER_HOST": "ip-10-0-0-1.ec2.internal", "TIERCLUSTER_ZONE": zone}
-    env = {one["name"]: one.get("value", given.get(one["name"])) for one in node["env"]}
+    env = {
+        variable["name"]: variable.get("value", given.get(variable["name"]))
+        for variable in node["env"]
+    }
     for variable, value in given.items():
         env = {key: text.replace(f"$({variable})", value) for key, text in env.items()}
     settings = load(None, env).settings

@@ -98,7 +98,7 @@ def _python(block: Block, known: dict[str, Any], cluster: ClusterUnderTest) -> N
     try:
         exec(compile(before + code, block.page, "exec"), known)  # noqa: S102
     finally:
-        _opened.extend(one for one in known.values() if isinstance(one, tiercluster.Client))
+        _opened.extend(value for value in known.values() if isinstance(value, tiercluster.Client))
 
 
 def _shell(commands: str, cluster: ClusterUnderTest) -> str:

@@ -120,11 +120,11 @@ def test_a_swallowed_error_says_where_the_others_are_counted(
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 def test_a_call_with_wrong_arguments_names_no_internal_class(kind: Any) -> None:
     client = kind()
-    for one in (client, client.cached()(len)):
-        for name in [name for name in dir(one) if name[0] != "_"]:
-            if inspect.ismethod(method := getattr(one, name)):
+    for instance in (client, client.cached()(len)):
+        for name in [name for name in dir(instance) if name[0] != "_"]:
+            if inspect.ismethod(method := getattr(instance, name)):
                 owner = method.__qualname__.removeprefix("Async").partition(".")[0]
-                assert owner == type(one).__name__.removeprefix("Async"), name
+                assert owner == type(instance).__name__.removeprefix("Async"), name
     with pytest.raises(TypeError, match=r"^Client\.__init__\(\) got an unexpected keyword"):
         kind(timout=1)
 

@@ -69,7 +69,7 @@ class Site:
 
     def files(self, key: str, node: str = "") -> list[Path]:
         nodes = [node] if node else self.cluster.ids
-        paths = [path for one in nodes for path in self.cluster.data(one).glob("cold/*.part")]
+        paths = [path for node in nodes for path in self.cluster.data(node).glob("cold/*.part")]
         return [path for path in paths if key.encode() in _trailer(path)]
 
 
@@ -273,7 +273,7 @@ def test_a_read_goes_on_at_the_replica_from_the_damaged_piece_and_the_copy_is_re
     site: Site, cache: Client, namespace: str
 ) -> None:
     address, _ = unused_ticket(cache)
-    (node,) = [one for one in site.cluster.ids if site.cluster.address(one) == address]
+    (node,) = [node_id for node_id in site.cluster.ids if site.cluster.address(node_id) == address]
     (path,), before = site.files(namespace, node), site.counters()
     good = path.read_bytes()
     with path.open("r+b") as file:
@@ -387,7 +387,7 @@ def use(key):
     return cache.set(key, value, 120) and cache.get(key) == value
 
 with Client(sys.argv[1], credentials=sys.argv[2] or None, timeout=120) as cache:
-    print(*[one.get() for one in [gevent.spawn(use, key) for key in "ab"]])
+    print(*[greenlet.get() for greenlet in [gevent.spawn(use, key) for key in "ab"]])
 """
 
 

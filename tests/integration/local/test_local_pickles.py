@@ -57,7 +57,7 @@ def keys_for(directory: Path) -> tuple[bytes, ...]:
 
 def is_in_a_mapped_file(array: Any) -> bool:
     for line in Path("/proc/self/maps").read_text().splitlines():
-        start, end = (int(one, 16) for one in line.split()[0].split("-"))
+        start, end = (int(address, 16) for address in line.split()[0].split("-"))
         if start <= array.ctypes.data < end:
             return "tiercluster-" in line
     return False
@@ -67,7 +67,7 @@ def test_all_who_create_the_secret_at_once_get_the_same_private_one(home: Path) 
     with ThreadPoolExecutor(8) as pool:
         assert len(set(pool.map(keys_for, [home / "cache"] * 8))) == 1
     [file] = (home / ".local/state/tiercluster").iterdir()
-    assert [stat.S_IMODE(one.stat().st_mode) for one in (file, file.parent)] == [0o600, 0o700]
+    assert [stat.S_IMODE(path.stat().st_mode) for path in (file, file.parent)] == [0o600, 0o700]
 
 
 @pytest.mark.parametrize("state", [".cache/state", "cache/state"])
@@ -100,7 +100,7 @@ def test_the_arrays_in_a_result_are_mapped(home: Path) -> None:
     with local(home / "cache", size="64MiB") as cache:
         found = Counted(cache, lambda: Box(numpy.ones(2**18))).hit()
     assert sys.platform != "linux" or is_in_a_mapped_file(found.held)
-    assert not any(keys_for(home)[0] in one.read_bytes() for one in home.glob("cache/**/*.*"))
+    assert not any(keys_for(home)[0] in stored.read_bytes() for stored in home.glob("cache/**/*.*"))
 
 
 @pytest.mark.slow

@@ -162,8 +162,10 @@ def test_all_functions_count_and_an_uncached_one_says_why(
         small(), small(), query(connection)
 
     with cluster.client() as client:
-        wait_until(lambda: any(one.hits for one in client.functions()), "the hit is reported")
-        (reason,) = (one.uncached for one in client.functions() if one.uncached)
+        wait_until(
+            lambda: any(function.hits for function in client.functions()), "the hit is reported"
+        )
+        (reason,) = (function.uncached for function in client.functions() if function.uncached)
 
     browser.open(page_of(cluster))
     browser.wait_for(

@@ -86,7 +86,9 @@ class Cluster(ClusterUnderTest):
     def wait_logged(self, **fields: str) -> None:
         def is_logged() -> bool:
             lines = (line for node in self.ids for line in self.log(node).split("\n")[:-1])
-            return any(fields.items() <= json.loads(one).items() for one in lines if one[:1] == "{")
+            return any(
+                fields.items() <= json.loads(line).items() for line in lines if line[:1] == "{"
+            )
 
         wait_until(is_logged, f"a node logs {fields}")
 
@@ -154,7 +156,10 @@ def test_calls_need_their_right_even_if_errors_are_misses(cluster: Cluster) -> N
     with cluster.of("ci", "", on_error="miss") as ci, cluster.of("web", "") as web:
         for name, allowed in ((HIDDEN, ()), ("team", READS), ("ci", READS + WRITES)):
             cache = ci.namespaced(name)
-            assert tuple(one for one in READS + WRITES if not is_denied(one, cache)) == allowed
+            assert (
+                tuple(request for request in READS + WRITES if not is_denied(request, cache))
+                == allowed
+            )
         with pytest.raises(AccessDenied, match="'ci' may not write the namespace 'team'"):
             ci.namespaced("team").delete("k")
         for cache in (web.namespaced(HIDDEN), ci.namespaced("team")):
@@ -181,7 +186,7 @@ def test_a_reader_gets_stored_items_and_computes_the_rest(cluster: Cluster) -> N
     with cluster.of("ci", "team") as ci, cluster.of("web", "team") as web:
         stored = web.batched(squares)([2])
         found = ci.batched(squares)([2, 3, 4])
-        assert (found[:1], [one for one, _ in found]) == (stored, [4, 9, 16])
+        assert (found[:1], [square for square, _ in found]) == (stored, [4, 9, 16])
         assert len(web.batched(squares).results()) == 1
         web.batched(squares).clear()
 
@@ -207,8 +212,8 @@ def test_no_report_names_another_namespace(cluster: Cluster) -> None:
 
 def test_the_ids_of_another_client_do_not_fetch_its_answer(cluster: Cluster) -> None:
     theirs, ours = (
-        wire.Incr(Space(one).encode_key(AT_N1), 1, start, None)
-        for one, start in ((b"web", 100), (b"ci", 0))
+        wire.Incr(Space(namespace).encode_key(AT_N1), 1, start, None)
+        for namespace, start in ((b"web", 100), (b"ci", 0))
     )
     replies = cluster.ask("web", theirs), cluster.ask("ci", ours), cluster.ask("web", theirs)
     assert [reply.fields.value for reply in replies] == [101, 1, 101]
@@ -279,7 +284,7 @@ def test_only_its_owner_can_read_the_files_with_the_secret_of_the_hashes(tmp_pat
         cluster.stop("n1")
         secret = examine(cluster.data("n1")).saved.map.hash_secret
         files = filter(Path.is_file, cluster.data("n1").rglob("*"))
-        assert {one.stat().st_mode & 0o77 for one in files if secret in one.read_bytes()} == {0}
+        assert {file.stat().st_mode & 0o77 for file in files if secret in file.read_bytes()} == {0}
 
 
 def test_open_connections_follow_a_change(cluster: Cluster) -> None:

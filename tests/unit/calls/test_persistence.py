@@ -46,7 +46,7 @@ def compute_for(memory: Memory, seconds: float) -> None:
 def test_the_call_decides_before_the_client_and_the_client_before_the_cost(memory: Memory) -> None:
     for call, default, cost in product((None, True, False), (None, True, False), (None, 0.9, 1)):
         memory.run(client(default).set("k", 1, None, (), cost, call))
-        wanted = next(one for one in (call, default, cost == 1) if one is not None)
+        wanted = next(choice for choice in (call, default, cost == 1) if choice is not None)
         assert (KEY in persistent(memory)) is wanted, (call, default, cost)
 
 

@@ -157,9 +157,11 @@ def test_whatever_is_evicted_no_invalidated_value_is_served(seed: int) -> None:
 
 
 def _check(read: Past, write: Past, invalidated: list[Past]) -> None:
-    for one in invalidated:
-        is_between = write.ended < one.began and one.ended < read.began
-        assert not (is_between and one.tags[0] in write.tags), f"served after {one}"
+    for invalidation in invalidated:
+        is_between = write.ended < invalidation.began and invalidation.ended < read.began
+        assert not (is_between and invalidation.tags[0] in write.tags), (
+            f"served after {invalidation}"
+        )
 
 
 def test_only_a_value_with_tags_is_read_to_know_whether_it_exists(memory: Memory) -> None:
@@ -193,11 +195,11 @@ def test_exactly_one_of_many_adds_replaces_an_invalidated_value(seed: int) -> No
     memory.run(api.tags.invalidate("t"))
     old = memory.entries[encoded_key]
     adds = [Going(memory, api.add("k", number, None)) for number in range(3)]
-    while going := [one for one in adds if not one.is_done]:
+    while going := [add for add in adds if not add.is_done]:
         chance.choice(going).step()
         if chance.random() < 0.1 and memory.entries.get(encoded_key) == old:
             memory.evict(encoded_key)
-    winners = [number for number, one in enumerate(adds) if one.result]
+    winners = [number for number, add in enumerate(adds) if add.result]
     assert winners == [memory.run(api.get("k", None))]
 
 

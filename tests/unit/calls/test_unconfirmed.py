@@ -82,8 +82,8 @@ def test_a_read_that_began_before_the_delete_was_confirmed_is_a_miss() -> None:
     memory, read = WithPending(), GetOp([K])
     memory.failing(memory.api.delete("k", None))
     reading, writing = Going(memory, memory.unconfirmed.guarded(read, LONG_S)), memory.writing()
-    for one in (reading, writing, writing, reading):
-        one.step()
+    for caller in (reading, writing, writing, reading):
+        caller.step()
     assert not memory.unconfirmed.pending
     assert (reading.is_done, read.datas) == (True, [None])
 
@@ -96,8 +96,8 @@ def test_a_write_waits_for_a_delete_of_its_key_that_is_under_way() -> None:
     first.step()
     with pytest.raises(DeadlineExceeded):
         memory.writing(timeout=0.0).step()
-    for one in (second, first, second):
-        one.step()
+    for caller in (second, first, second):
+        caller.step()
     assert list(map(type, memory.steps)) == [DeleteOp, Pause, StoreOp, StoreOp]
 
 

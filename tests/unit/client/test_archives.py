@@ -119,16 +119,16 @@ def write(file: Path, batch: Batch, **members: bytes) -> None:
 def test_a_result_hits_and_is_listed_explained_and_invalidated_in_the_target(
     source: Client, target: Client, file: Path
 ) -> None:
-    here, there = (one.cached(tags=["all"])(fresh) for one in (source, target))
+    here, there = (cache.cached(tags=["all"])(fresh) for cache in (source, target))
     results = [here(1), here(2)]
     assert moved(source, target, file) == {"imported": 2}
-    assert [replace(one, age_s=0) for one in there.results()] == [
-        replace(one, age_s=0) for one in here.results()
+    assert [replace(result, age_s=0) for result in there.results()] == [
+        replace(result, age_s=0) for result in here.results()
     ]
     assert "option version" in str(target.cached(tags=["all"], version=2)(fresh).explain(1))
     assert [there(1), there(2)] == results
     assert there.invalidate(1)
-    assert [one.results for one in target.functions()] == [1]
+    assert [function.results for function in target.functions()] == [1]
     target.invalidate_tag("all")
     assert there(2) != results[1]
 
@@ -139,10 +139,10 @@ def test_a_value_keeps_its_cost_and_persistence(source: Client, target: Client, 
     source.set("kept", {"a": [1.5]}, persist=True)
     moved(source, target, file)
     read = exports._ExportRead(api_of(target).space.encode_keys(["cheap", "costly", "kept"]))  # noqa: SLF001 - no other read has the cost
-    runner_of(target)(one for one in [read])
+    runner_of(target)(step for step in [read])
     found = [read.retention(at) for at in range(3)]
-    assert [cost_flags(one.cost_s) for one in found] == [0, cost_flags(30), 0]
-    assert [one.is_persistent for one in found] == [False, False, True]
+    assert [cost_flags(entry.cost_s) for entry in found] == [0, cost_flags(30), 0]
+    assert [entry.is_persistent for entry in found] == [False, False, True]
     assert (target.incr("cheap"), target.get("kept")) == (2, {"a": [1.5]})
 
 
@@ -334,7 +334,7 @@ def test_a_signed_pickle_hits_under_the_same_secret_also_in_another_namespace(
     assert import_archive(target, file, into=target.namespace).namespaces == (target.namespace,)
     reader = connect(1, hmac_key=OTHER_SECRET, namespace=target.namespace)
     assert reader.cached(boxed)(size).held[0] == result.held[0]
-    assert [one.results for one in reader.functions()] == [1]
+    assert [function.results for function in reader.functions()] == [1]
 
 
 def test_a_pickle_of_this_users_local_secret_gets_that_of_the_target(
@@ -378,8 +378,8 @@ def test_no_change_to_a_signed_pickle_gets_a_signature(connect: Connect, file: P
     changed = [data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] for at in places]
     forged = [replace(entry, key=b"another key"), replace(entry, trace=b"")]
     forged += [replace(entry, value=value) for value in (*changed, data[:-1], b"")]
-    for one in forged:
-        write(file, replace(batch, entries=(one,)))
+    for forgery in forged:
+        write(file, replace(batch, entries=(forgery,)))
         assert counts(import_archive(target, file)) == {"untrusted": 1}
 
 
@@ -509,7 +509,7 @@ def test_an_export_that_fails_leaves_the_old_file_and_no_other(source: Client, f
     full = OSError(28, "No space left")
     with patch("os.fsync", side_effect=full), pytest.raises(ArchiveError, match="No space left"):
         export_archive(source, file)
-    assert [one.read_bytes() for one in file.parent.iterdir()] == [old]
+    assert [path.read_bytes() for path in file.parent.iterdir()] == [old]
 
 
 @pytest.mark.parametrize("is_zip", [False, True])

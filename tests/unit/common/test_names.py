@@ -28,8 +28,8 @@ class NameServer:
         if not self.leads_to:
             raise socket.gaierror(-2, "Name or service not known")
         return [
-            (socket.AF_INET6 if ":" in one else socket.AF_INET, type, 6, "", (one, port))
-            for one in self.leads_to
+            (socket.AF_INET6 if ":" in address else socket.AF_INET, type, 6, "", (address, port))
+            for address in self.leads_to
         ]
 
 

@@ -36,7 +36,7 @@ class Batched:
 
     def _carry_out(self, step: Any) -> Any:
         if type(step) is Compute:
-            self.batches += [list(one) for one in step.function.args[:1]]
+            self.batches += [list(items) for items in step.function.args[:1]]
             self.meanwhile(step.function.args[:1])
         return self.memory.carry_out(step)
 

@@ -82,7 +82,9 @@ def beneath_a_null(number):
 
 def maps_of_dictionaries(*numbers):
     items = (pyarrow.DictionaryArray.from_arrays([0], [number]) for number in numbers)
-    return pyarrow.chunked_array([pyarrow.MapArray.from_arrays([0, 1], [1], one) for one in items])
+    return pyarrow.chunked_array(
+        [pyarrow.MapArray.from_arrays([0, 1], [1], values) for values in items]
+    )
 
 
 CELLS = [{"a": ["x", None], "b": True}, None, {"a": [], "b": None}, {"a": ["é"], "b": False}]
@@ -123,7 +125,7 @@ DIFFERENT = {
     "texts": (pyarrow.array(["ab", "c"]).slice(1), pyarrow.array(["ab", "d"]).slice(1)),
     "ends of lists": (pyarrow.array([[1], [2, 3]]), pyarrow.array([[1, 2], [3]])),
     "places of nulls": (pyarrow.array([1, None]), pyarrow.array([None, 1])),
-    "dictionaries": tuple(pyarrow.array([one]).dictionary_encode() for one in "ab"),
+    "dictionaries": tuple(pyarrow.array([letter]).dictionary_encode() for letter in "ab"),
     "maps": tuple(pyarrow.array([[(1, n)]], pyarrow.map_("int8", "int8")) for n in (1, 2)),
     "signs of zero": (maps_of_dictionaries(0.0, 0.0), maps_of_dictionaries(0.0, -0.0)),
     "slices of pairs": tuple(

@@ -69,13 +69,13 @@ def test_requests_are_limited(memory: Memory, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(batches, "MAX_READ_SIZE", 64)
     f = Batched(memory, size=200)
     f(range(200))
-    assert max(len(one.keys) for one in f.sent(OnceStoreOp)) == 50
-    assert max(len(one.keys) for one in f.sent()) == 64
+    assert max(len(store.keys) for store in f.sent(OnceStoreOp)) == 50
+    assert max(len(operation.keys) for operation in f.sent()) == 64
     f(range(200))
-    assert [len(one.keys) for one in f.sent(GetOp)] == [32, 64, 64, 40]
+    assert [len(read.keys) for read in f.sent(GetOp)] == [32, 64, 64, 40]
     memory.late_s = 0.5
     f(range(96))
-    assert [len(one.keys) for one in f.sent(GetOp)] == [32, 32, 32]
+    assert [len(read.keys) for read in f.sent(GetOp)] == [32, 32, 32]
 
 
 @pytest.mark.parametrize(
@@ -83,9 +83,9 @@ def test_requests_are_limited(memory: Memory, monkeypatch: pytest.MonkeyPatch) -
     [
         lambda items: tuple(items),
         lambda items: numpy.array(items, "int8"),
-        lambda items: numpy.array([[one, 1] for one in items], "float32"),
-        lambda items: numpy.array(["x" * one for one in items]),
-        lambda items: [numpy.ones(2) * one for one in items],
+        lambda items: numpy.array([[item, 1] for item in items], "float32"),
+        lambda items: numpy.array(["x" * item for item in items]),
+        lambda items: [numpy.ones(2) * item for item in items],
     ],
 )
 def test_the_result_has_the_functions_type_whichever_items_hit(
@@ -97,7 +97,7 @@ def test_the_result_has_the_functions_type_whichever_items_hit(
 
 def test_repeated_items_do_not_share_a_result(memory: Memory) -> None:
     for _ in range(2):
-        first, second = Batched(memory, lambda items: [[one] for one in items])([1, 1])
+        first, second = Batched(memory, lambda items: [[item] for item in items])([1, 1])
         assert first == second
         assert first is not second
 
@@ -178,7 +178,7 @@ def test_files_and_classes_of_items_count(
     a, b = paths = [tmp_path / "a", tmp_path / "b"]
     a.write_text("a")
     b.write_text("b")
-    read = Batched(memory, lambda paths: [one.read_text() for one in paths])
+    read = Batched(memory, lambda paths: [path.read_text() for path in paths])
     read.meanwhile = lambda args: a.write_text("changed")
     read([a])
     a.write_text("a")
@@ -186,7 +186,7 @@ def test_files_and_classes_of_items_count(
     assert read(paths) == ["a", "b"]
     b.write_text("bb")
     assert (read(paths), read.batches) == (["a", "bb"], [[b]])
-    sizes = Batched(memory, lambda points: [one.size() for one in points])
+    sizes = Batched(memory, lambda points: [point.size() for point in points])
     assert (sizes([Point(1)]), sizes([Point(1)]), sizes.batches) == ([1], [1], [])
     monkeypatch.setattr(Point, "size", lambda self: -self.x)
     assert sizes([Point(1)]) == [-1]
@@ -197,7 +197,7 @@ def test_switches_refresh_clear_and_unless_apply_to_each_item(memory: Memory) ->
     f([1, 2, 3])
     memory.run(memory.api.tags.invalidate("item:3"))
     assert (f([1, 2, 3]), f.batches) == ([2, 4, 6], [[2, 3]])
-    assert {one.arguments for one in memory.run(f.calls.results())} == {
+    assert {result.arguments for result in memory.run(f.calls.results())} == {
         "items=1, more=0",
         "items=3, more=0",
     }
@@ -216,8 +216,8 @@ def test_items_persist_if_the_whole_call_is_costly(memory: Memory, count: int, f
     f = Batched(memory)
     f.meanwhile = lambda args: setattr(memory, "now", memory.now + 0.3)
     f(range(count))
-    results = [one for one in f.sent(OnceStoreOp) if one.mode is Mode.CAS]
-    assert {flags & PERSISTENT for one in results for flags in one.flags} == {flag}
+    results = [store for store in f.sent(OnceStoreOp) if store.mode is Mode.CAS]
+    assert {flags & PERSISTENT for result in results for flags in result.flags} == {flag}
 
 
 def test_a_costly_batch_makes_the_tokens_of_its_items_persistent_together(memory: Memory) -> None:
@@ -345,8 +345,8 @@ def test_other_arguments_are_shared_without_a_warning(
 def columns(items: list[int]) -> dict[str, list[Any]]:
     """Whether an item has company decides the dtypes that its batch gets."""
     return {
-        "n": [None if one == 3 else one for one in items],
-        "text": [None if one == 1 else str(one) for one in items],
+        "n": [None if item == 3 else item for item in items],
+        "text": [None if item == 1 else str(item) for item in items],
     }
 
 
@@ -357,13 +357,13 @@ def columns(items: list[int]) -> dict[str, list[Any]]:
         lambda items: pandas.DataFrame({"n": items}, dtype="int8"),
         lambda items: pandas.DataFrame(columns(items)),
         lambda items: pandas.DataFrame(columns(items), index=items),
-        lambda items: pandas.DataFrame({"id": [2**one for one in items], "n": 1}).set_index("id"),
+        lambda items: pandas.DataFrame({"id": [2**item for item in items], "n": 1}).set_index("id"),
         lambda items: pandas.Series(columns(items)["n"], map(str, items), name="n"),
         lambda items: polars.DataFrame(columns(items)),
         lambda items: polars.Series("text", columns(items)["text"]),
         lambda items: pyarrow.table(columns(items)),
-        lambda items: sparse.csr_matrix([[one, 0] for one in items], dtype="float32"),
-        lambda items: sparse.coo_array([[0, one] for one in items]),
+        lambda items: sparse.csr_matrix([[item, 0] for item in items], dtype="float32"),
+        lambda items: sparse.coo_array([[0, item] for item in items]),
     ],
 )
 def test_tables_and_sparse_matrices_come_out_as_from_the_function(
@@ -399,9 +399,9 @@ def test_a_call_runs_whole_if_its_results_show_that_they_depend_on_the_batch(
 
 
 def test_a_tuple_of_columns_is_not_taken_for_rows(memory: Memory) -> None:
-    f = Batched(memory, lambda items: (items, [-one for one in items]))
+    f = Batched(memory, lambda items: (items, [-item for item in items]))
     for items in ([1, 2], [2, 1]):
-        assert (f(items), f.batches) == ((items, [-one for one in items]), [items])
+        assert (f(items), f.batches) == ((items, [-item for item in items]), [items])
 
 
 @pytest.mark.parametrize("mode", [Mode.ADD, Mode.CAS])
@@ -424,8 +424,8 @@ def test_no_grad_and_autocast_count_for_any_tensor_in_the_items_or_beside_them(
 ) -> None:
     torch = pytest.importorskip("torch")
     plain, weight = torch.ones(2, 2), torch.ones(2, 2, requires_grad=True)
-    squares = Batched(memory, lambda items: [one @ one for one in items])
-    scaled = Batched(memory, lambda items, x: [one * x @ x for one in items])
+    squares = Batched(memory, lambda items: [item @ item for item in items])
+    scaled = Batched(memory, lambda items, x: [item * x @ x for item in items])
     with torch.no_grad():
         squares([weight])
     with torch.autocast("cpu"):

@@ -209,7 +209,7 @@ def test_a_template_takes_text_of_any_length(template: str, version: int | None)
 
 @pytest.mark.parametrize("key", [None, "k:{x}", lambda x: b"k"])
 def test_another_version_has_other_keys(memory: Memory, key: Any) -> None:
-    made = [keys(memory, lambda x: x, key=key, version=one) for one in (None, 0, 1, "a", 1)]
+    made = [keys(memory, lambda x: x, key=key, version=version) for version in (None, 0, 1, "a", 1)]
     assert len({calls.key_for((1,), {}) for calls in made}) == 4
 
 
@@ -398,7 +398,9 @@ def test_the_owner_learns_that_a_value_was_costly(memory: Memory, how: str, cost
         "tagged": api.set("r", 1, TTL_S, ["t"], cost_s),
     }
     memory.run(calls[how])
-    fields, _ = build_request([one for one in memory.steps if isinstance(one, StoreOp)][-1], (0,))
+    fields, _ = build_request(
+        [step for step in memory.steps if isinstance(step, StoreOp)][-1], (0,)
+    )
     assert isinstance(fields, Store)
     assert (fields.flags[0] & COST > 0) == (cost_s > COSTLY_S)
     assert (fields.flags[0] & ENCODING == ENVELOPE) == (how in ("tagged", "cached"))

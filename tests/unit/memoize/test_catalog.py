@@ -154,7 +154,9 @@ def test_results_of_earlier_code_are_listed_and_pruned(project: Project, cache: 
     cache.set("app.f:mine", 1)
     app.RATES[0] = 10
     app.f(50, [numpy.zeros((2, 3)), Path("/a/b.csv")])
-    assert [(one.arguments, one.size_bytes, one.is_current) for one in app.f.results()] == [
+    assert [
+        (result.arguments, result.size_bytes, result.is_current) for result in app.f.results()
+    ] == [
         ("year=50, source=[<ndarray 2x3>, b.csv]", 4, True),
         ("year=50, source=None", 3, False),
     ]
@@ -175,7 +177,7 @@ def test_hits_and_time_saved_add_up_over_clients(
         return x
 
     def figures() -> list[tuple[int, float]]:
-        return [(one.hits, one.saved_s) for one in cache.functions()]
+        return [(function.hits, function.saved_s) for function in cache.functions()]
 
     monkeypatch.setattr(hits, "MAX_COUNTED_KEYS", 2)
     for step_s in (0.75, 0.25):  # what a run takes, and then a hit
@@ -262,7 +264,7 @@ def test_the_async_client_has_the_same(served: ServedCluster) -> None:
             await asyncio.gather(f(0.01), f(0.01))
             assert await f.explain(0.01)
             assert (len(await f.results()), await f.prune()) == (1, 0)
-            assert [one.hits for one in await client.functions()] == [1]
+            assert [function.hits for function in await client.functions()] == [1]
 
     asyncio.run(main())
 
@@ -289,7 +291,7 @@ def test_arguments_that_a_wrapper_shifts_are_neither_ignored_nor_shown(cache: Cl
     wrapper = functools.wraps(login)(lambda *args: login(None, *args))
     cached = cache.cached(ignore=["session"])(wrapper)
     assert [cached("a"), cached("b")] == ["a", "b"]
-    assert {one.arguments for one in cached.results()} == {"args[0]=***"}
+    assert {result.arguments for result in cached.results()} == {"args[0]=***"}
 
 
 def test_a_limited_listing_checks_only_the_largest_functions(
@@ -299,7 +301,7 @@ def test_a_limited_listing_checks_only_the_largest_functions(
     cache.cached(lambda: b"x")()
     cache.cached(lambda: b"x" * 99)()
     found, is_partial = runner_of(cache)(listings.Listing(api_of(cache)).limited_stats(100))
-    assert ([one.size_bytes for one in found], is_partial) == ([99], True)
+    assert ([result.size_bytes for result in found], is_partial) == ([99], True)
     assert len(cache.functions()) == 2
 
 
@@ -309,7 +311,7 @@ def test_a_preview_leaves_out_secrets_of_common_names_and_forms(cache: Client) -
         f(**{name: word})
     for value in (f"sk-{word}", f"me:{word}@db", f"Token {word}", ["--password", word]):
         f(x=value)
-    assert [one.arguments for one in f.results() if "hunter2" in one.arguments] == []
+    assert [result.arguments for result in f.results() if "hunter2" in result.arguments] == []
     f(max_tokens=5, mapping="task-force-number-nine")
     assert f.results()[0].arguments == "max_tokens=5, mapping='task-force-number-nine'"
 
@@ -391,7 +393,7 @@ def test_large_entries_of_the_catalog_are_read_one_reply_at_a_time(cache: Client
     listing, read_bytes = listings.Listing(api_of(cache)).stats(), [0]
 
     def carry_out(step: Any) -> None:
-        runner_of(cache)(one for one in [step])
+        runner_of(cache)(operation for operation in [step])
         read_bytes.append(sum(len(data or b"") for data in getattr(step, "datas", ())))
 
     (listed,) = steps.run(listing, carry_out)

@@ -108,9 +108,9 @@ def test_a_change_is_not_stored_and_is_named(
 ) -> None:
     app = shop(project, use, is_library=is_library)
     shops = [app.kit.Shop() for _ in range(3)]
-    for one in shops:
-        one.model(0)
-    assert [app.f(one, 1) for one in shops[:2]] == app.RUNS == [1, 1]
+    for instance in shops:
+        instance.model(0)
+    assert [app.f(instance, 1) for instance in shops[:2]] == app.RUNS == [1, 1]
     (warning,) = caplog.messages
     assert "modified its argument 'x'" in warning
     assert "not stored: it modified its argument 'x'" in str(app.f.explain(shops[2], 1))
@@ -159,10 +159,10 @@ def test_a_generator_that_was_drawn_from_has_changed(cache: Client) -> None:
 
 
 def test_a_batch_that_changes_an_item_is_not_stored(cache: Client, caplog: Log) -> None:
-    last = cache.batched(lambda stacks: [one.pop() for one in stacks])
+    last = cache.batched(lambda stacks: [stack.pop() for stack in stacks])
     for _ in range(2):
         assert (last(stacks := [[1], [2]]), stacks) == ([1, 2], [[], []])
-    assert ["argument 'stacks'" in one for one in caplog.messages] == [True]
+    assert ["argument 'stacks'" in warning for warning in caplog.messages] == [True]
 
 
 @pytest.mark.parametrize(("size", "is_stored"), [(1, False), (2, True)])

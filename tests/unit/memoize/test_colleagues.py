@@ -108,7 +108,9 @@ def test_a_repository_without_an_origin_has_one_name_in_its_clones_worktrees_and
     git("-C a/shop commit -q --allow-empty -m later")
     git("-C a/shop worktree add -q ../../tree")
     shutil.copytree(tmp_path / "a/shop", tmp_path / "copy")
-    (name,) = {name_in(tmp_path / one) for one in ("a/shop", "clone", "second", "tree", "copy")}
+    (name,) = {
+        name_in(tmp_path / folder) for folder in ("a/shop", "clone", "second", "tree", "copy")
+    }
     assert name != name_in(tmp_path / "b/shop")
 
 
@@ -119,7 +121,7 @@ def test_no_program_is_run_to_name_a_repository(tmp_path: Path, monkeypatch: Pat
 
 
 def test_repositories_without_a_log_are_not_known_by_their_folders_name(tmp_path: Path) -> None:
-    folders = [write(tmp_path / one / "shop", {".git/packed-refs": one}) for one in "ab"]
+    folders = [write(tmp_path / user / "shop", {".git/packed-refs": user}) for user in "ab"]
     assert name_in(folders[0]) != name_in(folders[1])
 
 
@@ -343,7 +345,7 @@ def test_a_result_that_holds_a_path_in_its_checkout_is_no_hit_in_another(
     homes = ("ada", "bob", "ada", "bob")
     scripts = {home: write(tmp_path / home, files) / "train.py" for home in homes}
     found = [run(scripts[home]) for home in homes]
-    assert [one["hit"] for one in found] == [False, False, True, True]
+    assert [outcome["hit"] for outcome in found] == [False, False, True, True]
 
 
 def scripts_with(data: str, tmp_path: Path) -> list[Path]:
@@ -351,8 +353,8 @@ def scripts_with(data: str, tmp_path: Path) -> list[Path]:
     text = TRAIN.format(read='Path(__file__).with_name("data.csv").read_text()')
     files = NAMED | {"train.py": text}
     return [
-        write(tmp_path / str(at), files | {"data.csv": one}) / "train.py"
-        for at, one in enumerate(data)
+        write(tmp_path / str(at), files | {"data.csv": rows}) / "train.py"
+        for at, rows in enumerate(data)
     ]
 
 
@@ -360,9 +362,9 @@ def test_colleagues_whose_files_differ_keep_their_results_and_share_equal_ones(
     run: Run, tmp_path: Path
 ) -> None:
     ada, bob, eve = scripts_with("122", tmp_path)
-    found = [run(one) for one in (ada, bob, ada, bob, eve)]
-    assert [one["hit"] for one in found] == [False, False, True, True, True]
-    assert [one["result"] for one in found] == list("12122")
+    found = [run(script) for script in (ada, bob, ada, bob, eve)]
+    assert [outcome["hit"] for outcome in found] == [False, False, True, True, True]
+    assert [outcome["result"] for outcome in found] == list("12122")
     write(bob.parent, {"data.csv": "3"})
     assert len(run(bob)["load"].results()) == 3
     load, config = found[0]["load"], found[0]["Config"](2026)
@@ -525,7 +527,7 @@ def test_two_projects_neither_share_nor_prune_the_results_of_their_scripts(
     ):
         files = origin(f"git@host:{name}") | {"train.py": text, "data.csv": "1"}
         found.append(run(write(tmp_path / name / "project", files) / "train.py"))
-    assert [one["hit"] for one in found] == [False] * 3
+    assert [outcome["hit"] for outcome in found] == [False] * 3
     assert [prune(served, cache), found[-1]["load"].prune(older_than=0)] == ["0", 0]
 
 

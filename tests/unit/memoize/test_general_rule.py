@@ -226,8 +226,8 @@ def test_one_object_twice_differs_from_two_unless_it_is_hashed_by_value() -> Non
 
 def clique(size: int) -> Node:
     nodes = [Node(f"n{at}") for at in range(size)]
-    for one in nodes:
-        one.others = set(nodes)
+    for node in nodes:
+        node.others = set(nodes)
     return nodes[0]
 
 
@@ -243,8 +243,8 @@ def test_cycles_chains_and_shared_parts_are_walked_once() -> None:
         endless += [endless, endless]
         return [chain, nested, doubled, endless, clique(10 + end)]
 
-    for one, same, other in zip(shapes(0), shapes(0), shapes(1), strict=True):
-        assert fingerprint(one) == fingerprint(same) != fingerprint(other)
+    for shape, same, other in zip(shapes(0), shapes(0), shapes(1), strict=True):
+        assert fingerprint(shape) == fingerprint(same) != fingerprint(other)
 
 
 @pytest.mark.slow
@@ -344,7 +344,7 @@ def test_a_call_without_a_key_runs_uncached_and_says_so(
     assert f"runs uncached: {listed.uncached}" in repr(cache.functions())
     if not options:
         (warning,) = caplog.messages
-        assert all(one in warning for one in ("'rows'", "ignore=", "Pass a list instead"))
+        assert all(words in warning for words in ("'rows'", "ignore=", "Pass a list instead"))
 
 
 @pytest.mark.usefixtures("lenient")
@@ -352,12 +352,12 @@ def test_the_listing_forgets_that_once_a_result_is_stored(cache: Client) -> None
     same = cache.cached(lambda x: bool(x))
     same(object())
     same(1)
-    assert [one.uncached for one in cache.functions()] == [""]
+    assert [function.uncached for function in cache.functions()] == [""]
 
 
 @pytest.mark.usefixtures("lenient")
 def test_an_item_without_a_key_spares_no_other_from_an_invalidation(cache: Client) -> None:
-    truths = cache.batched(lambda items: [bool(one) for one in items])
+    truths = cache.batched(lambda items: [bool(item) for item in items])
     assert truths([0, 1]) == truths([0, threading.Event()]) == [False, True]
     assert truths.explain([object()]).reason == "bypassed"
     assert truths.invalidate([object(), 1])

@@ -98,7 +98,7 @@ def test_one_request_fails_in_all_wherever_the_outage_begins(
         going.step()
     assert [going.result, job(1), job(2)] == [[0], [1], [2]]
     assert memory.run(get_or_set(job.api, "k", lambda: 3, None, lock, ["t"])) == 3
-    assert [isinstance(one, Operation | Pause) for one in memory.steps].count(True) == 1
+    assert [isinstance(step, Operation | Pause) for step in memory.steps].count(True) == 1
     job.probe()
     assert job.api.circuit_breaker.is_open
     memory.fails.clear()
@@ -138,7 +138,7 @@ def test_the_end_of_a_wait_for_a_fixed_lock_is_no_outage(memory: Memory) -> None
             return stop.value
 
     callers = [get_or_set(job.api, "k", lambda: Takes(30.0, 1), None, 2.0) for _ in range(4)]
-    assert [one.result for one in memory.run_all([*map(with_deadlines, callers)])] == [1] * 4
+    assert [caller.result for caller in memory.run_all([*map(with_deadlines, callers)])] == [1] * 4
     assert job.api.swallowed.counts()
     assert not job.api.circuit_breaker.is_open
 
@@ -152,8 +152,8 @@ def test_a_short_wait_for_a_lock_ends_with_the_first_failure(memory: Memory) -> 
     began = memory.now
     callers = [get_or_set(job.api, "k", lambda: Takes(0.02, 1), None, True) for _ in range(2)]
     outcomes = memory.run_all([*callers, outage()])
-    assert [one.result for one in outcomes] == [1, 1, None]
-    assert max(one.at for one in outcomes) - began < 1.2
+    assert [outcome.result for outcome in outcomes] == [1, 1, None]
+    assert max(outcome.at for outcome in outcomes) - began < 1.2
 
 
 # --- kept results ---------------------------------------------------------------------------------

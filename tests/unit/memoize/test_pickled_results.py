@@ -114,7 +114,7 @@ def test_batched_and_async_functions_pickle_too(served: ServedCluster, cache: Cl
         return [*map(Box, items)]
 
     boxes([1, 2])
-    assert ([one.held for one in boxes([2, 3])], asked) == ([2, 3], [1, 2, 3])
+    assert ([box.held for box in boxes([2, 3])], asked) == ([2, 3], [1, 2, 3])
 
     async def twice() -> list[Box]:
         options: Any = {"namespace": cache.namespace, "timeout": WAIT_TIMEOUT_S}
@@ -244,7 +244,7 @@ def test_each_byte_of_a_pickle_and_its_arrays_is_signed(monkeypatch: Patch) -> N
             except SerializationError:
                 continue
     assert accepted  # with another byte in the padding
-    assert all(one == pickled for one in accepted)
+    assert all(value == pickled for value in accepted)
 
 
 def test_a_mapped_file_that_changes_after_the_check_does_not_change_the_pickle() -> None:
@@ -312,7 +312,7 @@ def closed_connection() -> sqlite3.Connection:
         (lambda: numpy.memmap("a.bin", mode="w+", shape=(1,)), "no longer reach its file"),
         (animation, "current frame"),
         (lambda: Box(closed_connection()), "cannot pickle 'sqlite3.Connection'"),
-        (lambda: (one for one in "ab"), "cannot pickle 'generator'"),
+        (lambda: (letter for letter in "ab"), "cannot pickle 'generator'"),
         (lambda: Box(lambda: 1), "<lambda>"),
     ],
 )
@@ -589,7 +589,7 @@ class Doubling(OrderedDict[str, Any]):
 
 class Shifting(list[int]):
     def extend(self, values: Any) -> None:
-        super().extend(one + 1 for one in values)
+        super().extend(value + 1 for value in values)
 
 
 @pytest.mark.parametrize("value", [Prefixed("a"), Doubling(2), Shifting([1, 2])])

@@ -1155,10 +1155,10 @@ def test_streamlit_sessions_share_results_only_if_their_state_is_the_same(
         app = testing.AppTest.from_file(script, default_timeout=60)
         app.session_state["name"], app.query_params["q"] = name, [name, "last"]
         app.secrets["db"] = {"user": name}
-        shown.append([one.value for one in app.run().text])
-        assert [one[0] for one in shown[-1]] == [name] * 5, app.exception
+        shown.append([element.value for element in app.run().text])
+        assert [text[0] for text in shown[-1]] == [name] * 5, app.exception
     assert shown[0] == shown[2]
-    assert not [one for one in caplog.records if one.name == "tiercluster"]
+    assert not [record for record in caplog.records if record.name == "tiercluster"]
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ def test_a_miss_takes_two_requests_and_is_listed(memory: Memory, key: Any, stale
     requests_of(memory, calls, 1)  # the first also describes the code
     assert requests_of(memory, calls, 2) == [Kind.GET, Kind.STORE]
     assert requests_of(memory, calls, 2) == [Kind.GET]
-    assert sorted(one.size_bytes for one in memory.run(calls.results())) == [1, 2]
+    assert sorted(result.size_bytes for result in memory.run(calls.results())) == [1, 2]
 
 
 def test_an_invalidation_after_the_read_keeps_out_the_result_and_its_record(memory: Memory) -> None:

@@ -65,8 +65,8 @@ Log, Patch = pytest.LogCaptureFixture, pytest.MonkeyPatch
         "polars.read_csv('~/data/a1.csv')",
         "in_helper(n)",
         "[getattr(polars, 'read' + chr(95) + 'csv')(f'data/a{m}.csv') for m in [n] if json.load]",
-        "[polars.read_csv(one) for one in DATA.glob('*.csv')]",
-        "[polars.read_parquet(one.path) for one in list(os.scandir('data/parts'))]",
+        "[polars.read_csv(path) for path in DATA.glob('*.csv')]",
+        "[polars.read_parquet(entry.path) for entry in list(os.scandir('data/parts'))]",
         "polars.SQLContext().execute(\"select * from read_csv('data/a1.csv')\").collect()",
         "polars.read_parquet('data/parts')",
         "polars.read_parquet(DATA / 'parts')",
@@ -737,7 +737,7 @@ def test_too_many_files_to_watch_are_reported(
     project: Project, monkeypatch: Patch, caplog: Log
 ) -> None:
     monkeypatch.setattr(watching, "MAX_WATCHED", 1)
-    defined(project, "return [one.read_text() for one in DATA.glob('a*')]").f()
+    defined(project, "return [path.read_text() for path in DATA.glob('a*')]").f()
     assert "files, too many to check" in caplog.text
 
 

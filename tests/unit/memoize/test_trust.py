@@ -112,8 +112,8 @@ def test_a_stranger_may_ask_about_what_the_call_names(person: Person) -> None:
         (lambda name: Path(name).read_text(), "../personal/a.csv"),
         (lambda name: Path(f"../personal/{name}.csv").read_text(), "a"),
         (lambda name: Path("../" + name + ".csv").read_text(), "own"),
-        (lambda name: [one.read_text() for one in Path(name).rglob("*.csv")], "."),
-        (lambda name: [one.read_text() for one in Path("data").glob(f"{name}*.csv")], "a"),
+        (lambda name: [path.read_text() for path in Path(name).rglob("*.csv")], "."),
+        (lambda name: [path.read_text() for path in Path("data").glob(f"{name}*.csv")], "a"),
         (lambda command: os.system(command), "test -s ../personal/a.csv"),
         (lambda pattern: None, "data/*.csv"),
         (lambda name: Path(name.replace("data/a", "../own")).read_text(), "data/a.csv"),
@@ -128,7 +128,7 @@ def test_colleagues_without_a_common_secret_share_calls_and_items(
         declared = ["program:test"]
         single = client.cached(untracked=declared)(lambda name: (read(name), os.urandom(8)))
         batched = client.batched(untracked=declared)(
-            lambda names: [(read(one), os.urandom(8)) for one in names]
+            lambda names: [(read(name), os.urandom(8)) for name in names]
         )
         return single(argument), batched([argument])
 

@@ -61,8 +61,8 @@ class ShardAgainstHistories(KeyHistories):
         )
         expires = INF if ttl is None else self.world.now + ttl
         was = [Was(value, expires) for value in values]
-        for name, one in zip(chosen, was, strict=True):
-            self.history[name].append(one)
+        for name, previous in zip(chosen, was, strict=True):
+            self.history[name].append(previous)
         self.writes[self.send(fields, b"".join(values))] = list(zip(chosen, was, strict=True))
         self.await_answers()
 

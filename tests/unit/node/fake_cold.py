@@ -115,7 +115,9 @@ class FakeCold:
                 if self.failing is FailureKind.CORRUPT and numbers:
                     damaged = Failure(FailureKind.CORRUPT)
                     return ColdBlocks(request_id, (None,) * len(numbers), 0.001, damaged)
-                parts = Packer().cut([self.block(one, heads) for one in numbers], ordinals, heads)
+                parts = Packer().cut(
+                    [self.block(block_number, heads) for block_number in numbers], ordinals, heads
+                )
                 return ColdBlocks(request_id, parts, 0.001)
             case ColdProbe(request_id, _, commits):
                 if self.closed and self.ledger and self.ledger.last_commit not in range(*commits):

@@ -269,7 +269,7 @@ TEMPLATES = [None, "p:{a}:{b}", "{a}-{b}"]
 
 @pytest.mark.parametrize("template", TEMPLATES)
 def test_no_two_values_that_are_alike_share_a_key(template: str | None) -> None:
-    texts = [one for one in ALIKE if isinstance(one, str | int)]
+    texts = [alike for alike in ALIKE if isinstance(alike, str | int)]
     assert_told_apart(template, [(a, b) for a in texts for b in texts])
     assert_told_apart(template, [(a, 0) for a in (*ALIKE, *UNSTORABLE[:2], UNSTORABLE[3])])
 

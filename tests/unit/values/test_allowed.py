@@ -52,7 +52,7 @@ def assert_unwritten(value: Any, why: str) -> None:
 
 def assert_refused_as_keys(keys: list[Any], why: str) -> None:
     members = [*map(tree_of, keys)]
-    items = [one for member in members for one in (member, 0)]
+    items = [part for member in members for part in (member, 0)]
     for tree in (Tag(258, members), named("frozenset", *members), named("Counter", *items)):
         assert_unread(tree, why)
     assert_unread(Map(items), "deserialized")
@@ -291,14 +291,14 @@ def test_a_key_contains_only_what_is_cheap_to_hash(inner: Any) -> None:
 @pytest.mark.parametrize("make", [range, app.Frozen, lambda at: (at, at)])
 @pytest.mark.parametrize("wrap", [lambda key: key, lambda key: frozenset([key])])
 def test_numpy_is_not_led_to_turn_a_key_into_an_array(make: Any, wrap: Any) -> None:
-    key = next(one for one in map(make, range(2, 999)) if 0 < hash(one) < MODULUS)
-    keys = [tree_of(wrap(one)) for one in (key, numpy.int64(hash(key)))]
+    key = next(value for value in map(make, range(2, 999)) if 0 < hash(value) < MODULUS)
+    keys = [tree_of(wrap(member)) for member in (key, numpy.int64(hash(key)))]
     assert_unread(named("set", *keys), "mix scalars of numpy")
 
 
 def test_a_numpy_scalar_is_not_put_opposite_a_tuple_within_tuples() -> None:
     pair = next((at, at) for at in range(999) if 0 < hash((at, at)) < MODULUS)
-    keys = [tree_of((0, (one, ()))) for one in (pair, numpy.int64(hash(pair)))]
+    keys = [tree_of((0, (member, ()))) for member in (pair, numpy.int64(hash(pair)))]
     assert_unread(named("set", *keys), "mix scalars of numpy")
 
 
@@ -306,7 +306,7 @@ def test_only_so_many_keys_have_one_hash() -> None:
     keys = [at * MODULUS for at in range(MAX_EQUAL_HASHES + 1)]
     assert there_and_back(set(keys[1:])) == set(keys[1:])
     assert_refused_as_keys([(key,) for key in keys], "colliding")
-    assert_unread(Map([one for key in keys for one in ([key % 2**64], 0)]), "map key")
+    assert_unread(Map([part for key in keys for part in ([key % 2**64], 0)]), "map key")
     assert_unwritten(dict.fromkeys(keys), "colliding")
 
 
@@ -347,7 +347,7 @@ def probing_alike(bits: int) -> list[int]:
 
 @pytest.mark.slow
 def test_keys_that_probe_the_same_slots_are_refused() -> None:
-    items = [one for key in probing_alike(17) for one in (key, None)]
+    items = [member for key in probing_alike(17) for member in (key, None)]
     with pytest.raises(SerializationError, match="colliding"):
         CBOR.decode(cbor2.dumps(cbor2.CBORTag(NAMED, ["dict", *items])), Encoding.CBOR)
 

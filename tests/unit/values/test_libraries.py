@@ -17,7 +17,10 @@ slow = pytest.mark.slow
 
 
 @pytest.fixture(
-    params=[pytest.param(one, marks=[slow] * (one in ("torch", "xarray"))) for one in SAMPLES]
+    params=[
+        pytest.param(library, marks=[slow] * (library in ("torch", "xarray")))
+        for library in SAMPLES
+    ]
 )
 def library(request):
     pytest.importorskip(request.param)
@@ -75,7 +78,9 @@ def test_a_key_survives_use_and_a_round_trip(library):
 def test_a_large_value_is_copied_neither_to_be_sent_nor_to_be_read(module, wrap, unwrap):
     value = wrap(pytest.importorskip(module), numpy.ones((100, 100)))
     buffers, flags = CBOR.with_limit(1000).encode_buffers(value)
-    assert any(numpy.shares_memory(unwrap(value), numpy.frombuffer(one, "u1")) for one in buffers)
+    assert any(
+        numpy.shares_memory(unwrap(value), numpy.frombuffer(buffer, "u1")) for buffer in buffers
+    )
     found = unwrap(CBOR.decode(data := bytearray(b"".join(buffers)), flags))
     assert numpy.shares_memory(found, numpy.frombuffer(data, "u1"))
     assert found.flags.writeable

@@ -208,10 +208,10 @@ def test_a_long_list_of_like_items_is_not_walked_in_python(row: Callable[[int], 
     rows = [*map(row, range(5000))]
     with cProfile.Profile(builtins=False) as profile:
         found = there_and_back(rows)
-    in_python = [one for one in profile.getstats() if not isinstance(one.code, str)]
-    walks = [one for one in in_python if re.search("converter|shape", one.code.co_filename)]
+    in_python = [entry for entry in profile.getstats() if not isinstance(entry.code, str)]
+    walks = [entry for entry in in_python if re.search("converter|shape", entry.code.co_filename)]
     assert found == rows
-    assert sum(one.callcount for one in walks) < 100
+    assert sum(entry.callcount for entry in walks) < 100
 
 
 @pytest.mark.parametrize("last", [0, 255, 256, 2**16, -1, 2**31, -(2**63), 2**63, True, 1.0, None])
@@ -301,7 +301,7 @@ def test_columns_that_we_would_not_write_are_refused(item: Any, why: str) -> Non
 def test_a_class_that_has_changed_or_is_not_loaded_is_an_error(
     monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
-    stored = [CBOR.encode([one] * count) for one in (Money(5), Point(1, 2), Colour.RED)]
+    stored = [CBOR.encode([instance] * count) for instance in (Money(5), Point(1, 2), Colour.RED)]
 
     @dataclass
     class Richer:
@@ -312,9 +312,9 @@ def test_a_class_that_has_changed_or_is_not_loaded_is_an_error(
     monkeypatch.setattr(here, "Money", Richer)
     monkeypatch.setattr(here, "Point", namedtuple("Point", "x"))
     monkeypatch.setattr(here, "Colour", Level)
-    for one in stored:
+    for encoded in stored:
         with pytest.raises(SerializationError, match="has changed"):
-            CBOR.decode(*one)
+            CBOR.decode(*encoded)
     monkeypatch.delitem(sys.modules, __name__)
     with pytest.raises(SerializationError, match="import its module"):
         CBOR.decode(*stored[0])
@@ -377,9 +377,9 @@ def test_a_field_that_is_gone_is_not_taken_for_an_attribute(
     assert CBOR.decode(*stored).note == "added"
     monkeypatch.setattr(sys.modules[__name__], "User", make_dataclass("User", ["name"]))
     monkeypatch.setattr(sys.modules[__name__], "Point", namedtuple("Point", "y x"))
-    for one in (stored, swapped):
+    for encoded in (stored, swapped):
         with pytest.raises(SerializationError, match="has changed"):
-            CBOR.decode(*one)
+            CBOR.decode(*encoded)
 
 
 def test_the_name_of_a_field_may_have_a_space() -> None:

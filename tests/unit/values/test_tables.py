@@ -138,7 +138,7 @@ def test_columns_of_numbers_are_copied_neither_to_be_sent_nor_to_be_read(make):
     finally:
         tracemalloc.stop()
     for name in columns:
-        assert any(numpy.shares_memory(table[name], numpy.asarray(one)) for one in buffers)
+        assert any(numpy.shares_memory(table[name], numpy.asarray(buffer)) for buffer in buffers)
         assert numpy.shares_memory(found[name], data)
     assert peak < 1.2 * size
 
@@ -246,7 +246,7 @@ HUGE_AXIS = named("tuple", HUGE, None)
 
 def read(value, *files):
     parts = [cbor2.dumps(value), *files]
-    return CBOR.decode(b"".join(sections.join([one] for one in parts)), Encoding.CBOR_SECTIONS)
+    return CBOR.decode(b"".join(sections.join([part] for part in parts)), Encoding.CBOR_SECTIONS)
 
 
 def npy(array):

@@ -53,7 +53,7 @@ def fetch(path):
 
 
 def headings(page):
-    return [one.string for one in bs4.BeautifulSoup(page, "html.parser").find_all("h1")]
+    return [heading.string for heading in bs4.BeautifulSoup(page, "html.parser").find_all("h1")]
 
 
 def address(name):

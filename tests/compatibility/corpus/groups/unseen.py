@@ -105,7 +105,11 @@ def parse_requirements(lines):
 
 NEW_YEAR = datetime(2026, 1, 1)
 CASES = [
-    Case(find_regions, lambda f, n: f(normal(n, 9, 9)), lambda found: [one.area for one in found]),
+    Case(
+        find_regions,
+        lambda f, n: f(normal(n, 9, 9)),
+        lambda found: [region.area for region in found],
+    ),
     Case(segmentation.slic, lambda f, n: f(normal(n, 16, 16, 3), 4, enforce_connectivity=False)),
     Case(
         transform.estimate_transform,
@@ -124,7 +128,7 @@ CASES = [
     Case(
         read_genes,
         lambda f, n: f(Path(f"genes{n}.fasta")),
-        lambda records: [(one.id, str(one.seq.translate())) for one in records],
+        lambda records: [(record.id, str(record.seq.translate())) for record in records],
     ),
     Case(align, lambda f, n: f(Align.PairwiseAligner(), "GATTACA", "GAT" + "C" * n), str),
     Case(read_tree, lambda f, n: f(f"(a:1,(b:2,c:{n}):1);"), lambda tree: tree.distance("a", "c")),

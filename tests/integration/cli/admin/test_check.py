@@ -113,7 +113,7 @@ def test_findings_beyond_the_limit_are_only_counted(
     troubles = product(("failed_frames", "digest_mismatches", "voting"), NODES)
     for what, node in islice(troubles, count):
         cluster.said.setdefault(node, {})[what] = False if what == "voting" else 1
-    texts = [one.text for one in findings(cluster.view())]
+    texts = [finding.text for finding in findings(cluster.view())]
     line = run("check").out.partition(" | ")[0]
     assert len(texts) == count
     listed = [text for text in texts if text in line]

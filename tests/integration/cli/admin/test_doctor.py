@@ -271,7 +271,8 @@ def test_doctor_finds_what_start_refuses(
         said = run("doctor", "--config", "node.toml", "--json").json
         refusal = run("start", "--config", "node.toml")
     assert any(
-        (one["level"], one["check"]) == ("fail", check) and text in one["text"] for one in said
+        (finding["level"], finding["check"]) == ("fail", check) and text in finding["text"]
+        for finding in said
     )
     assert (refusal.code != 0, text in refusal.err) == (True, True)
 
@@ -283,7 +284,7 @@ def test_the_credentials_of_the_command_are_not_checked_as_those_of_the_node(
     monkeypatch.setenv("TIERCLUSTER_CREDENTIALS", str(keys / "clients/web"))
     config.write_text(f'{config.read_text()}credentials = "{keys}"')
     said = run("doctor", "--config", str(config), "--json").json
-    assert "credentials" not in {one["check"] for one in said}
+    assert "credentials" not in {finding["check"] for finding in said}
 
 
 def test_each_cold_directory_is_checked(run: Run, tmp_path: Path) -> None:

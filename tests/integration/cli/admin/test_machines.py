@@ -43,7 +43,7 @@ def drained(cluster: StagedCluster) -> set[str]:
 
 
 def texts(cluster: StagedCluster) -> list[str]:
-    return [one.text for one in findings(cluster.view()) if one.kind not in OF_LAYOUT]
+    return [finding.text for finding in findings(cluster.view()) if finding.kind not in OF_LAYOUT]
 
 
 @pytest.mark.slow
@@ -156,7 +156,7 @@ def map_of(*places: str) -> TierMap:
     ],
 )
 def test_members_are_grouped_by_host_unless_all_share_one(places: str, names: str) -> None:
-    assert [one.name for one in machines(map_of(*places.split()))] == names.split()
+    assert [machine.name for machine in machines(map_of(*places.split()))] == names.split()
 
 
 def test_shards_that_a_machine_once_had_do_not_come_back_with_it() -> None:

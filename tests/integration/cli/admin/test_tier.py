@@ -152,7 +152,7 @@ def test_tiers_of_a_node_that_is_down_cannot_be_restored(
 
 def test_why_with_a_star_explains_every_tier(run: Run) -> None:
     documents = run("tier", "why", "n2/*", "--json").json
-    assert [one["ref"] for one in documents] == ["n2/hot", "n2/warm", "n2/cold"]
+    assert [document["ref"] for document in documents] == ["n2/hot", "n2/warm", "n2/cold"]
 
 
 def test_a_cleared_fault_is_printed_as_json(run: Run) -> None:

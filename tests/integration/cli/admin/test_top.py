@@ -108,7 +108,8 @@ def test_lookups_per_second_are_measured_between_two_refreshes(cluster: StagedCl
     later["n1"]["tiers"][0]["hits"] += 500
     later["n1"]["tiers"][2]["hits"] = 0  # restarted
     views = [
-        View(cluster.map, {n: status_from(s) for n, s in one.items()}) for one in (said, later)
+        View(cluster.map, {n: status_from(s) for n, s in statuses.items()})
+        for statuses in (said, later)
     ]
     rates = lookups_per_s(*views, seconds=2.0)
     assert rates == {"n1/hot": 250.0, "n1/warm": 0.0}

@@ -31,7 +31,8 @@ def ran(cluster: ServedCluster, *args: str) -> Ran:
 
 def by_name(cluster: ServedCluster) -> dict[str, Any]:
     return {
-        one["namespace"]: one for one in ran(cluster, "namespaces", "--json").json["namespaces"]
+        usage["namespace"]: usage
+        for usage in ran(cluster, "namespaces", "--json").json["namespaces"]
     }
 
 
@@ -60,7 +61,9 @@ def used() -> Iterator[ServedCluster]:
 @pytest.mark.slow
 def test_everything_counts_once_and_for_the_namespace_of_its_user(used: ServedCluster) -> None:
     found = by_name(used)
-    assert {name: (one["entries"], one["hits"], one["misses"]) for name, one in found.items()} == {
+    assert {
+        name: (usage["entries"], usage["hits"], usage["misses"]) for name, usage in found.items()
+    } == {
         "models": (1, 1, 0),
         HOSTILE: (1, 0, 0),
         "": (30, 0, 0),
@@ -106,7 +109,9 @@ def test_the_page_is_told_no_key(used: ServedCluster, monkeypatch: pytest.Monkey
     members = http.MemberReports("n0", None)
     reports = members.usages(used.map).values()
     members.close()
-    assert [(bool(one.held), one.hot, one.big) for one in reports] == [(True, (), ())] * 3
+    assert [(bool(report.held), report.hot, report.big) for report in reports] == [
+        (True, (), ())
+    ] * 3
 
 
 @pytest.mark.parametrize("flags", [(), ("--hot", "--big")])

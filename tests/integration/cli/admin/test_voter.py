@@ -123,7 +123,7 @@ def test_no_voter_is_removed_before_its_vote_is_taken(run: Run, cluster: StagedC
     assert ran.code == 6
     assert what_to_do in ran.err
     assert run("node", "remove", "n3", "--force").code == 0
-    found = {one["check"]: one for one in run("doctor", "--json").json}
+    found = {finding["check"]: finding for finding in run("doctor", "--json").json}
     assert (found["vote of n3"]["level"], found["vote of n3"]["advice"]) == ("fail", what_to_do)
     assert run("voter", "remove", "n3").code == 0
     assert "vote of n3" not in run("doctor").out
@@ -266,8 +266,8 @@ def test_a_change_that_another_one_has_replaced_fails(
     run: Run, cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def apply_both(command: Command) -> None:
-        for one in (command, ChangeVoters(id="other", by="somebody", node="n2")):
-            cluster.state = apply(cluster.state, one)
+        for change in (command, ChangeVoters(id="other", by="somebody", node="n2")):
+            cluster.state = apply(cluster.state, change)
 
     monkeypatch.setattr(cluster, "commit", apply_both)
     ran = run("voter", "remove", "n3")

@@ -38,8 +38,8 @@ from tiercluster.cluster.protocol.messages import Kind
 @given(st.lists(st.floats(min_value=1e-6, max_value=100), min_size=1, max_size=200))
 def test_a_percentile_is_never_too_low_and_at_most_a_bucket_too_high(took: list[float]) -> None:
     latencies = Latencies()
-    for one in took:
-        latencies.record(one)
+    for seconds in took:
+        latencies.record(seconds)
     for percent in (50, 90, 99, 100):
         exact = sorted(took)[max(0, -(-len(took) * percent // 100) - 1)]
         assert exact <= latencies.percentile(percent) * (1 + 1e-9)

@@ -179,7 +179,7 @@ def test_dev_counts_what_each_shard_has_saved(
     nodes.start(plan)
     assert nodes.processes["n1"].wait() == 0
     nodes.stop_all(has_no_deadline=True)
-    lines = [*(("n1.1", *one) for one in events), ("n1", "saved", 0)]
+    lines = [*(("n1.1", *event) for event in events), ("n1", "saved", 0)]
     facts = ({"shard": s, "event": event, "entries": 7, "lost": lost} for s, event, lost in lines)
     plan.log.write_text("\n".join(map(json.dumps, facts)))
     assert said in describe_saved_data([plan], nodes)[0]

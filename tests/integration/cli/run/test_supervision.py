@@ -52,12 +52,12 @@ class Machine:
         return [action for action in actions if not isinstance(action, Log | Save)]
 
     def spawns(self, *events: object) -> list[str]:
-        return [one.settings.id for one in self.tell(*events) if isinstance(one, Spawn)]
+        return [action.settings.id for action in self.tell(*events) if isinstance(action, Spawn)]
 
     def serving(self) -> Machine:
         ready = [Ready(shard.id) for shard in self.layout.nodes.values()]
         self.tell(*ready)
-        if self.started != [one.node for one in ready]:
+        if self.started != [action.node for action in ready]:
             self.tell(MapSeen(TierMap()), *ready)
         return self
 

@@ -626,7 +626,7 @@ def test_the_size_of_a_disk_is_asked_for_once_under_each_map(three: Nodes) -> No
     def asked_after_a_write() -> int:
         assert three.set("k", value(1))
         return sum(
-            isinstance(one, Operation) and kind_of(one) is Kind.STATUS for one in three.steps
+            isinstance(step, Operation) and kind_of(step) is Kind.STATUS for step in three.steps
         )
 
     assert asked_after_a_write() == asked_after_a_write() == 1
@@ -736,7 +736,9 @@ def test_a_manifest_that_lies_costs_little_and_spoils_no_other_value(three: Node
 @pytest.mark.slow
 def test_uploads_beyond_the_limit_wait_in_order_while_others_make_progress(three: Nodes) -> None:
     sets = [three.api.set("k", value(1), None, (), None) for _ in range(MAX_UPLOADS + 2)]
-    assert [isinstance(next(one), Pause) for one in sets] == [False] * MAX_UPLOADS + [True] * 2
+    assert [isinstance(next(procedure), Pause) for procedure in sets] == [False] * MAX_UPLOADS + [
+        True
+    ] * 2
     began = three.now
     assert three.set("k", value(2))  # those ahead of it are stuck
     assert three.now - began == pytest.approx(three.api.store.access.timeout + SLICE_S, abs=0.2)

@@ -39,7 +39,7 @@ def shake_hands(peer: socket.socket, stream: TlsStream, log: Path) -> bytes:
     ours, secret = map(bytes.fromhex, log.read_text().split()[-2:])
     link = seed = b"key expansion" + answers[11:43] + ours
     links = [link := hmac.digest(secret, link, "sha256") for _ in range(2)]
-    return b"".join(hmac.digest(secret, one + seed, "sha256") for one in links)
+    return b"".join(hmac.digest(secret, link + seed, "sha256") for link in links)
 
 
 def records(keys: bytes, content: bytes) -> Iterator[bytes]:

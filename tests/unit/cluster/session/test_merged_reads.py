@@ -32,7 +32,7 @@ def test_a_group_has_one_owner_and_a_limit() -> None:
     assert sum(map(len, found)) == len(calls)
     for group in found:
         assert len(group) <= MAX_MERGED
-        assert len({ROUTER.owner_of(one.operation.keys[0]) for one in group}) == 1
+        assert len({ROUTER.owner_of(read.operation.keys[0]) for read in group}) == 1
 
 
 def test_a_read_with_another_deadline_is_asked_for_by_itself() -> None:

@@ -67,7 +67,7 @@ class SessionOnSlowLink:
 
     @property
     def asked(self) -> list[Request]:
-        return [one for one in self.link.sent if one.kind in (Kind.GET, Kind.STORE)]
+        return [request for request in self.link.sent if request.kind in (Kind.GET, Kind.STORE)]
 
 
 def store(value: bytes = LARGE) -> StoreOp:
@@ -138,7 +138,7 @@ def test_a_body_that_is_never_kept_is_sent_only_a_few_times() -> None:
         world.answer(Status.DEADLINE)
         world.answer(Status.RETRY, lacks_body=True)
     assert write.error is not None
-    assert 1 < sum(bool(one.body) for one in world.asked) <= MAX_RESTARTS + 2
+    assert 1 < sum(bool(request.body) for request in world.asked) <= MAX_RESTARTS + 2
 
 
 def test_no_retry_of_a_write_that_may_be_applied_outlasts_the_memory_of_it() -> None:
@@ -152,7 +152,9 @@ def test_no_retry_of_a_write_that_may_be_applied_outlasts_the_memory_of_it() -> 
     first, repeated, after_move = world.asked
     assert (repeated.rid, after_move.prior) == (first.rid, first.rid)
     assert first.deadline_ms < 103_000 < repeated.deadline_ms
-    assert [remembered_until(one) for one in world.asked] == [pytest.approx(111_500, abs=3)] * 3
+    assert [remembered_until(request) for request in world.asked] == [
+        pytest.approx(111_500, abs=3)
+    ] * 3
     world.passes(KEPT_S, is_moving=True)
     world.answer(Status.RETRY)
     assert len(world.asked) == 3

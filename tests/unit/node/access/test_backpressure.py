@@ -74,7 +74,7 @@ def test_output_is_joined_only_up_to_the_limit(excess: int, copied: list[bool]) 
     output.add((header, value))
     sends = list(iter(output.take, b""))
     assert b"".join(sends) == header + value
-    assert [memoryview(one).obj is not value for one in sends] == copied
+    assert [memoryview(frame).obj is not value for frame in sends] == copied
 
 
 def test_a_client_is_dropped_once_it_has_read_nothing_for_long() -> None:
@@ -123,7 +123,7 @@ def test_the_unread_answers_of_one_application_hold_up_only_its_own_reads() -> N
     unread = UnreadAnswers(identities, hang_up, lambda identity: identity[0])
     for identity in identities.values():
         unread.sent(identity, CLOGGED_BYTES, Mock(done=False), 0.0)
-    assert [unread.is_clogged(one) for one in (b"\1new", b"\2")] == [True, False]
+    assert [unread.is_clogged(identity) for identity in (b"\1new", b"\2")] == [True, False]
     unread.recount(CROWDED_TIMEOUT_S + 1)
     assert list(identities) == [99]
 
@@ -135,7 +135,7 @@ def test_many_small_connections_of_one_application_give_way_to_a_large_one_of_an
         for _ in range(MAX_DIRECT_PORT_BYTES // SMALL_CONNECTION_BYTES)
     ]
     world.connect(held_bytes=2 * SMALL_CONNECTION_BYTES, application=2)
-    assert world.dropped == [(one, "memory") for one in small[:2]]
+    assert world.dropped == [(identity, "memory") for identity in small[:2]]
 
 
 class RequestsWorld:

@@ -44,7 +44,7 @@ def may_scan(prefix: bytes) -> bool:
 @pytest.mark.parametrize("name", [b"ci", b"c", b"ci2", b"", b"x:ci"])
 def test_internal_keys_belong_to_their_namespace(name: bytes) -> None:
     space = Space(name)
-    prefixes = [one.prefix for one in (space, space.locks(), space.tags())]
+    prefixes = [subspace.prefix for subspace in (space, space.locks(), space.tags())]
     prefixes += Space(CATALOG).starting_with(scope_prefix(name)), lease_key(bytes(16), space.prefix)
     assert set(map(may_scan, prefixes)) == {name == b"ci"}
 
@@ -70,7 +70,8 @@ def test_a_part_cannot_be_written_under_the_id_of_another_key() -> None:
 def test_client_ids_depend_on_the_credential_but_not_on_its_rights() -> None:
     request = Request(Kind.SUBSCRIBE, 1, 1, 0, b"12345678", False, Subscribe(0))
     ours, same, other = (
-        bind(one, request) for one in (CI, Credential("ci", CI.role), Credential("web", CI.role))
+        bind(credential, request)
+        for credential in (CI, Credential("ci", CI.role), Credential("web", CI.role))
     )
     assert ours.client == same.client
     assert len({ours.client, other.client, request.client}) == 3
@@ -98,7 +99,10 @@ def test_the_cursor_of_a_prefix_delete_counts_only_for_its_prefix() -> None:
     world.store("k", b"v")
     cursor = world.ask(DeletePrefix(key(""), 0)).cursor
     world.tick(times=10)
-    assert [world.ask(DeletePrefix(one, cursor)).count for one in (b"\2ci", key(""))] == [0, 1]
+    assert [world.ask(DeletePrefix(prefix, cursor)).count for prefix in (b"\2ci", key(""))] == [
+        0,
+        1,
+    ]
 
 
 # --- files ----------------------------------------------------------------------------------------

@@ -87,5 +87,7 @@ def test_only_the_presented_key_of_a_new_name_is_found(keys: Path) -> None:
 
     ada, ci = (read_public(keys / "clients" / name / "client.key") for name in ("ada", "ci"))
     found = find_new_application(keys, ada, known)
-    assert [(one.name, one.rights) for one in found.values()] == [("ada", Rights(("shared",)))]
+    assert [(credential.name, credential.rights) for credential in found.values()] == [
+        ("ada", Rights(("shared",)))
+    ]
     assert find_new_application(keys, ci, known) == {}

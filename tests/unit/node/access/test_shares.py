@@ -57,7 +57,7 @@ YEAR_S = 365 * 86_400.0
 
 
 def reload(*after: Credential, before: tuple[Credential, ...] = (GUEST, TEAM)) -> Admitted:
-    return Admitted(*({one.public_key: one for one in some} for some in (after, before)))
+    return Admitted(*({entry.public_key: entry for entry in some} for some in (after, before)))
 
 
 REVOCATIONS = {
@@ -125,7 +125,7 @@ class Disk(ShardUnderTest):
         request_ids = [command.request_id for command in self.cold_waiting]  # type: ignore[union-attr]
         self.shard.parts.keep_only(admitted, self.now)
         self.run()
-        cuts = [one for one in self.cold_waiting if isinstance(one, ColdCutChannels)]
+        cuts = [command for command in self.cold_waiting if isinstance(command, ColdCutChannels)]
         return [request_ids.index(request_id) for cut in cuts for request_id in cut.transfers]
 
 

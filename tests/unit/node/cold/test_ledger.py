@@ -211,7 +211,7 @@ def test_a_ledger_that_cannot_be_examined_is_not_taken_for_a_missing_one(
     with monkeypatch.context() as patch:
         patch.setattr(os, "stat", failing)
         outcomes = commit(store, 2), store.open(wipe=False, process="p2")
-    assert [one.kind for one in outcomes] == [FailureKind.IO_ERROR] * 2
+    assert [outcome.kind for outcome in outcomes] == [FailureKind.IO_ERROR] * 2
     assert store.open(wipe=False, process="p2").ledger
 
 

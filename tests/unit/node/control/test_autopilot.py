@@ -72,9 +72,11 @@ class Cluster:
             self._counts.append(len(self.state.map.voters))
             for member in self.state.map.up:
                 obstacle = OBSTACLE if member.id in self.walled_in else None
-                for one in self.pilots[member.id].proposals(self.state.map, obstacle, self.now):
-                    self.offers += [self.now] * isinstance(one.command, OfferVote)
-                    self.commit(one.command)
+                for proposal in self.pilots[member.id].proposals(
+                    self.state.map, obstacle, self.now
+                ):
+                    self.offers += [self.now] * isinstance(proposal.command, OfferVote)
+                    self.commit(proposal.command)
 
 
 @pytest.mark.slow_after_first
@@ -130,7 +132,7 @@ def test_there_are_never_two_voters_while_one_candidate_cannot_vote(node: str) -
         n: NodeStatus(note=pilot.obstacle or "", cannot_vote_yet=bool(pilot.obstacle))
         for n, pilot in cluster.pilots.items()
     }
-    texts = [one.text for one in findings(View(cluster.state.map, statuses))]
+    texts = [finding.text for finding in findings(View(cluster.state.map, statuses))]
     assert any(f"single point of failure; {node} {OBSTACLE}" in text for text in texts)
     cluster.walled_in = set()
     cluster.run((MAX_BACKOFF_FACTOR + 4) * STABLE_S)
@@ -207,4 +209,6 @@ def test_a_member_that_declines_gets_no_vote_and_is_not_waited_for(
     cluster.run(20 * STABLE_S)
     assert cluster.voters == voters
     found = findings(View(cluster.state.map, {}))
-    assert not any("being added" in one.text or "replace n4 n2" in one.advice for one in found)
+    assert not any(
+        "being added" in finding.text or "replace n4 n2" in finding.advice for finding in found
+    )

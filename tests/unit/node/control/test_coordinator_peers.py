@@ -47,9 +47,9 @@ def test_a_silent_member_is_called_lost_only_after_a_much_longer_silence() -> No
     world = CoordinatorUnderTest("n2", "n3", "n4")
     world.silent = {"n2"}
     world.run(TIMEOUTS_UNTIL_LOST * SETTINGS.detector.down_after_s - 0.1)
-    assert [one.lost for one in world.of(ReportUnreachable)] == [False]
+    assert [report.lost for report in world.of(ReportUnreachable)] == [False]
     world.run(0.3)
-    assert [one.lost for one in world.of(ReportUnreachable)] == [False, True]
+    assert [report.lost for report in world.of(ReportUnreachable)] == [False, True]
 
 
 def test_the_shard_learns_of_the_timeout_multiplier_that_a_busy_host_needs() -> None:

@@ -189,8 +189,8 @@ def test_a_node_counts_silence_only_from_its_own_join() -> None:
 def test_the_reports_of_a_grantor_that_hears_nobody_in_the_largest_cluster_can_be_sent() -> None:
     ids = [f"{number:0{MAX_NODE_ID_CHARS}}" for number in range(MAX_MEMBERS - 1)]
     run = Run(a_map(*(Member(node, "b:1", incarnation="t" * MAX_ID_BYTES) for node in ids)))
-    sent = [decode_command(encode_command(replace(one, id="c"))) for one in run.run(0.6)]
-    reports = [one for one in sent if isinstance(one, ReportUnreachable)]
+    sent = [decode_command(encode_command(replace(command, id="c"))) for command in run.run(0.6)]
+    reports = [command for command in sent if isinstance(command, ReportUnreachable)]
     assert [node for report in reports for node, _ in report.about] == ids
 
 

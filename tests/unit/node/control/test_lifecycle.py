@@ -101,5 +101,5 @@ def test_a_node_that_is_restored_while_it_stops_still_says_that_it_was_removed()
 def test_a_join_without_the_disk_is_logged_once() -> None:
     lifecycle = Lifecycle(SETTINGS, "t", Counter(), 0.0)
     turns = [lifecycle.proposals(MapState(), True, now, 0)[1] for now in (1.0, 4.0, 5.0)]
-    logged = [[one.event for one in turn if isinstance(one, Log)] for turn in turns]
+    logged = [[action.event for action in turn if isinstance(action, Log)] for turn in turns]
     assert logged == [[], ["joins_without_disk"], []]

@@ -248,7 +248,7 @@ def test_a_subscriber_is_superseded_when_most_voters_are_of_another_cluster(base
 
 def test_a_cluster_with_another_name_supersedes_nobody() -> None:
     world = SubscriptionUnderTest(
-        replace(OURS, members=tuple(replace(one, raft="r:1") for one in MEMBERS))
+        replace(OURS, members=tuple(replace(member, raft="r:1") for member in MEMBERS))
     )
     for _ in range(2):
         world.receive_map(replace(FOREIGN, cluster="another"))
@@ -264,5 +264,5 @@ def test_a_map_is_never_delivered_without_its_events(world: SubscriptionUnderTes
     )
     events = encode_event(known), encode_event(new)
     world.receive(Kind.SUBSCRIBE, MapUpdate(0, encode_map(NEWER), events=events))
-    states = [one.state for one in world.delivered if isinstance(one, Applied)]
+    states = [delivery.state for delivery in world.delivered if isinstance(delivery, Applied)]
     assert states == [MapState(NEWER, (new,))]

@@ -65,8 +65,8 @@ def command(kind: type[Command], node: str = "", **fields: Any) -> Command:
 
 
 def after(state: MapState, *commands: Command) -> MapState:
-    for one in commands:
-        state = apply(state, one)
+    for next_command in commands:
+        state = apply(state, next_command)
     return state
 
 
@@ -455,7 +455,7 @@ def test_a_ledger_outlasts_a_failure_of_its_disk_before_the_crash() -> None:
     world = restarted_with_ledger()
     world.commit(command(TierFailed, ref=TierRef("n1", Tier.COLD), generation=1, reason="full"))
     world.answer_probes(10)
-    assert [one.keep for one in world.of(TierRecovered)] == [True]
+    assert [recovery.keep for recovery in world.of(TierRecovered)] == [True]
     assert member(world.state, "n1").saved_incarnation == "n1-t#1"
 
 
@@ -476,4 +476,4 @@ def test_a_ledger_outlasts_a_failure_of_its_disk_before_the_join() -> None:
     for _ in range(MAX_UNEXPLAINED_REPORTS):
         world.tell(ShardStats((TierStats(0, 0, 1, 0, 0),) * 3, (), ("closed", "closed", "open")))
     world.answer_probes(10)
-    assert [one.keep for one in world.of(TierRecovered)] == [True]
+    assert [recovery.keep for recovery in world.of(TierRecovered)] == [True]

@@ -58,7 +58,7 @@ def test_two_tiers_that_trip_together_are_both_proposed_with_their_evidence() ->
     tiers = tripped()
     tiers.on_breaker_opened(TierTripped(Tier.WARM, 1, FailureKind.CORRUPT, (), 0.5), 1.0)
     _, desires = tiers.tick(1.0, 0.5)
-    assert {one.subject: dict(one.command.evidence) for one in desires} == {
+    assert {proposal.subject: dict(proposal.command.evidence) for proposal in desires} == {
         "n1/cold": {"kind": "io_error", "to_trip_ms": 250.0},
         "n1/warm": {"kind": "corrupt", "to_trip_ms": 500.0},
     }
@@ -68,7 +68,11 @@ def test_a_tier_that_works_again_is_recovering_before_it_is_up() -> None:
     world = CoordinatorUnderTest("n2", "n3")
     world.trip()
     world.answer_probes(5)
-    assert [type(one) for one in world.proposed[1:]] == [TierFailed, TierRecovering, TierRecovered]
+    assert [type(command) for command in world.proposed[1:]] == [
+        TierFailed,
+        TierRecovering,
+        TierRecovered,
+    ]
 
 
 def test_a_restored_tier_that_fails_its_probe_is_down_with_the_cause() -> None:
@@ -115,7 +119,9 @@ def test_a_restored_member_gets_all_its_tiers_back_in_one_map(opening_s: float) 
     world.tell(Probed(Tier.COLD, None, 0.001))
     world.answer_probes(2)
     records = map(world.tier, TIERS)
-    assert {(one.health, one.since_version) for one in records} == {(Health.UP, version + 1)}
+    assert {(record.health, record.since_version) for record in records} == {
+        (Health.UP, version + 1)
+    }
     assert len(world.of(TierRecovered)) == 1
 
 

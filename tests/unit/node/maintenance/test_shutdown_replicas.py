@@ -284,7 +284,11 @@ def test_nor_is_such_a_copy_sent_to_the_replicas_because_it_was_unreplicated() -
     committed.commit(ReplicaOutOfSync, "n3", node="n1", incarnation="boot#1", by_incarnation="i3")
     committed.stop("n3", "n2", "n1")
     committed.join("n2", "again2#1", "i2")
-    sent = [one for _, one in started(committed, world.disk).sent if isinstance(one, Replicate)]
+    sent = [
+        message
+        for _, message in started(committed, world.disk).sent
+        if isinstance(message, Replicate)
+    ]
     assert not any(message.keys for message in sent)
 
 

@@ -28,9 +28,9 @@ def test_a_node_does_not_count_as_serving_before_it_is_ready() -> None:
 
 def test_a_node_in_a_minority_says_so_with_or_without_a_quorum() -> None:
     world = serving(is_in_minority=True)
-    assert [one.kind for one in world.node.view().findings()] == [FindingKind.CUT_OFF]
+    assert [finding.kind for finding in world.node.view().findings()] == [FindingKind.CUT_OFF]
     world.tell(LOST)
-    assert [one.kind for one in world.node.view().findings()] == [
+    assert [finding.kind for finding in world.node.view().findings()] == [
         FindingKind.NO_QUORUM,
         FindingKind.CUT_OFF,
     ]

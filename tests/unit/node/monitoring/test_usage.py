@@ -68,9 +68,13 @@ def test_hostile_names_are_one_series_each_and_valid_json() -> None:
     scraped, usages = Monitored(), tuple(Usage(name, 1, 2, 3, 4, 5, 6.0) for name in NAMES)
     usage = NodeUsage(scraped.state.map.ring_version, 0.0, held=usages, read=usages)
     scraped.tell(ShardStats((TierStats(1, 2, 3, 4, 5),) * 3, (), ("closed",) * 3, usage=usage))
-    families = {one.name: one.samples for one in text_string_to_metric_families(scraped.metrics())}
+    families = {
+        family.name: family.samples for family in text_string_to_metric_families(scraped.metrics())
+    }
     for name, value in (("entries", 1), ("bytes", 2), ("hits", 4), ("misses", 5)):
-        series = [(one.labels, one.value) for one in families[f"tiercluster_namespace_{name}"]]
+        series = [
+            (sample.labels, sample.value) for sample in families[f"tiercluster_namespace_{name}"]
+        ]
         assert series == [({"name": label_of(namespace)}, value) for namespace in NAMES]
     assert scraped.metric("largest_entry_bytes") == 3
     assert scraped.metric("hottest_key_reads_per_second") == 6

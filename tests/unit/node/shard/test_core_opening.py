@@ -25,7 +25,9 @@ def test_the_time_of_the_disk_begins_when_its_process_has_started() -> None:
         with patch.object(world, "tell_control") as tell:
             world.step(event)
         reports = [call.args[0] for call in tell.call_args_list]
-        return [round(one.until - world.now) for one in reports if isinstance(one, ColdAwaited)]
+        return [
+            round(report.until - world.now) for report in reports if isinstance(report, ColdAwaited)
+        ]
 
     world = ShardWithReplicas()
     assert awaited_after(Started(is_cold_starting=True)) == [PROCESS_START_S]

@@ -116,7 +116,9 @@ def test_control_is_told_of_a_split_brain_that_we_have_lost_or_must_resolve(
     else:
         world.step(Requested(b"n2", Request(Kind.PEER_CLUSTER, 0, 0, 0, bytes(8), False, told)))
     assert [
-        one for one in world.reports if isinstance(one, SplitBrainLost | SplitBrainDetected)
+        report
+        for report in world.reports
+        if isinstance(report, SplitBrainLost | SplitBrainDetected)
     ] == news
 
 
@@ -189,7 +191,7 @@ def test_control_is_told_of_another_cluster_and_of_a_newer_map(
         ClusterInfo("b:1", cluster_id, 0, "", OURS.version + ahead),
     )
     world.step(PeerReplied("n2", Reply(Kind.PEER_CLUSTER, 0, 0, 0, Status.OK, info)))
-    heard = [one for one in world.reports if isinstance(one, ClusterHeard)]
+    heard = [report for report in world.reports if isinstance(report, ClusterHeard)]
     assert heard == [ClusterHeard(info, "n2")] * is_news
 
 

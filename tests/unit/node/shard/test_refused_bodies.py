@@ -19,7 +19,10 @@ def test_a_body_is_given_once_and_only_to_its_client() -> None:
     bodies = RefusedBodies()
     bodies.keep(store(1), 0.0)
     bodies.keep(store(2, b"small"), 0.0)
-    taken = [bodies.pop(*one) for one in [(b"another.", 1), (CLIENT, 1), (CLIENT, 1), (CLIENT, 2)]]
+    taken = [
+        bodies.pop(*request)
+        for request in [(b"another.", 1), (CLIENT, 1), (CLIENT, 1), (CLIENT, 2)]
+    ]
     assert taken == [b"", BODY, b"", b""]
 
 

@@ -132,5 +132,5 @@ def test_that_a_member_is_fully_synced_is_believed_only_while_this_one_asks() ->
 def test_a_subscriber_that_has_the_map_is_not_sent_it_again() -> None:
     world, renewal = NonVoter(10), Subscribe(1, True, "digest")
     asked = renewal, replace(renewal, digest="a rival's"), replace(renewal, digest="")
-    sent = [world.requested(Kind.SUBSCRIBE, one).fields for one in asked]
+    sent = [world.requested(Kind.SUBSCRIBE, node).fields for node in asked]
     assert [bool(getattr(update, "data", None)) for update in sent] == [False, True, True]

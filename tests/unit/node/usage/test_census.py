@@ -60,7 +60,7 @@ class Filled(ShardUnderTest):
         return decode_usage(self.ask(kind()))
 
     def held(self) -> dict[bytes | None, Usage]:
-        return {one.namespace: one for one in self.counted().held if one != Usage(None)}
+        return {usage.namespace: usage for usage in self.counted().held if usage != Usage(None)}
 
     def assert_near(self, entries: float, size: float) -> None:
         """The figures of each namespace are off by no more than these shares."""
@@ -69,8 +69,8 @@ class Filled(ShardUnderTest):
             count[namespace_of(key)] += 1
             total[namespace_of(key)] += len(key) + size_bytes
         held = self.held()
-        assert {n: one.entries for n, one in held.items()} == pytest.approx(count, rel=entries)
-        assert {n: one.size_bytes for n, one in held.items()} == pytest.approx(total, rel=size)
+        assert {n: usage.entries for n, usage in held.items()} == pytest.approx(count, rel=entries)
+        assert {n: usage.size_bytes for n, usage in held.items()} == pytest.approx(total, rel=size)
 
 
 def some(namespace: bytes, count: int, size: int) -> list[tuple[bytes, int]]:
@@ -109,7 +109,7 @@ def test_what_is_overwritten_deleted_cleared_or_expired_is_not_counted() -> None
     world.send(Delete(tuple(key for key, _ in some(b"kept", 10, 50_000))))
     world.send(DeletePrefix(namespaced_key(b"cleared", b""), 0))
     world.now += 1.0
-    assert {name: one.entries for name, one in world.held().items()} == {b"kept": 50}
+    assert {name: usage.entries for name, usage in world.held().items()} == {b"kept": 50}
 
 
 @pytest.mark.slow
@@ -195,7 +195,7 @@ def test_parts_count_for_their_key_however_odd_and_leases_for_none() -> None:
     world.store_part(parts.Part(bytes(16), 0, 0, 1000, key))
     world.store_part(parts.Part(bytes(16), 2**32 - 1, parts.MAX_BYTES - 5, 5, key))
     world.put([(parts.lease_key(bytes(16), b"\0k"), 0)])
-    assert {name: one.size_bytes for name, one in world.held().items()} == {b"web": 1005}
+    assert {name: usage.size_bytes for name, usage in world.held().items()} == {b"web": 1005}
     assert world.counted(TopKeysQuery).big == ((key, parts.MAX_BYTES),)
 
 
@@ -214,8 +214,12 @@ def test_a_tier_that_is_out_is_not_read_and_the_count_says_that_it_lacks_entries
     world.hold_cold = True
     report = world.counted(TopKeysQuery)
     assert report.is_lacking
-    assert not [one for one in world.cold_waiting if isinstance(one, ColdRead) and one.numbers]
-    assert 0 < sum(one.entries for one in report.held) < len(world.sizes)
+    assert not [
+        command
+        for command in world.cold_waiting
+        if isinstance(command, ColdRead) and command.numbers
+    ]
+    assert 0 < sum(usage.entries for usage in report.held) < len(world.sizes)
 
 
 @pytest.mark.slow
@@ -225,7 +229,7 @@ def test_a_name_that_could_not_be_read_is_found_by_a_later_count() -> None:
     assert world.held()[None].entries == 20
     world.cold.failing = None
     world.tick(0.25, round(8 * PERIOD_S))
-    assert b"old" in [one.namespace for one in world.shard.usage(world.now).held]
+    assert b"old" in [usage.namespace for usage in world.shard.usage(world.now).held]
 
 
 @pytest.mark.slow
@@ -248,7 +252,7 @@ def test_a_count_takes_many_turns_and_goes_on_while_the_store_changes(
 
 def test_a_node_counts_by_itself_but_only_after_a_change(monkeypatch: pytest.MonkeyPatch) -> None:
     def entries() -> int:
-        return sum(one.entries for one in world.shard.usage(world.now).held)
+        return sum(usage.entries for usage in world.shard.usage(world.now).held)
 
     world = Filled()
     world.put(some(b"web", 3, 10))

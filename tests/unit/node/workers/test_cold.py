@@ -62,7 +62,9 @@ class Shard:
         while not is_there():
             ready = dict(self.poller.poll(WAIT_TIMEOUT_S * 1000))
             assert self.cold.descriptor in ready, "nothing more comes"
-            self.answers += [one for one in self.cold.drain() if not isinstance(one, REPORTS)]
+            self.answers += [
+                message for message in self.cold.drain() if not isinstance(message, REPORTS)
+            ]
 
     def next(self) -> ColdAnswer:
         self.wait(lambda: bool(self.answers))
@@ -258,7 +260,7 @@ def test_a_process_that_is_stopped_refuses_at_a_limit_and_goes_on_later(
         told += 1
     assert told <= cold_module.WAITING_LIMIT
     assert told * size <= cold_module.WAITING_BYTES_LIMIT + size
-    assert all(isinstance(one, REPORTS) for one in shard.cold.drain())
+    assert all(isinstance(message, REPORTS) for message in shard.cold.drain())
     kill(shard, signal.SIGCONT)
     for request_id in range(2, told + 2):
         answer = shard.next()

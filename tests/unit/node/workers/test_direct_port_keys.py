@@ -77,7 +77,7 @@ def test_an_application_leaves_a_place_for_another(stack: ExitStack) -> None:
         return node.greeted(node.offer(key))
 
     connections = [connect(key) for key in (WEB, WEB, WEB, OTHER)]
-    assert [one.is_ready for one in connections] == [True, True, False, True]
+    assert [connection.is_ready for connection in connections] == [True, True, False, True]
     connections[0].socket.close()
     connections[3].socket.close()
     soon(lambda: node.turn() or len(node.port) == 1)

@@ -135,12 +135,12 @@ def test_links_do_not_wait_for_the_kernel_after_a_partition(
     links = PeerLinks(context, poller, "n1", None, Mock(), Mock())
     with patch.object(zmq.Socket, "connect", autospec=True) as connect:
         links.use_map(map_with(""))
-        timeouts = {one.args[0].connect_timeout for one in connect.call_args_list}
+        timeouts = {call.args[0].connect_timeout for call in connect.call_args_list}
         connect.reset_mock()
         links.use_map(map_with(rejoined))
     links.close()
     poller.close()
-    assert [one.args[1] for one in connect.call_args_list] == [
+    assert [call.args[1] for call in connect.call_args_list] == [
         f"tcp://127.0.0.1:{n}" for n in dialled
     ]
     assert timeouts == {CONNECT_TIMEOUT_MS}

@@ -31,8 +31,10 @@ class FakeEtcd:
         return answer
 
     def _carry_out(self, body: dict[str, Any]) -> dict[str, Any]:
-        succeeded = all(self._holds(one) for one in body.get("compare", []))
-        requests = [next(iter(one.items())) for one in body["success"]] if succeeded else []
+        succeeded = all(self._holds(comparison) for comparison in body.get("compare", []))
+        requests = (
+            [next(iter(operation.items())) for operation in body["success"]] if succeeded else []
+        )
         if any(kind != "request_range" for kind, _ in requests):
             self.revision += 1
         responses = [getattr(self, f"_{kind}")(request) for kind, request in requests]

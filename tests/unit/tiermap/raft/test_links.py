@@ -67,10 +67,10 @@ def talk(a: End, b: End) -> None:
     for _ in range(20):
         if not a.sent and not b.sent:
             return
-        for one, other in ((a, b), (b, a)):
-            sent, one.sent = one.sent, []
+        for sender, other in ((a, b), (b, a)):
+            sent, sender.sent = sender.sent, []
             for data in sent:
-                other.links.receive(one.name, data)
+                other.links.receive(sender.name, data)
     raise AssertionError("they never stop")
 
 

@@ -20,8 +20,8 @@ def test_states_that_differ_at_one_index_are_counted(
 ) -> None:
     digests = Digests(voters=3)
     digests.record_own(5, "x")
-    for one in told:
-        digests.record_peer(*one)
+    for report in told:
+        digests.record_peer(*report)
     assert digests.mismatches == mismatches
 
 

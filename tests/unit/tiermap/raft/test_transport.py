@@ -61,7 +61,7 @@ def test_an_unanswered_attempt_to_connect_is_begun_anew(tmp_path: Path) -> None:
     """Left to the kernel, the quorum would be back up to a minute after the end of a partition."""
     with patch.object(zmq.Socket, "connect", autospec=True) as connect:
         wires = Pair(tmp_path).wires
-    calls = [one.args for one in connect.call_args_list]
+    calls = [call.args for call in connect.call_args_list]
     timeouts = {socket.connect_timeout for socket, where in calls if where.startswith("tcp:")}
     for wire in wires.values():
         wire.close()

@@ -29,7 +29,9 @@ def view_of(tier_map: TierMap) -> View:
 
 
 def said(tier_map: TierMap) -> str:
-    return " | ".join(f"{one.text}; {one.advice}" for one in findings(view_of(tier_map)))
+    return " | ".join(
+        f"{finding.text}; {finding.advice}" for finding in findings(view_of(tier_map))
+    )
 
 
 @pytest.mark.parametrize("places", [SIX, "/h1 /h2 /h3 /h1 /h2 /h3", "/ / /", "a/ b/ c/ a/"])
@@ -39,8 +41,8 @@ def test_nothing_is_said_if_any_domain_may_be_lost(places: str) -> None:
 
 def test_a_cluster_on_one_machine_is_told_so_and_fails_no_command() -> None:
     view = view_of(cluster("/h1 /h1 /h1"))
-    lines = [one for one in diagnose_cluster(view, (), 0.0) if one.level != "ok"]
-    assert [(one.level, one.text) for one in lines] == [
+    lines = [line for line in diagnose_cluster(view, (), 0.0) if line.level != "ok"]
+    assert [(line.level, line.text) for line in lines] == [
         ("warn", "all replicas of 1,024 slots (groups of keys) are on host h1"),
         ("warn", "3 of 3 voters are on host h1: if that host fails, the cluster loses its quorum"),
     ]

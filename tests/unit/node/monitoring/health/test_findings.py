@@ -53,7 +53,7 @@ def view(
     statuses = {node: replace(WELL, **all_say or {}) for node in NODES}
     statuses["n2"] = replace(statuses["n2"], **says or {})
     tier_map = TierMap(version=9, members=tuple(members), **{"replicas": 2} | of_map)
-    return View(tier_map, {node: one for node, one in statuses.items() if node not in silent})
+    return View(tier_map, {node: status for node, status in statuses.items() if node not in silent})
 
 
 def cold(**record: Any) -> dict[str, Any]:
@@ -204,14 +204,19 @@ CASES: list[tuple[View, str, bool]] = [
 
 @pytest.mark.parametrize(("seen", "found", "waits"), CASES, ids=[case[1] for case in CASES])
 def test_a_cause_gives_its_findings_and_no_others(seen: View, found: str, waits: bool) -> None:
-    assert ", ".join(f"{one.kind} {one.subject}".strip() for one in findings(seen)) == found
+    assert (
+        ", ".join(f"{finding.kind} {finding.subject}".strip() for finding in findings(seen))
+        == found
+    )
     assert bool(awaited(seen)) == waits
-    assert all(one.subject in one.text and one.advice for one in findings(seen))
+    assert all(finding.subject in finding.text and finding.advice for finding in findings(seen))
 
 
 def test_every_kind_has_a_rule_and_a_case() -> None:
     assert (
-        set(FindingKind) == set(RULES) == {one.kind for case in CASES for one in findings(case[0])}
+        set(FindingKind)
+        == set(RULES)
+        == {finding.kind for case in CASES for finding in findings(case[0])}
     )
 
 
@@ -228,7 +233,10 @@ def test_a_quorum_that_is_lost_to_a_stuck_disk_is_not_blamed_on_the_network(
 
 def test_a_failing_tier_is_found_without_a_quorum_to_decide_it() -> None:
     found = findings(view(says={"tiers": TRIPPED}, all_say=LOST))
-    assert [one.kind for one in found[:2]] == [FindingKind.NO_QUORUM, FindingKind.TIER_FAILING]
+    assert [finding.kind for finding in found[:2]] == [
+        FindingKind.NO_QUORUM,
+        FindingKind.TIER_FAILING,
+    ]
 
 
 @pytest.mark.parametrize(("silent", "is_advised"), [(("n2",), False), (("n2", "n3"), True)])

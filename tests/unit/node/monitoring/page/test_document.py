@@ -39,10 +39,10 @@ def test_a_node_that_did_not_answer_has_a_state_and_no_figures() -> None:
 
 
 def test_the_document_has_the_findings_from_all_statuses() -> None:
-    found = {(one["kind"], one["subject"]) for one in document()["findings"]}
+    found = {(finding["kind"], finding["subject"]) for finding in document()["findings"]}
     assert {("tier_failing", "n1/warm"), ("silent", OTHERS[0])} <= found
     heard = document({OTHERS[0]: {"serving": True}})["findings"]
-    assert ("silent", OTHERS[0]) not in {(one["kind"], one["subject"]) for one in heard}
+    assert ("silent", OTHERS[0]) not in {(finding["kind"], finding["subject"]) for finding in heard}
 
 
 def test_the_document_says_what_to_do_about_a_failed_tier() -> None:
@@ -90,7 +90,9 @@ def test_members_of_a_large_cluster_take_turns_and_are_silent_only_once_they_wer
         turns.answered(asked, {m.id: cluster.status(m.id) for m in asked.members if m.id != "n2.2"})
         body = snapshot(own, turns.statuses, Changes(), 200.0, False, turns.unasked).body(0)
         told = json.loads(body)
-        assert [one["subject"] for one in told["findings"] if one["kind"] == "silent"] == silent
+        assert [
+            finding["subject"] for finding in told["findings"] if finding["kind"] == "silent"
+        ] == silent
     assert sum(node["answers"] for node in told["nodes"]) == 8
     assert told["machines"][1] == {
         "name": "n2",

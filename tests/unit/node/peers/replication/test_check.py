@@ -110,7 +110,7 @@ def keeps(message: ToPeer) -> bool:
 
 
 def blocks_read(cluster: Cluster, node: str) -> list[int]:
-    reads = [one for one in cluster[node].cold.log if isinstance(one, ColdRead)]
+    reads = [command for command in cluster[node].cold.log if isinstance(command, ColdRead)]
     return [number for read in reads for number in set(read.numbers)]
 
 

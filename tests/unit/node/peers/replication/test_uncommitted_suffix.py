@@ -42,8 +42,8 @@ def change(cluster: Cluster, name: bytes, changes: str, at: str = "n1") -> None:
         "touch": (Touch((name,), 500.0), b""),
         "prefix": (DeletePrefix(name, 0), b""),
     }
-    for one in changes.split(", "):
-        cluster.send(at, *requests[one])
+    for change in changes.split(", "):
+        cluster.send(at, *requests[change])
 
 
 def dies(cluster: Cluster, node: str) -> None:

@@ -319,7 +319,7 @@ def test_writers_that_are_faster_than_the_disk_wait_for_it_and_lose_nothing() ->
     world.hold_cold = False
     world.run()
     assert all(rid in world.answers for rid in waiting)
-    assert all(world.get(one) == noise(one)[:30_000] for one in range(number))
+    assert all(world.get(earlier) == noise(earlier)[:30_000] for earlier in range(number))
     assert counter(world, "dropped_disk_too_slow") == counter(world, "dropped") == 0
 
 

@@ -87,11 +87,11 @@ def test_the_tables_of_keys_that_have_left_become_small() -> None:
     store = small_world().shard.store
     keys = [key(number) for number in range(2000)]
     store.hot_index.positions[5].update(dict.fromkeys(keys, 0))
-    for one in keys:
-        store.packed.index.put(one, 5, 1, 0.0)
-    for one in keys:
-        store.packed.index.remove(one, 5)
-        del store.hot_index.positions[5][one]
+    for stored_key in keys:
+        store.packed.index.put(stored_key, 5, 1, 0.0)
+    for stored_key in keys:
+        store.packed.index.remove(stored_key, 5)
+        del store.hot_index.positions[5][stored_key]
     list(defragment(store))
     (leaf,) = store.packed.index.leaves[5]
     assert (

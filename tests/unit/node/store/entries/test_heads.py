@@ -100,6 +100,6 @@ def test_exists_fetches_no_tagged_value(three: Nodes, size: int) -> None:
     three.set("k", value(1, size), None, "tag")
     three.steps.clear()
     assert three.has("k")
-    assert not [one for one in three.steps if isinstance(one, GetOp) and key("k") in one.keys]
+    assert not [step for step in three.steps if isinstance(step, GetOp) and key("k") in step.keys]
     three.run(three.api.tags.invalidate("tag"))
     assert not three.has("k")

@@ -68,7 +68,7 @@ def test_a_flood_evicts_no_pinned_entry(world: ShardUnderTest, is_owner: bool) -
     world.store("sealed", in_envelope(b"", RAW, NO_METADATA), flags=ENVELOPE)
     world.store("alike", CLAIM, flags=RAW)
     flood(world)
-    assert [place(world, one) for one, _, _ in PINNED.values()] == [HOT] * len(PINNED)
+    assert [place(world, pinned) for pinned, _, _ in PINNED.values()] == [HOT] * len(PINNED)
     assert world.place("sealed") is world.place("alike") is None
 
 
@@ -153,4 +153,4 @@ def test_the_claims_of_a_batch_are_pinned(world: ShardUnderTest) -> None:
     keys, flags = tuple(map(key, ("new", "newer", "old", "bulky"))), bytes((ENVELOPE,)) * 4
     world.ask(Store(int(Mode.ADD), keys, (len(CLAIM),) * 4, flags, (None,)), CLAIM * 4)
     flood(world)
-    assert [place(world, one) for one in keys] == [HOT, HOT, HOT, GONE]
+    assert [place(world, pinned) for pinned in keys] == [HOT, HOT, HOT, GONE]

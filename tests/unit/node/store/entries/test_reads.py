@@ -16,7 +16,7 @@ from tiercluster.values.keys import Space, namespaced_key
 
 
 def counts(reads: ReadCounts) -> dict[bytes | None, tuple[int, int]]:
-    return {one.namespace: (one.hits, one.misses) for one in reads.usages(0.0)}
+    return {usage.namespace: (usage.hits, usage.misses) for usage in reads.usages(0.0)}
 
 
 def read(reads: ReadCounts, *namespaces: bytes) -> None:

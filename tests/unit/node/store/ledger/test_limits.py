@@ -225,9 +225,11 @@ def test_a_disk_on_which_only_syncs_hang_is_taken_out() -> None:
     node.set("new", b"1")
     node.is_disk_working = True
     node.wait(LAST_COPY_FACTOR * MAX_OPERATION_S - 1)
-    assert not [one for one in node.reports if isinstance(one, TierTripped)]
+    assert not [report for report in node.reports if isinstance(report, TierTripped)]
     node.wait(2.0)
-    assert [one.tier for one in node.reports if isinstance(one, TierTripped)] == [Tier.COLD]
+    assert [report.tier for report in node.reports if isinstance(report, TierTripped)] == [
+        Tier.COLD
+    ]
 
 
 def test_entries_beyond_the_pending_ones_follow_later_or_are_counted(
@@ -415,7 +417,7 @@ def test_the_log_makes_way_for_the_last_commit_of_a_stop() -> None:
     node.resume()
     node.wait(5.0)
     assert node.disk.size_bytes + node.count("persistent_database_bytes") <= 2 * MiB
-    (closed,) = (one for one in node.reports if isinstance(one, StoreClosed))
+    (closed,) = (report for report in node.reports if isinstance(report, StoreClosed))
     node.start()
     kept = sum(node.get(number) is not None for number in range(280))
     assert (closed.entries, closed.lost) == (kept, held - kept)

@@ -76,7 +76,7 @@ class Node(CoreWorld):
             self.now += REOPEN_S
             self.tick()
         self._run_disk()
-        ready = next(one for one in self.reports if isinstance(one, ColdReady))
+        ready = next(report for report in self.reports if isinstance(report, ColdReady))
         if before:
             self.commit(AwaitDisks, known_version=self.state.map.version)
         last = before.incarnation if before else ""
@@ -128,7 +128,7 @@ class Node(CoreWorld):
             self._propose()
 
     def _propose(self) -> None:
-        turn = next(one for one in reversed(self.reports) if isinstance(one, ShardTurn))
+        turn = next(report for report in reversed(self.reports) if isinstance(report, ShardTurn))
         if self.has_quorum and turn.ledger_to_invalidate > self.map.members[0].ledger_invalid_until:
             self.commit(InvalidateLedger, node="n1", known_version=turn.ledger_to_invalidate)
         if self.has_quorum and turn.has_ledger and not self.map.has_ledgers:
@@ -139,7 +139,7 @@ class Node(CoreWorld):
         return True
 
     def _run_disk(self) -> None:
-        while due := [one for one in self.hanging if not isinstance(one, self.hangs)]:
+        while due := [command for command in self.hanging if not isinstance(command, self.hangs)]:
             self.hanging.remove(command := due[0])
             is_first = isinstance(command, ColdOpen) and not command.wipe
             if answer := self.disk.restart(command.process) if is_first else self.disk.do(command):

@@ -190,7 +190,9 @@ def test_all_holders_learn_how_often_a_value_was_read(three: Nodes) -> None:
     for _ in range(3):
         three.get("k")
     three.wait(0.5)
-    assert {one.hits for n in three.cluster.nodes for one in three.table(n).values.values()} == {3}
+    assert {
+        value.hits for n in three.cluster.nodes for value in three.table(n).values.values()
+    } == {3}
 
 
 @pytest.mark.slow
@@ -256,7 +258,7 @@ def test_a_disk_may_leave_only_once_others_have_its_parts(
         three.wait(0.1)
         assert three.now < 105
     assert all(set(three.having(part)) - {"n1"} for part in mine)
-    assert all((one.moved, one.left_behind) == (len(mine), 0) for one in drained)
+    assert all((report.moved, report.left_behind) == (len(mine), 0) for report in drained)
     assert three.get("k") == WIDE
 
 
@@ -277,7 +279,7 @@ def test_a_drain_in_the_middle_of_a_write_loses_nothing(make: Make) -> None:
     three.once_before(is_write, lambda: drain(three, "n1"), skip=12)
     assert three.set("k", WIDE)
     three.wait(ABANDONED_S + SOON_S)
-    assert [one.left_behind for one in three.cluster["n1"].drained] == [0]
+    assert [report.left_behind for report in three.cluster["n1"].drained] == [0]
     assert three.get("k") == WIDE
 
 
@@ -316,7 +318,7 @@ def test_a_drain_waits_with_parts_that_nobody_takes_until(make: Make, way_out: s
         known = three.cluster.map.version
         commit(three, DrainStalled, "n1", node="n1", incarnation="n1-a", known_version=known)
     three.wait(3)
-    assert [one.left_behind for one in three.cluster["n1"].drained] == [
+    assert [report.left_behind for report in three.cluster["n1"].drained] == [
         PARTS * (way_out == "force")
     ]
     assert three.get("k") == {"room": value(1), "a delete": 1, "force": None}[way_out]

@@ -62,7 +62,10 @@ class Shard(ShardUnderTest):
         self.cold.log.clear()
         self.shard.parts.connected(number, 5, self.now)
         self.run()
-        return any(isinstance(one, ColdMovePart) and one.descriptor == 5 for one in self.cold.log)
+        return any(
+            isinstance(command, ColdMovePart) and command.descriptor == 5
+            for command in self.cold.log
+        )
 
 
 def read(part: Part, via: Via = Via.RELAY) -> MovePart:
@@ -298,7 +301,10 @@ def test_transfers_and_tickets_share_a_limit_and_give_their_places_back() -> Non
 INVALID = [
     b"",
     ABSENT.pack()[:20],
-    *(ABSENT._replace(key=one).pack() for one in (b"", b"\0", b"\5k", b"\xff" * 300, bytes(1026))),
+    *(
+        ABSENT._replace(key=bad_key).pack()
+        for bad_key in (b"", b"\0", b"\5k", b"\xff" * 300, bytes(1026))
+    ),
     *(ABSENT._replace(size_bytes=size).pack() for size in (0, MAX_BYTES + 1)),
     ABSENT._replace(offset=2**64 - 1).pack(),
 ]
@@ -310,8 +316,8 @@ def test_what_no_client_would_send_is_refused_and_changes_nothing() -> None:
     longer = ABSENT._replace(size_bytes=(RELAYED_PIECES + 1) * PIECE)
     ranges = (1, PIECE + 1), (0, 1), (PIECE, 0), (2 * PIECE, 3 * PIECE)
     for request in (
-        *((FindParts((one,)), b"") for one in INVALID),
-        *((replace(valid, part=one), DATA) for one in INVALID),
+        *((FindParts((invalid,)), b"") for invalid in INVALID),
+        *((replace(valid, part=invalid), DATA) for invalid in INVALID),
         *((replace(valid, start=a, end=b), bytes(max(b - a, 0))) for a, b in ranges),
         (replace(valid, part=longer.pack(), end=longer.size_bytes), bytes(longer.size_bytes)),
         (valid, DATA[1:]),

@@ -200,7 +200,7 @@ def test_a_restart_keeps_the_order_of_eviction() -> None:
         disk.use(key, key)
     restored.restore(SavedParts(disk.table.saved()))
     before, after = (
-        [one.id for one in its.choose_victims(2**60, 0)] for its in (disk.table, restored)
+        [victim.id for victim in its.choose_victims(2**60, 0)] for its in (disk.table, restored)
     )
     assert (after, len(after)) == (before, 10)
 
@@ -215,7 +215,10 @@ def test_tiny_parts_cannot_fill_the_memory_and_their_eviction_is_told_in_batches
     assert disk.table.size_bytes < disk.budget.capacity / 100
     disk.sent.clear()
     disk.write("large", size=4 * SIZE)
-    assert [len(one.fields.ids) for one in disk.sent] == [MAX_FOUND_PARTS, 321 - MAX_FOUND_PARTS]
+    assert [len(request.fields.ids) for request in disk.sent] == [
+        MAX_FOUND_PARTS,
+        321 - MAX_FOUND_PARTS,
+    ]
 
 
 def test_only_the_newest_ends_are_remembered() -> None:
@@ -269,18 +272,20 @@ def change(table: PartTable, model: dict[Part, bool], verb: str, part: Part) -> 
             gone = [part]
         case "evict":
             table.remove_value(value)
-            gone = [one for one in model if one.id == part.id]
+            gone = [modelled for modelled in model if modelled.id == part.id]
         case "restart":
             gone = [
-                one for one in model if not model[one] or table.values[one.id] in table.dead_values
+                modelled
+                for modelled in model
+                if not model[modelled] or table.values[modelled.id] in table.dead_values
             ]
             table.restore(SavedParts(table.saved()))
         case "clear":
             table.clear()
             gone = list(model)
-    for one in gone:
-        assert table.needs_listing or one.name in table.files_to_unlink
-        del model[one]
+    for removed in gone:
+        assert table.needs_listing or removed.name in table.files_to_unlink
+        del model[removed]
 
 
 @pytest.mark.slow
@@ -296,8 +301,12 @@ def test_the_table_adds_up_after_any_changes(seed: int) -> None:
         assert budget.part_bytes == sum(map(disk_bytes_of, model)) == sum(sizes)
         assert budget.largest_value_bytes in (0, *sizes)
         assert table.values.keys() == {part.id for part in model}
-        assert {held.part for held in table.arriving} == {one for one in model if not model[one]}
-        assert {held.part for held in table.unverified} == {one for one in model if model[one]}
+        assert {held.part for held in table.arriving} == {
+            modelled for modelled in model if not model[modelled]
+        }
+        assert {held.part for held in table.unverified} == {
+            modelled for modelled in model if model[modelled]
+        }
         assert values >= {*table.dead_values, *table.unfinished_uploads}
         ranks = [victim.rank for victim in table.choose_victims(2**60, 0.0)]
         assert ranks == sorted(value.rank for value in values)

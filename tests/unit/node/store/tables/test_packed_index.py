@@ -142,7 +142,9 @@ def test_a_search_picks_the_entries_with_a_bit_and_those_of_a_namespace(
     key_hashes = ALL_KEY_HASHES[rest[0][0] :] if rest else range(0)
     namespace = hashes.hash_range_of(namespaced_key(b"n1", b""))
 
-    found = [(one.searched, list(one.entries)) for one in index.pick(0, key_hashes, 4, namespace)]
+    found = [
+        (pick.searched, list(pick.entries)) for pick in index.pick(0, key_hashes, 4, namespace)
+    ]
     assert sum(searched for searched, _ in found) == len(rest)
     picked = [entry for _, entries in found for entry in entries]
     assert picked == [entry for entry in rest if entry[1] & 4 or entry[1] % 3 == 1]
