@@ -231,9 +231,8 @@ def from_env(environ: Mapping[str, str]) -> dict[str, Given]:
 
         if variable in _BY_ENV:
             setting = _BY_ENV[variable]
-            is_unset = setting.name == "credentials" and not credentials_in(
-                environ
-            )  # as in clients
+            # Clients also treat blank credentials as not set.
+            is_unset = setting.name == "credentials" and not credentials_in(environ)
             if not is_unset:
                 given[setting.name] = Given(value, origin=variable)
         else:

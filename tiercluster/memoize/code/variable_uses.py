@@ -123,7 +123,7 @@ def trace_use(instructions: Sequence[Instruction], load_index: int) -> Use:
         is_global=load.name in GLOBAL_LOADS,
         path=tuple(tracer.path),
         access=tracer.access,
-        joined_segments=tuple(tracer.path_segments),
+        joined_segments=tuple(tracer.joined_segments),
         target=tracer.target,
         lookup_chain=tuple(_parse_selectors(instructions, load_index + 1)),
         context_methods=_context_methods(instructions[load_index + 1 : load_index + 3]),
@@ -141,7 +141,7 @@ class _ValueTracer:
         self._load_index = load_index
         self._values_above = 0  # how many values lie above the traced one on the stack
         self.path: list[str] = []
-        self.path_segments: list[str] = []  # "a" and "b" for ``value / "a" / "b"``
+        self.joined_segments: list[str] = []  # "a" and "b" for ``value / "a" / "b"``
         self.access = Access.READ
         self.target = ""
 
@@ -186,7 +186,8 @@ class _ValueTracer:
         """
         is_on_top_of_stack = self._values_above == 0
         if is_on_top_of_stack and current.name == "LOAD_ATTR":
-            if not self.path_segments:  # an attribute of ``(value / "a")`` is not one of the value
+            # An attribute of ``(value / "a")`` is not one of the value.
+            if not self.joined_segments:
                 self.path.append(current.argument)
             return True
 
@@ -196,12 +197,10 @@ class _ValueTracer:
 
         operator = current.argument
         right_operand_is_text = previous.name == "LOAD_CONST" and type(previous.argument) is str
-        if (
-            operator == SUBSCRIPT
-        ):  # `SUBSCRIPT` is "[]", both as an operator and as a step in a path
+        if operator == SUBSCRIPT:  # ``value[key]``
             self.path.append(SUBSCRIPT)
         elif operator == "/" and right_operand_is_text:
-            self.path_segments.append(previous.argument)
+            self.joined_segments.append(previous.argument)
         else:
             return False
 

@@ -211,10 +211,8 @@ class Settings:
         is_public = not name.startswith("_")
         if role is AttributeRole.STATE and (is_primitive or is_public):
             return True
-        if (
-            role is AttributeRole.MEMO and is_primitive and is_public
-        ):  # an option such as ``use_cache``
-            return True
+        if role is AttributeRole.MEMO and is_primitive and is_public:
+            return True  # an option such as ``use_cache``, which is only named like a cache
 
         is_data = is_primitive or issubclass(cls, list | set | dict)
         if not is_data and not _is_component(value, self._client_class):

@@ -29,14 +29,14 @@ class Constant:
     Attributes:
         definitions: The functions, classes and modules whose code is hashed, with their names.
         classes: The classes of the value and its parts.
-        variables: The environment variables that the value refers to.
+        environment_variables: Those that the value refers to.
         watcher: The weak reference that removes this entry when the value dies.
     """
 
     digest: bytes
     definitions: Sequence[tuple[Symbol, ref[Any]]]
     classes: Collection[type]
-    variables: Sequence[str]
+    environment_variables: Sequence[str]
     paths: Sequence[str]
     secrets: Mapping[str, str]
     modules: Collection[str]

@@ -230,7 +230,7 @@ class _Graph:
         self.cache_owner_repeats: list[tuple[int, int]] = []
 
         # Further findings, which go into the fingerprint.
-        self.mutables: list[Any] = []  # lists, dicts and the like, once for each occurrence
+        self.mutable_objects: list[Any] = []  # lists, dicts and the like, once for each occurrence
         self.user_objects: list[ObjectSnapshot] = []
         self.stream_positions: list[StreamPosition] = []
         self.unsorted_matrix_digests: list[bytes] = []
@@ -258,17 +258,17 @@ class _SharingTracker:
         self._occurrences: list[Any] = []
         self._first_index_by_id: dict[int, int] = {}
 
-    def add(self, mutables: list[Any]) -> list[tuple[int, int]]:
+    def add(self, mutable_objects: list[Any]) -> list[tuple[int, int]]:
         """Record more occurrences of objects, and return those that repeat an earlier one.
 
         Each repeat is a pair of indexes among all occurrences so far: its own, and that of the
         first occurrence. For example, ``[a, b, a]`` gives ``[(2, 0)]``.
         """
         start = len(self._occurrences)
-        self._occurrences += mutables
+        self._occurrences += mutable_objects
 
         # Hot path: there may be millions of objects, so these loops run in C.
-        ids = map(id, mutables)
+        ids = map(id, mutable_objects)
         first_indexes = list(map(self._first_index_by_id.setdefault, ids, count(start)))
         all_are_distinct = len(self._first_index_by_id) == len(self._occurrences)
         if all_are_distinct:
@@ -456,7 +456,7 @@ class Hasher:
         # different hashes. To tell them apart, keep a list of the user's mutable objects.
         is_mutable = cls.__hash__ is None
         if is_mutable and self._context is _IN_USER_DATA:
-            self._graph.mutables.append(value)
+            self._graph.mutable_objects.append(value)
 
         # Large objects are described only once, even if they occur often. For a date, a Decimal or
         # a short list, that bookkeeping would cost more than it saves.
@@ -642,12 +642,12 @@ class Hasher:
         often generate random names.
         """
         if self._context.owned_by is OwnedBy.LIBRARY:
-            self._visit_references(possible_references(items))
+            self._record_named_files_and_variables(possible_references(items))
         elif self._context.owned_by is OwnedBy.DECORATOR:
             return [_UUID.sub("", item) if type(item) is str else item for item in items]
         return items
 
-    def _visit_references(self, texts: Sequence[str]) -> None:
+    def _record_named_files_and_variables(self, texts: Sequence[str]) -> None:
         """Record the environment variables (``"${RATE}"``) and data files that strings name."""
         graph = self._graph
         # Skip the strings that are known to name nothing. Hot path: that filter runs in C.
@@ -743,8 +743,10 @@ class Hasher:
         The environment variables, files and code that the value refers to may have changed since
         then, so they are recorded as if the value had been walked.
         """
-        self._graph.mutables.append(value)
-        self._graph.environment += [(name, os.environ.get(name)) for name in constant.variables]
+        self._graph.mutable_objects.append(value)  # to notice if it occurs twice
+        self._graph.environment += [
+            (name, os.environ.get(name)) for name in constant.environment_variables
+        ]
         self.modules.update(constant.modules)
         self._merge_findings(constant)
 
@@ -793,7 +795,7 @@ class Hasher:
         Always True here, but a subclass may refuse. The lists and dicts in the rows
         (``containers``) are recorded, so that an object that occurs twice is noticed.
         """
-        self._graph.mutables += containers
+        self._graph.mutable_objects += containers
         return True
 
     def _describe_column(self, items: Column, max_depth: int, nesting: Nesting) -> list[Any]:
@@ -850,7 +852,7 @@ class Hasher:
         if group_columns is None:
             return None
 
-        self._visit_group(group)
+        self._record_bulk_values(group)
         self._record_module(package_of(cls))
 
         outer_context = self._context
@@ -940,11 +942,11 @@ class Hasher:
             graph.descriptions[id(record)] = ["number", number]
         graph.numbered += records
 
-    def _visit_group(self, group: Column) -> None:
+    def _record_bulk_values(self, group: Column) -> None:
         """Record values that are described in bulk, and so do not pass through `describe`."""
         are_mutable = type(group[0]).__hash__ is None
         if are_mutable and self._context is _IN_USER_DATA:
-            self._graph.mutables += group
+            self._graph.mutable_objects += group
 
     # --- the internal caches of objects ---------------------------------------------------------
 
@@ -962,10 +964,8 @@ class Hasher:
         remaining = dict(attrs)
         for name, guessed_role in guessed_roles.items():
             role = refine_role(cls, name, guessed_role, attrs[name])
-            if (
-                role is AttributeRole.IRRELEVANT
-            ):  # never affects a result, so it is not hashed at all
-                del remaining[name]
+            if role is AttributeRole.IRRELEVANT:
+                del remaining[name]  # it never affects a result, so it is not hashed at all
             elif role is not AttributeRole.STATE and not self._keeps_caches_inline():
                 self._defer_cache(name, role, remaining.pop(name))
         return remaining
@@ -1068,11 +1068,11 @@ class Hasher:
 
     def _find_shared_objects(self) -> list[tuple[int, int]]:
         """Return where the walked argument repeats a mutable object; see `_SharingTracker`."""
-        if not (self._is_for_arguments and self._graph.mutables):
+        if not (self._is_for_arguments and self._graph.mutable_objects):
             return []
         if self._sharing is None:
             self._sharing = _SharingTracker()
-        return self._sharing.add(self._graph.mutables)
+        return self._sharing.add(self._graph.mutable_objects)
 
     def _hash_cache_entry(
         self, entry: _DeferredEntry, enclosing_graphs: Sequence[_Graph]
@@ -1354,11 +1354,8 @@ class Hasher:
 
         # A logger or a lock does not affect results, so it is skipped. Inside a library's object,
         # though, a lock must raise an error: it shows that the object is a connection or the like.
-        if (
-            self._context.possible_handle is None
-            and only_logs_or_schedules(cls)
-            and not is_user_code(cls)
-        ):
+        is_inside_possible_handle = self._context.possible_handle is not None
+        if not is_inside_possible_handle and only_logs_or_schedules(cls) and not is_user_code(cls):
             return ["inert"]
 
         # Within a library's object, that library's own global objects are identified by name.

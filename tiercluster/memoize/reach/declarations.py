@@ -87,7 +87,7 @@ class _Declaration(UnguardedHasher):
             digest=digest,
             definitions=definitions,
             classes=WeakSet(self._classes),
-            variables=sorted(self._environment_variables),
+            environment_variables=sorted(self._environment_variables),
             paths=self.paths,
             secrets=self.secrets,
             modules=self.modules,
@@ -99,9 +99,9 @@ class _Declaration(UnguardedHasher):
         self._classes.add(type(value))
         return super()._describe_by_type(value, max_depth)
 
-    def _visit_group(self, group: list[Any]) -> None:
+    def _record_bulk_values(self, group: list[Any]) -> None:
         self._classes.add(type(group[0]))
 
-    def _visit_references(self, texts: Sequence[str]) -> None:
-        super()._visit_references(texts)
+    def _record_named_files_and_variables(self, texts: Sequence[str]) -> None:
+        super()._record_named_files_and_variables(texts)
         self._environment_variables.update(name for text in texts for name, _ in variables_in(text))

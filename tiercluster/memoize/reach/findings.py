@@ -1,4 +1,4 @@
-"""The records in which the search for a function's code and variables collects its results."""
+"""The results of a *walk*, which finds the code and variables for a function's cache key."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ class HarmlessChange(NamedTuple):
     loads: Sequence[LazyLoad]
 
 
-# --- where a search starts ----------------------------------------------------------------------
+# --- where a walk starts ------------------------------------------------------------------------
 
 
 class SelectedDefinition(NamedTuple):
@@ -165,15 +165,15 @@ class ArgumentLookup(NamedTuple):
 
 
 class Origin(NamedTuple):
-    """The starting point and the options of a search.
+    """The starting point and the options of a walk.
 
     Attributes:
-        root: The function, class or module at which the search starts, or a list of them.
+        root: The function, class or module at which the walk starts, or a list of them.
         checkout: The project's directory. Paths within it are hashed as relative paths.
         is_argument: Whether the root was passed to a cached function.
         sibling: Another reach in the same key, whose work on large packages is not repeated.
         large_packages: The packages that are known to be too large to analyze.
-        earlier_work: The work that earlier searches have spent on the same key; see `Budget`.
+        earlier_work: The work that earlier walks have spent on the same key; see `Budget`.
         index_parameters: The root's parameters that may serve as keys, as in ``rates[country]``.
         extension: What to add after everything that the root refers to.
         lookup: If given, only the result of this lookup is hashed, instead of the root.
@@ -191,7 +191,7 @@ class Origin(NamedTuple):
     lookup: ArgumentLookup | None = None
 
 
-# --- what a search finds ------------------------------------------------------------------------
+# --- what a walk finds --------------------------------------------------------------------------
 
 
 @dataclass(eq=False)
@@ -329,7 +329,7 @@ class Unhashed:
 
 
 class Findings:
-    """Everything that one search has found. It is not modified after the search.
+    """Everything that one walk has found. It is not modified afterwards.
 
     Attributes:
         symbols: The hash of each definition and variable. These go into the key.

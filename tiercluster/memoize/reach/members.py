@@ -108,7 +108,7 @@ def _is_generated_special_member(name: str, member: Any) -> bool:
     function = member.fget if type(member) is property else member
     if type(function) in (FunctionType, classmethod, staticmethod):
         function = innermost(function)
-    if type(function) is not FunctionType:
+    if type(function) is not FunctionType:  # data, such as ``__dataclass_fields__``
         return name.startswith(("__pydantic", "__dataclass", "__attrs"))
 
     # These libraries compile their methods from strings, so the methods look like the user's code.

@@ -315,16 +315,14 @@ class PackageSources:
             yield from sys.orig_argv  # the program was given as ``python -c "..."``
 
         # Take the files of the user's other loaded packages, if they mention this one.
-        other_packages = {
-            name for name, module in modules.items() if "." not in name and user_package_of(module)
-        }
-        other_packages.discard(self._package)
+        top_level_names = [name for name in modules if "." not in name and name != self._package]
+        other_packages = {name for name in top_level_names if user_package_of(modules[name])}
         for name, module in modules.items():
-            if name.partition(".")[0] not in other_packages:
-                continue
-            path = file_of(globals_in(module))
+            is_in_other_package = name.partition(".")[0] in other_packages
+            path = file_of(globals_in(module)) if is_in_other_package else None
             if not path:
                 continue
+
             source = _source_mentioning(self._package, path, _file_stamp(path))
             if source:
                 yield source

@@ -788,7 +788,7 @@ def _readable_globals(
 
     is_package = "__path__" in namespace
     for name in candidates:
-        if name.endswith("__"):
+        if name.endswith("__"):  # such as ``__doc__``
             continue
 
         # A package exports very many functions, so take only those that the code names.

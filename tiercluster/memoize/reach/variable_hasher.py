@@ -346,7 +346,7 @@ class VariableHasher(Hasher):
     def _describe_constant(self, value: Any, constant: Constant) -> list[Any]:
         self.has_constant = True
         self.guards.expect(partial(DECLARED_CONSTANTS.get, id(value)), constant)
-        if constant.variables:  # it refers to environment variables
+        if constant.environment_variables:  # these may change at any time
             self.needs_rehashing = True
         return super()._describe_constant(value, constant)
 
@@ -367,7 +367,7 @@ class VariableHasher(Hasher):
             self._watch_container(value)
         super()._defer_cache(name, role, value)
 
-    def _visit_group(self, group: list[Any]) -> None:
+    def _record_bulk_values(self, group: list[Any]) -> None:
         """Arrange for later changes of many values of one class to be noticed.
 
         Containers and plain data objects get guards. Where those cannot work, the whole variable is

@@ -45,12 +45,12 @@ class HashedValue(NamedTuple):
 
 
 def add_guards(guards: Guards, hashed: HashedValue, options: HashOptions) -> None:
-    """Add the cheapest checks to ``guards`` that will detect a later change of a variable."""
+    """Add the cheapest guards that will detect a later change of a variable."""
     hasher = hashed.hasher
     getter = hashed.getter
 
     constant = hasher.find_constant(hashed.value)
-    if constant and not constant.variables:
+    if constant and not constant.environment_variables:
         # The user has declared the value with `constant`, and no environment variable affects it.
         # It is enough to check that the variable still holds that value.
         guards.expect(lambda: DECLARED_CONSTANTS.get(id(getter())), constant)
@@ -60,7 +60,7 @@ def add_guards(guards: Guards, hashed: HashedValue, options: HashOptions) -> Non
         is_unchanged = partial(_has_digest, new_hasher, getter, hashed.digest)
         guards.expect(is_unchanged, value=True)
     elif hasher.has_constant:
-        # A part of the value is declared constant, so it is probably large. Use checks that do not
+        # A part of the value is declared constant, so it is probably large. Use guards that do not
         # keep it in memory after the program has dropped it.
         _add_discardable_guards(guards, hashed, options)
     else:
@@ -68,14 +68,14 @@ def add_guards(guards: Guards, hashed: HashedValue, options: HashOptions) -> Non
 
 
 def _add_discardable_guards(guards: Guards, hashed: HashedValue, options: HashOptions) -> None:
-    """Add checks for changes that the garbage collector may drop, and that are then recreated."""
+    """Add guards that the garbage collector may drop, and that are then recreated."""
     reselect = hashed.selection.repeat if hashed.selection else None
     renew = partial(_renew_guards, options, hashed.getter, reselect, hashed.digest)
     guards.expect(WeakGuards(renew).all_pass, value=True)
 
 
 def _add_identity_guards(guards: Guards, hashed: HashedValue) -> None:
-    """Add checks that a variable, and the containers in it, still hold the very same objects."""
+    """Add guards that a variable, and the containers in it, still hold the very same objects."""
     if hashed.selection:
         # Only a part such as ``config.rate`` was hashed, so only that part has to stay the same.
         guards.extend(hashed.selection.guards)
@@ -85,7 +85,7 @@ def _add_identity_guards(guards: Guards, hashed: HashedValue) -> None:
     content_guards = hashed.hasher.guards
     if not content_guards.is_empty:
         # The user may pass the value to `constant` later, to avoid the cost of checking its
-        # contents. Treat that as a change, so that these checks are dropped.
+        # contents. Treat that as a change, so that these guards are dropped.
         get_declaration = partial(DECLARED_CONSTANTS.get, id(hashed.value))
         guards.expect(get_declaration, get_declaration())
         guards.extend(content_guards)
@@ -106,7 +106,7 @@ def _renew_guards(
     reselect: Callable[[], Selection] | None,
     digest: bytes,
 ) -> Guards | None:
-    """Create new change checks for a variable whose earlier checks were garbage-collected.
+    """Create new guards for a variable whose earlier ones were garbage-collected.
 
     Args:
         options: How the variable was hashed.
@@ -115,7 +115,7 @@ def _renew_guards(
         digest: The hash that the variable had.
 
     Returns:
-        The checks. None if the variable has changed, or if only hashing can now detect changes.
+        The guards. None if the variable has changed, or if only hashing can now detect changes.
     """
     hasher = VariableHasher(**options._asdict())
     selection = reselect() if reselect else None

@@ -93,7 +93,7 @@ class LargePackages:
                     further_globals = self._add_summary(symbol, variable, context)
                     queue.append((symbol, further_globals))
 
-    def finish(self) -> None:
+    def add_sources_and_guards(self) -> None:
         """Add the source files of all large packages, and one check for all their variables."""
         for package in self._large_packages:
             self._add_sources(package)

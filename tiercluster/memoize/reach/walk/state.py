@@ -1,4 +1,4 @@
-"""The state that is shared by all parts of the search for a function's code and variables."""
+"""The shared state of a *walk*, which finds the code and variables for a function's cache key."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class WalkState:
     """
 
     def __init__(self, findings: Findings) -> None:
-        """Prepare a search that starts at ``findings.origin``, and fills in ``findings``."""
+        """Prepare a walk that starts at ``findings.origin``, and fills in ``findings``."""
         origin = findings.origin
         self.origin = origin
         self.findings = findings

@@ -1,4 +1,4 @@
-"""The main loop of the search for all code and variables that a function refers to."""
+"""The main loop of the *walk*, which finds the code and variables for a function's cache key."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class Walk:
         """Search for the code and variables, and store their hashes in the findings.
 
         Raises:
-            PackageTooLarge: The search must be repeated, without analyzing some package.
+            PackageTooLarge: The walk must be repeated, without analyzing some package.
             UnhashableVariable: A closure variable cannot be hashed.
         """
         findings = self._findings
@@ -90,7 +90,7 @@ class Walk:
         # If the cached function reads attributes such as ``__doc__``, they have to be hashed too.
         findings.names.possible_attributes.update(origin.tracking.introspected)
         if origin.sibling:
-            # Skip the globals of large packages that another search has hashed for the same key.
+            # Skip the globals of large packages that another walk has hashed for the same key.
             findings.summarized.update(origin.sibling.summarized)
 
         if origin.lookup:
@@ -108,22 +108,22 @@ class Walk:
         self._variables.add(lookup.variable.ref, lookup.variable.lookup_chains)
 
     def _walk_from_root(self) -> None:
-        """Hash the function at which the search starts, and everything that it refers to."""
+        """Hash the function at which the walk starts, and everything that it refers to."""
         origin = self._findings.origin
         context = Context(IfUnhashable.RAISE, origin.tracking)
 
-        # Hashing these two queues the functions in them, which lead to everything else.
+        # Start with the function and its decorator's options. The queue then leads to the rest.
         self._variables.add_value(ROOT_LABEL, origin.root, context, owner=None)
         self._functions.add_code_in_options("the decorator", context, owner=None)
         self._process_queue()
 
         if origin.extension is None:
-            self._large_packages.finish()
-        else:
+            self._large_packages.add_sources_and_guards()
+        else:  # one call's arguments have selected further code and variables
             self._finish_with_extension(origin.extension)
 
     def _finish_with_extension(self, extension: Extension) -> None:
-        """Add the code and variables that one call's arguments select, and end the search.
+        """Add the code and variables that one call's arguments select, and end the walk.
 
         For example, if the call reads ``documents[3]``, that object's class is added. The guards
         that detect a later change of these additions are stored as ``extension_guards``.
@@ -137,7 +137,7 @@ class Walk:
             start = GuardPosition()  # the very beginning, to keep all guards
 
         self._add_extension(extension)
-        self._large_packages.finish()
+        self._large_packages.add_sources_and_guards()
 
         end = findings.guards.position()
         findings.extension_guards = findings.guards.subset(GuardRange(start, end))
