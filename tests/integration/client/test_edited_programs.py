@@ -24,6 +24,8 @@ from tiercluster import Client
 EDITS = 25  # of each program
 DRAWN = [*PARTS.values(), *2 * [*OUTSIDE_PARTS.values()]]
 EXPECTED = "its argument 'rows'"  # in the warning about the one part that changes it
+# One part starts `cat`. A function that starts an undeclared program runs without the cache.
+OPTIONS: dict[str, Any] = {"timeout": WAIT_TIMEOUT_S, "untracked": ["program:cat"]}
 NOTES = ("", "# a comment", "'A docstring.'", "'''Another\n\ndocstring.'''  # and more")
 # The cached result, the plain one, and whether the first had to be computed.
 OUTCOME = "(RUNS.clear(), f(), bool(RUNS), f.__wrapped__())[1:]"
@@ -36,7 +38,7 @@ def caches(cluster_address: str, namespace: str) -> str:
         import logging
         from tiercluster import Client
 
-        cache = Client({cluster_address!r}, namespace={namespace!r}, timeout={WAIT_TIMEOUT_S})
+        cache = Client({cluster_address!r}, namespace={namespace!r}, **{OPTIONS!r})
         logging.getLogger("tiercluster").addFilter(lambda r: {EXPECTED!r} not in r.getMessage())
     """
     return fill(source)
@@ -166,7 +168,7 @@ def test_random_edits_of_modules(
         monkeypatch.setenv(f"EDITED_p{at}", "")  # so that it is removed afterwards
     program = Program(seed)
     with (
-        Client(cluster_address, namespace=namespace, timeout=WAIT_TIMEOUT_S) as cache,
+        Client(cluster_address, namespace=namespace, **OPTIONS) as cache,
         Project(tmp_path, cache) as project,
     ):
         program.check_edits(lambda *_: eval(OUTCOME, vars(project.load(*program.files()))))  # noqa: S307
