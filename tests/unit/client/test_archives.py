@@ -98,6 +98,11 @@ def boxed(size: int) -> Box:
     return Box([os.urandom(8), numpy.arange(size)])
 
 
+def boxed_noise(size: int) -> Box:
+    """Return a box that does not compress, so that its pickle is stored as it is."""
+    return Box([os.urandom(8), numpy.random.default_rng(0).integers(2**63, size=size)])
+
+
 def canary() -> Canary:
     return Canary()
 
@@ -365,7 +370,7 @@ def test_a_strangers_pickle_is_left_out_unless_it_is_trusted_and_is_never_loaded
 @pytest.mark.slow
 def test_no_change_to_a_signed_pickle_gets_a_signature(connect: Connect, file: Path) -> None:
     source, target = connect(0, hmac_key=SECRET), connect(1, hmac_key=SECRET)
-    source.cached(boxed)(10_000)
+    source.cached(boxed_noise)(10_000)
     export_archive(source, file)
     with container.open_archive(file) as archive:
         [(batch, _)] = archive.batches()

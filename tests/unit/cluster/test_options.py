@@ -122,7 +122,6 @@ def test_importing_the_client_imports_little() -> None:
         "rich",
         "prometheus_client",
         "structlog",
-        "zstandard",
         "http.server",
         "aiohttp",
         "opentelemetry",

@@ -48,7 +48,7 @@ from tiercluster.operations import buffers
 from tiercluster.operations.interface import NotKept
 from tiercluster.operations.operations import GetOp, Operation
 from tiercluster.operations.parts import Manifest, Part, read_part
-from tiercluster.operations.steps import Pause, Procedure, intercepted, with_deadline
+from tiercluster.operations.steps import CpuWork, Pause, Procedure, intercepted, with_deadline
 from tiercluster.values.serialization import (
     ENVELOPE,
     MANIFEST,
@@ -616,7 +616,7 @@ def test_a_value_that_the_disks_could_never_hold_is_refused_unsent(make: Make) -
     three = make(cold_bytes=MiB)
     three.set("k", "old")
     with pytest.raises(ValueTooLarge, match="larger --cold"):
-        three.set("k", bytes(MiB * 5 // 4))
+        three.set("k", value(2, MiB * 5 // 4))
     assert (three.sent_parts(), three.get("k")) == ([], "old")
     assert three.set("k", value(1, MiB))
 
@@ -744,4 +744,4 @@ def test_uploads_beyond_the_limit_wait_in_order_while_others_make_progress(three
     assert three.now - began == pytest.approx(three.api.store.access.timeout + SLICE_S, abs=0.2)
     sets[0].close()
     assert isinstance(next(sets[-1]), Pause)
-    assert isinstance(next(sets[-2]), Operation)
+    assert isinstance(next(sets[-2]), CpuWork)  # An upload begins by sampling its value.
