@@ -32,7 +32,7 @@ from tiercluster.memoize.calls.claims import MAX_ATTACHED_BYTES
 from tiercluster.node.settings import TierSettings
 from tiercluster.operations.local_directory import LocalDirectory
 from tiercluster.values.limits import MAX_VALUE_BYTES
-from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, cost_flags
+from tiercluster.values.serialization import COMPRESSED, MANIFEST, RAW, SIGNED, cost_flags
 
 OTHER_SECRET = "another secret, as long"
 FOREVER = Retention(0.0, None, 0.0, False)
@@ -386,6 +386,23 @@ def test_no_change_to_a_signed_pickle_gets_a_signature(connect: Connect, file: P
     for forgery in forged:
         write(file, replace(batch, entries=(forgery,)))
         assert counts(import_archive(target, file)) == {"untrusted": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", [{"key": b"another key"}, {"trace": b""}], ids=["key", "trace"])
+def test_a_compressed_pickle_is_signed_with_its_key_and_trace(
+    connect: Connect, file: Path, change: dict[str, Any]
+) -> None:
+    source, target = connect(0, hmac_key=SECRET), connect(1, hmac_key=SECRET)
+    source.cached(boxed)(10_000)
+    export_archive(source, file)
+    with container.open_archive(file) as archive:
+        [(batch, _)] = archive.batches()
+    [entry] = batch.entries
+    assert entry.encoding == COMPRESSED
+
+    write(file, replace(batch, entries=(replace(entry, **change),)))
+    assert counts(import_archive(target, file)) == {"untrusted": 1}
 
 
 @pytest.mark.parametrize("serializer", ["pickle", pickle])
