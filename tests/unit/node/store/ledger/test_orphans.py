@@ -52,7 +52,7 @@ def store_result(nodes: Nodes, name: str, data: bytes, namespace: bytes = b"") -
 
 
 def listed(nodes: Nodes) -> list[str]:
-    return [one.key for one in nodes.run(list_results(catalog.Catalog(nodes.api, "f:"), ""))]
+    return [result.key for result in nodes.run(list_results(catalog.Catalog(nodes.api, "f:"), ""))]
 
 
 def peeked(nodes: Nodes, name: str) -> PeekOp:
