@@ -448,12 +448,21 @@ DB.close()
 
 
 def test_colleagues_share_results_that_use_a_constant_with_a_path(run: Run, tmp_path: Path) -> None:
-    text = TRAIN.format(read="len(FILES)").replace(
-        "@dataclass", "from tiercluster import constant\nFILES = constant([NAME])\n@dataclass"
-    )
-    scripts = [
-        write(tmp_path / home, NAMED | {"train.py": text}) / "train.py" for home in ("ada", "bob")
-    ]
+    program = """
+        import os
+        from tiercluster import constant
+
+        FILES = constant([os.path.join(os.path.dirname(__file__), "data.csv")])
+
+        @cache.cached
+        def load():
+            return len(FILES)
+
+        hit = bool(load.explain())
+        load()
+    """
+    files = NAMED | {"train.py": fill(program)}
+    scripts = [write(tmp_path / home, files) / "train.py" for home in ("ada", "bob")]
     assert [run(script)["hit"] for script in scripts] == [False, True]
 
 

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
+import sys
 from importlib import reload
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from tests.harness.projects import Project
+from tests.harness.projects import Project, fill
 from tiercluster.memoize.code import libraries
 from tiercluster.memoize.reach import imports, packages, reach, summaries
 from tiercluster.memoize.reach.variables import Global
-
-from .programs import program
 
 CORE = """
 import small
@@ -43,13 +42,32 @@ def far():
 FILES = {
     "big/__init__.py": "from .core import *",
     "big/core.py": CORE,
-    "big/config.py": "RATE = 1\nLATE = 0",
-    "big/engine.py": "from . import config\nGEAR = 0\ndef run(): return config.LATE + GEAR",
+    "big/config.py": """
+        RATE = 1
+        LATE = 0
+    """,
+    "big/engine.py": """
+        from . import config
+        GEAR = 0
+        def run(): return config.LATE + GEAR
+    """,
     "big/unused.py": "# " + "x" * packages.MIN_LARGE_BYTES,
-    "small.py": "def get(): return 0\ndef unused(): return 0",
+    "small.py": """
+        def get(): return 0
+        def unused(): return 0
+    """,
     "other.py": "N = 0",
 }
-APP = program("import big", "return big.near()")
+PROGRAM = """
+    import big
+    from caches import RUNS, cache
+
+    @cache.cached
+    def f(x=0):
+        RUNS.append(x)
+        return $result
+"""
+APP = fill(PROGRAM, result="big.near()")
 
 
 @pytest.fixture(autouse=True)
@@ -59,6 +77,11 @@ def small_budget(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def edited(name: str, old: str, new: str) -> dict[str, str]:
     return FILES | {name: FILES[name].replace(old, new)}
+
+
+def extended(code: str, **blanks: object) -> dict[str, str]:
+    """Return the files, with more code at the end of ``big.core``."""
+    return FILES | {"big/core.py": CORE + fill(code, **blanks)}
 
 
 @pytest.mark.parametrize(
@@ -104,8 +127,11 @@ def test_its_settings_count_and_its_caches_do_not(project: Project, change: str)
 
 
 def test_its_own_generator_counts_once_it_is_seeded(project: Project) -> None:
-    generator = "import random\nRNG = random.Random()\ndef near(): return RNG and far()"
-    files = edited("big/core.py", "def near(): return far()", generator)
+    files = extended("""
+        import random
+        RNG = random.Random()
+        def near(): return RNG and far()
+    """)
     project.load(APP, files).f()
     app = project.load(APP, files)
     assert app.f.explain()
@@ -120,33 +146,54 @@ def test_its_own_generator_counts_once_it_is_seeded(project: Project) -> None:
 def test_a_variable_that_differs_in_each_run_is_reported(
     project: Project, caplog: pytest.LogCaptureFixture
 ) -> None:
-    files = edited("big/config.py", "RATE = 1", "import random\nRATE = random.random()")
+    config = """
+        import random
+        RATE = random.random()
+        LATE = 0
+    """
     for _ in range(4):
-        project.load(APP, files).f()
+        project.load(APP, FILES | {"big/config.py": config}).f()
     (warning,) = caplog.messages
     assert "never had a cache hit, because the variable big.config.RATE" in warning
 
 
 def test_a_patch_that_takes_the_name_of_its_function_is_followed(project: Project) -> None:
-    patch = "import big, functools\nbig.core.far = functools.wraps(big.far)(lambda: N)\nN = %d"
-    sources = [program(patch % number, "return big.near() + big.far()") for number in (1, 2)]
-    assert [project.load(source, FILES).f() for source in sources] == [102, 103]
+    program = """
+        import big, functools
+        from caches import cache
+
+        N = $n
+        big.core.far = functools.wraps(big.far)(lambda: N)
+
+        @cache.cached
+        def f():
+            return big.near() + big.far()
+    """
+    assert [project.load(program, FILES, n=n).f() for n in (1, 2)] == [102, 103]
 
 
 def test_what_differs_among_processes_without_a_meaning_does_not_count(project: Project) -> None:
-    more = (
-        "for name in %r: setattr(Options, name, make(ord(name)))\n"
-        "class Dummy:\n def __getnewargs__(self): ...\n"
-        "Options.dummy = Dummy()\nOptions.dummy.index = id(Options)\n"
-        "Options._count = id(Options)\n"
-        "Options.overloads = {(Options,) * ord(name): far}\n"
-        "from collections import defaultdict\n"
-        "_table = Options()\n_table.rows = defaultdict(set)\n_table.rows[name]"
-    )
+    set_up = """
+        from collections import defaultdict
+
+        for name in "$order":
+            setattr(Options, name, make(ord(name)))
+
+        class Dummy:
+            def __getnewargs__(self): ...
+
+        Options.dummy = Dummy()
+        Options.dummy.index = id(Options)
+        Options._count = id(Options)
+        Options.overloads = {(Options,) * ord(name): far}
+        _table = Options()
+        _table.rows = defaultdict(set)
+        _table.rows[name]
+    """
     keys = set()
     for order in ("ab", "ba"):
         app = project.load(APP, FILES)
-        exec(more % order, vars(app.big.core))  # noqa: S102
+        exec(fill(set_up, order=order), vars(app.big.core))  # noqa: S102
         keys.add(app.f.key_for())
     assert len(keys) == 1
 
@@ -165,10 +212,15 @@ def test_old_code_does_not_get_the_key_of_its_edited_file(project: Project) -> N
 
 
 def test_its_own_function_can_be_cached(project: Project) -> None:
-    source = "import big\nfrom caches import cache\nf = cache.cached(big.near)"
-    project.load(source, FILES).f()
-    assert project.load(source, FILES).f.explain().reason == "hit"
-    assert project.load(source, edited("big/core.py", "100", "200")).f() == 201
+    program = """
+        import big
+        from caches import cache
+
+        f = cache.cached(big.near)
+    """
+    project.load(program, FILES).f()
+    assert project.load(program, FILES).f.explain().reason == "hit"
+    assert project.load(program, edited("big/core.py", "100", "200")).f() == 201
 
 
 def test_its_code_counts_as_an_argument_and_is_read_once_for_all_functions(
@@ -184,7 +236,7 @@ def test_its_code_counts_as_an_argument_and_is_read_once_for_all_functions(
         return summarize(variable)
 
     monkeypatch.setattr(summaries, "summarize", record_and_summarize)
-    app = project.load(program("import big", "return x[0]().total() + x[1]()"), FILES)
+    app = project.load(PROGRAM, FILES, result="x[0]().total() + x[1]()")
     for n in (1, 2):
         assert app.f([app.big.Options, app.big.make(n), app.big.near]) == 202 + n
     assert app.cache.cached(app.big.near)() == 101
@@ -194,18 +246,29 @@ def test_its_code_counts_as_an_argument_and_is_read_once_for_all_functions(
 @pytest.mark.parametrize(
     ("setting", "call"),
     [
-        ("big.config.LATE = %d", "big.by_name('LATE')"),
-        ("vars(big.config).update(LATE=%d)", "big.late()"),
-        ("from big import engine\nengine.GEAR = %d", "big.late()"),
-        ("import array\nbig.config.LATE = array.array('b', [%d])", "big.by_name('LATE')[0]"),
+        ("big.config.LATE = $n", "big.by_name('LATE')"),
+        ("vars(big.config).update(LATE=$n)", "big.late()"),
+        ("from big import engine; engine.GEAR = $n", "big.late()"),
+        ("big.config.LATE = array.array('b', [$n])", "big.by_name('LATE')[0]"),
     ],
 )
 def test_a_setting_counts_that_a_helper_assigns_and_no_name_leads_to(
     project: Project, caplog: pytest.LogCaptureFixture, setting: str, call: str
 ) -> None:
-    source = program("import big, helper", f"return big.near() + {call}")
-    helpers = [{"helper.py": "import big\n" + setting % n} for n in (1, 2)]
-    results = [project.load(source, FILES | helper).f() for helper in helpers]
+    program = """
+        import big, helper
+        from caches import cache
+
+        @cache.cached
+        def f():
+            return big.near() + $call
+    """
+    helper = """
+        import array, big
+        $setting
+    """
+    files = FILES | {"helper.py": helper}
+    results = [project.load(program, files, call=call, setting=setting, n=n).f() for n in (1, 2)]
     assert (results, caplog.messages) == ([102, 103], [])
 
 
@@ -221,9 +284,14 @@ def test_a_setting_counts_that_a_helper_assigns_and_no_name_leads_to(
 def test_an_option_counts_wherever_its_setter_keeps_it(
     project: Project, store: str, read: str, write: str
 ) -> None:
-    more = f"import collections, contextvars, threading\n_s = {store}\ndef put(): {write}\n"
-    core = more + CORE.replace("+ 100", f"+ 100 + {read}")
-    app = project.load(APP, FILES | {"big/core.py": core})
+    option = """
+        import collections, contextvars, threading
+        _s = $store
+        def put(): $write
+    """
+    files = extended(option, store=store, write=write)
+    files["big/core.py"] = files["big/core.py"].replace("+ 100", f"+ 100 + {read}")
+    app = project.load(APP, files)
     assert (app.f(), app.f(), app.big.put(), app.f(), len(app.RUNS)) == (101, 101, None, 102, 2)
 
 
@@ -231,41 +299,67 @@ def test_an_option_counts_wherever_its_setter_keeps_it(
 def test_a_setting_counts_that_another_cached_function_has_made(
     project: Project, change: str
 ) -> None:
-    app = project.load(f"{APP}\n@cache.cached\ndef g(): {change}; return big.near()", FILES)
+    program = """
+        import big
+        from caches import cache
+
+        @cache.cached
+        def f():
+            return big.near()
+
+        @cache.cached
+        def g():
+            $change
+            return big.near()
+    """
+    app = project.load(program, FILES, change=change)
     assert (app.f(), app.g(), app.f()) == (101, 102, 102)
 
 
 def test_what_a_call_loads_counts_only_once_something_else_replaces_it(project: Project) -> None:
-    more = (
-        "from pathlib import PurePath\nMODEL = None\n"
-        "def load():\n global MODEL\n MODEL = MODEL or PurePath('a')\n return MODEL.name"
-    )
-    source = program("import big", "return big.near() and big.load()")
-    app = project.load(source, FILES | {"big/core.py": CORE + more})
+    files = extended("""
+        from pathlib import PurePath
+        MODEL = None
+        def load():
+            global MODEL
+            MODEL = MODEL or PurePath("a")
+            return MODEL.name
+    """)
+    app = project.load(PROGRAM, files, result="big.near() and big.load()")
     assert (app.f(), app.f(), len(app.RUNS)) == ("a", "a", 1)
     app.big.core.MODEL = app.big.PurePath("b")
     assert app.f() == "b"
 
 
 def test_what_lies_too_deep_counts_if_other_code_assigns_it(project: Project) -> None:
+    program = """
+        import big
+        from caches import cache
+
+        big.config.RATE = $nested_list
+
+        @cache.cached
+        def f():
+            return big.near()
+    """
     depth = summaries.MAX_DEPTH + 1
     keys = set()
     for n in (1, 2):
-        top = f"import big\nbig.config.RATE = {'[' * depth}{n}{']' * depth}"
-        keys.add(project.load(program(top, "return big.near()"), FILES).f.key_for())
+        app = project.load(program, FILES, nested_list="[" * depth + str(n) + "]" * depth)
+        keys.add(app.f.key_for())
     assert len(keys) == 2
 
 
 def test_the_key_does_not_depend_on_what_earlier_calls_have_imported(project: Project) -> None:
-    source = program("import big", "return big.near() + big.late()")
-    key = project.load(source, FILES).f.key_for()
-    app = project.load(source, FILES)
+    program = fill(PROGRAM, result="big.near() + big.late()")
+    key = project.load(program, FILES).f.key_for()
+    app = project.load(program, FILES)
     app.big.late()
     assert app.f.key_for() == key
 
 
 def test_an_edit_counts_after_a_reload_and_old_code_never_gets_its_key(project: Project) -> None:
-    app = project.load(program("import big", "return big.near() + big.late()"), FILES)
+    app = project.load(PROGRAM, FILES, result="big.near() + big.late()")
     assert app.f() == 101
     (project.checkout / "big/engine.py").write_text("def run(): return 1")
     reload(app.big.config)
@@ -291,7 +385,7 @@ def test_its_size_alone_does_not_make_it_large_for_an_argument(
     monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
     keys = set()
     for files in (FILES, edited("big/unused.py", "# ", "#")):
-        app = project.load(program("import big", "return x.level"), files)
+        app = project.load(PROGRAM, files, result="x.level")
         keys.add(app.f.key_for(app.big.Options()))
     assert len(keys) == 1
 
@@ -310,29 +404,44 @@ def test_imports_wait_for_the_call_beyond_the_limit_of_the_search(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(imports, "MAX_SEARCHED", 0)
-    app = project.load(program("import big, sys", "return big.lazy()"), FILES)
-    app.f.key_for()
-    assert "other" not in app.sys.modules
+    project.load(PROGRAM, FILES, result="big.lazy()").f.key_for()
+    assert "other" not in sys.modules
 
 
-CHAIN = {
-    f"step{n}.py": f"import step{n + 1}\ndef run(): return step{n + 1}.run() + 1\nUNUSED = 0"
-    for n in range(20)
-} | {"step20.py": "RATE = 1\ndef run(): return RATE"}
+STEP = """
+    import $next
+    UNUSED = 0
+    def run(): return $next.run() + 1
+"""
+LAST_STEP = """
+    RATE = 1
+    def run(): return RATE
+"""
+CHAIN = {f"step{n}.py": fill(STEP, next=f"step{n + 1}") for n in range(20)} | {
+    "step20.py": LAST_STEP
+}
 
 
 def test_beyond_the_total_limit_all_modules_count_by_their_files(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    program = """
+        import step0, step20
+        from caches import RUNS, cache
+
+        @cache.cached
+        def f():
+            RUNS.append(0)
+            return step0.run()
+    """
     monkeypatch.setattr(packages, "MAX_TOTAL_WORK", 100)
-    source = program("import step0, step20", "return step0.run()")
-    assert project.load(source, CHAIN).f() == 21
-    app = project.load(source, CHAIN)
+    assert project.load(program, CHAIN).f() == 21
+    app = project.load(program, CHAIN)
     assert (app.f(), app.RUNS) == (21, [])
     app.step20.RATE = 2
     assert app.f() == 22
     files = CHAIN | {"step15.py": CHAIN["step15.py"].replace("UNUSED = 0", "UNUSED = 1")}
-    assert project.load(source, files).f.explain().changed == ("source of the package step15",)
+    assert project.load(program, files).f.explain().changed == ("source of the package step15",)
 
 
 def test_code_without_a_package_does_not_restart_a_walk_beyond_the_total_limit() -> None:
@@ -344,13 +453,27 @@ def test_code_without_a_package_does_not_restart_a_walk_beyond_the_total_limit()
 def test_memoized_helpers_share_one_limit_and_are_still_reported(
     project: Project, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    program = """
+        import functools
+        from caches import cache
+
+        $helpers
+
+        @cache.cached
+        def f(x):
+            return h0() + h1() + h2() + h3() + h4() + h5() + h6() + h7() + h8()
+    """
+    helper = """
+        N$n = 1
+        @functools.cache
+        def h$n(): return N$n
+    """
     monkeypatch.setattr(reach, "MAX_MEMO_WORK", 1)
     monkeypatch.setattr(reach, "reach_of", walks := Mock(wraps=reach.reach_of))
-    helpers = "".join(f"@functools.cache\ndef h{n}(): return N{n}\nN{n} = 1\n" for n in range(9))
-    app = project.load(program(helpers, f"return {' + '.join(f'h{n}()' for n in range(9))}"))
+    app = project.load(program, helpers="".join(fill(helper, n=n) for n in range(9)))
     assert (app.f(1), app.f(2), walks.call_count, caplog.messages) == (9, 9, 1, [])
     app.N8 = 2
-    app.f()
+    app.f(0)
     assert "Call h8.cache_clear()" in caplog.text
 
 
@@ -369,13 +492,16 @@ def test_memoized_helpers_share_one_limit_and_are_still_reported(
 def test_the_objects_of_libraries_in_it_count(
     project: Project, monkeypatch: pytest.MonkeyPatch, value: str, read: str
 ) -> None:
-    source = (
-        "import array, datetime, inspect, operator, os, string, struct, types, xmlrpc.client\n"
-        f"TEXT = os.environ['SHOP']\nVALUE = {value}\ndel TEXT\ndef ask(): return {read}\n"
-        "def ask2(): return VALUE(type('Order', (), {'__module__': 'a'}))"
-    )
-    files = FILES | {"big/core.py": f"{CORE}\n{source}"}
+    code = """
+        import array, datetime, inspect, operator, os, string, struct, types, xmlrpc.client
+        TEXT = os.environ["SHOP"]
+        VALUE = $value
+        del TEXT
+        def ask(): return $read
+        def ask2(): return VALUE(type("Order", (), {"__module__": "a"}))
+    """
+    files = extended(code, value=value, read=read)
     for text in ("a", "bb"):
         monkeypatch.setenv("SHOP", text)
-        app = project.load(program("import big", "return big.near(), big.ask()"), files)
+        app = project.load(PROGRAM, files, result="big.near(), big.ask()")
         assert app.f()[1] == app.big.ask()
