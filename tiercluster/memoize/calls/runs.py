@@ -233,7 +233,8 @@ class DefaultKeyRun:
 
         self._check_no_hidden_imports(call_after)
         if self._watch.has_workers:
-            self._workers.remember_new_workers(code.digest for code in call_after.reaches)
+            code_digests = [code.digest for code in call_after.reaches]
+            self._workers.remember_new_workers(self._watch.began_ns, code_digests)
         return call_after
 
     def _reread_external_inputs(self) -> Procedure[Call]:

@@ -11,7 +11,6 @@ running may have older ones, depending on how it was started:
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Collection, Iterable
 from itertools import count
 from typing import Any, Final, NamedTuple
@@ -51,7 +50,6 @@ class WorkerDetector:
     """
 
     def __init__(self) -> None:
-        self._began_ns = time.time_ns()
         self._earlier_workers = live_workers()
         self._counter_at_start = _read_process_counter()
 
@@ -59,9 +57,9 @@ class WorkerDetector:
         # A pool that was closed again shows only in the counter that numbers processes.
         return bool(self._earlier_workers) or _read_process_counter() != self._counter_at_start
 
-    def remember_new_workers(self, code_digests: Iterable[bytes]) -> None:
+    def remember_new_workers(self, began_ns: int, code_digests: Iterable[bytes]) -> None:
         """Note for later runs which code and variables the workers that this run started have."""
-        start = _Start(self._began_ns, frozenset(code_digests))
+        start = _Start(began_ns, frozenset(code_digests))
         for worker in live_workers() - self._earlier_workers:
             _starts.setdefault(worker, start)
 
