@@ -74,3 +74,10 @@ def test_a_job_and_a_service_share_results(
 
     module.write_text(MODULE.replace("SCALE = 2", "SCALE = 3"))
     assert count_runs(tmp_path, *JOB) == 1
+
+
+def test_a_function_that_reads_the_modules_name_has_a_result_for_each_name(tmp_path: Path) -> None:
+    module = tmp_path / "shop/embed.py"
+    module.parent.mkdir()
+    module.write_text(MODULE.replace('"computing",', '"computing", __name__,'))
+    assert [count_runs(tmp_path, *arguments) for arguments in (JOB, SERVICE, JOB)] == [1, 1, 0]
