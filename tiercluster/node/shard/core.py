@@ -460,8 +460,10 @@ class ShardCore:
                 self.next_turn_at = min(self.next_turn_at, self._heartbeat_schedule.due)
 
             case ClusterInfo() as peer_info:
-                self._heartbeats.info_received(peer_info)
-                self._replies.send(origin, Status.OK, self._heartbeats.info(now), b"", now)
+                self._heartbeats.cluster_info.receive(peer_info)
+                self._replies.send(
+                    origin, Status.OK, self._heartbeats.cluster_info.describe(now), b"", now
+                )
 
     def _pass_to_control(self, origin: Origin, request: Request, now: float) -> None:
         """Forward an admin request to the control worker, or refuse it if too many are waiting."""
@@ -528,7 +530,7 @@ class ShardCore:
             case Pong() as pong:
                 self._heartbeats.pong_received(node, pong, reply.clock_ms, now)
             case ClusterInfo() as peer_info:
-                self._heartbeats.info_received(peer_info, node)
+                self._heartbeats.cluster_info.receive(peer_info, node)
             case Confirmed() as confirmation:
                 # A replica confirms every write, and a tick for each would slow all writes during a
                 # repair. So background work continues at once only while a replica is behind.
