@@ -7,7 +7,13 @@ import pytest
 from tests.harness.memory_node import Memory
 from tiercluster.calls import api, circuit_breaker, failures, locks
 from tiercluster.common.chance import chance
-from tiercluster.memoize.calls import cached_calls, flights, results, single_flight
+from tiercluster.memoize.calls import (
+    cached_calls,
+    call_loader,
+    flights,
+    result_writer,
+    single_flight,
+)
 
 
 class ForgetfulDict(dict):
@@ -23,7 +29,16 @@ def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
     """
     made = Memory()
     monkeypatch.setattr(flights, "_flights", ForgetfulDict())
-    for module in (api, circuit_breaker, failures, results, cached_calls, single_flight, locks):
+    for module in (
+        api,
+        circuit_breaker,
+        failures,
+        result_writer,
+        cached_calls,
+        call_loader,
+        single_flight,
+        locks,
+    ):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)
     monkeypatch.setattr(chance, "random", lambda: 0.5)
     return made

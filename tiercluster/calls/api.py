@@ -1,4 +1,4 @@
-"""The cache calls (get, set, add and so on), as generators that yield their requests to the store.
+"""Reads and writes a namespace's values, with generators that yield their requests to the store.
 
 A value with metadata, such as tags, is stored in an *envelope*; its stored bytes are *sealed*. A
 large value is stored as files, and the envelope under its key holds only their *manifest*. A
@@ -13,12 +13,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from math import inf
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration
 from tiercluster.errors import (
-    NEVER_A_MISS,
     SerializationError,
     TierclusterError,
     Unavailable,
@@ -79,13 +78,13 @@ from tiercluster.values.serialization import (
     with_cost,
 )
 
-from .failures import NotSigned, Swallowed, no_room_error
+from .error_policy import ErrorPolicy
+from .failures import Swallowed, no_room_error
 from .locks import LockRegistry
 from .lookups import LookupCounts
 from .results import Item
 from .tags import Tags
 
-T = TypeVar("T")
 Fetch = Callable[[GetOp], Procedure[dict[int, Metadata]]]
 
 ADD_TRIES = 3  # attempts to add a key while others write and delete it
@@ -93,7 +92,6 @@ READ_TRIES = 4  # attempts to read a large value while others overwrite it
 # A CAS uploads a value of up to this many pieces without checking its version first.
 MAX_UNCHECKED_PIECES = 128
 SAMPLE_BYTES = 4096  # of a value, to see whether it compresses well
-NOT_CACHED = "the value was returned but not cached"
 NOT_PERSISTENT = "the value may not survive a crash"
 OVERWRITTEN_TOO_OFTEN = "the value is being overwritten faster than it can be read: try again"
 TIER_NAMES = {
@@ -143,6 +141,7 @@ class Api:
         options: The client's validated settings.
         space: Converts between users' keys and encoded keys, which begin with the namespace.
         values: Serializes and deserializes values.
+        errors: Decides which errors the callers see.
         swallowed: Counts and logs the errors that callers do not see.
         locks: The locks that a background thread has to renew or release.
         lookups: Counts the hits and misses of the user's calls.
@@ -173,6 +172,7 @@ class Api:
         self.lookups = LookupCounts() if lookups is None else lookups
 
         self.swallowed = swallowed
+        self.errors = ErrorPolicy(options, swallowed)
         self.unconfirmed = swallowed.unconfirmed
         self.circuit_breaker = swallowed.circuit_breaker
         self.tags = Tags(space, self.unconfirmed)
@@ -349,7 +349,7 @@ class Api:
         upgrade = with_one_timeout(self.tags.persist(metadata.tokens))
         if metadata.is_optional:
             # It is better to cache a costly result until the next crash than not at all.
-            upgrade = self.best_effort(upgrade, fallback=None, consequence=NOT_PERSISTENT)
+            upgrade = self.errors.best_effort(upgrade, fallback=None, consequence=NOT_PERSISTENT)
         yield from upgrade
 
     # --- reads ----------------------------------------------------------------------------------
@@ -1294,89 +1294,7 @@ class Api:
         An undecodable value also gives None. So does a cluster failure, unless ``on_error`` is
         "raise".
         """
-        return self.or_recompute(self.lookup(encoded_key, fetch))
-
-    # --- errors that the caller does not see ------------------------------------------------------
-
-    def or_miss(self, procedure: Procedure[T], fallback: T) -> Procedure[T]:
-        """Run a procedure. With ``on_error="miss"``, return ``fallback`` if the cluster fails.
-
-        Mistakes of the caller (InvalidKey, ValueTooLarge, CannotWrite) are still raised.
-        """
-        try:
-            return (yield from procedure)
-        except TierclusterError as error:
-            if not self.swallow_if_allowed(error):
-                raise
-            return fallback
-
-    def or_recompute(
-        self,
-        procedure: Procedure[T | None],
-        on_unreadable: Callable[[SerializationError], None] | None = None,
-    ) -> Procedure[T | None]:
-        """Run a read, and turn its failure into a miss so that the caller recomputes the value.
-
-        Args:
-            procedure: The read.
-            on_unreadable: Gets the error, in place of the log, if the value cannot be decoded.
-
-        Returns:
-            The result of the read. None if this client cannot decode the value, or if the store
-            has failed and ``on_error`` allows computing instead.
-        """
-        try:
-            return (yield from procedure)
-        except SerializationError as error:
-            if on_unreadable is None:
-                self.swallowed.note(error, "treated as a miss")
-            else:
-                on_unreadable(error)
-        except TierclusterError as error:
-            if not self.computes_despite(error):
-                raise
-        return None
-
-    def best_effort(
-        self, procedure: Procedure[T], fallback: T, consequence: str = NOT_CACHED, subject: str = ""
-    ) -> Procedure[T]:
-        """Run optional work, and return ``fallback`` if it fails, whatever ``on_error`` is.
-
-        Args:
-            procedure: The work.
-            fallback: The result after a failure.
-            consequence: What the failure means for the user, for the log.
-            subject: The name of the affected cached function, if any, for the log.
-        """
-        try:
-            return (yield from procedure)
-        except TierclusterError as error:
-            self.circuit_breaker.record_error(error)
-            self.swallowed.note(error, consequence, subject)
-            return fallback
-
-    def computes_despite(self, error: TierclusterError) -> bool:
-        """Return whether to compute the value instead of raising this error; if so, record it."""
-        if not self.options.computes_on_error or isinstance(error, NEVER_A_MISS):
-            return False
-        self.circuit_breaker.record_error(error)
-        self.swallowed.note(error, "treated as a miss")
-        return True
-
-    def swallow_if_allowed(self, error: TierclusterError) -> bool:
-        """Return whether to treat this error as a miss instead of raising it; if so, record it."""
-        if isinstance(error, NEVER_A_MISS):
-            return False
-
-        if isinstance(error, NotSigned):
-            # This is expected after a change of the secret, so only on_error="raise" reports it.
-            is_miss = self.options.computes_on_error
-        else:
-            is_miss = self.options.misses_on_error
-
-        if is_miss:
-            self.swallowed.note(error)
-        return is_miss
+        return self.errors.or_recompute(self.lookup(encoded_key, fetch))
 
 
 def _compresses_well(data: Buffer, flags: int) -> bool:

@@ -103,7 +103,7 @@ def _open_for_reading(api: Api, key: Key) -> Procedure[Reading]:
     encoded_key = api.space.encode_key(key)
     read = GetOp((encoded_key,), meta=True)
     read.inline_bytes = api.store.inline_bytes
-    entry = yield from api.or_miss(api.read_entry(read, Use.HIT), fallback=None)
+    entry = yield from api.errors.or_miss(api.read_entry(read, Use.HIT), fallback=None)
     api.lookups.count(is_hit=entry is not None)
     if entry is None:
         raise KeyError(key)
@@ -122,7 +122,7 @@ def _open_for_reading(api: Api, key: Key) -> Procedure[Reading]:
 
     download = api.store.download(read, encoded_key, manifest)
     try:
-        local_copy = yield from api.or_miss(download.open(), fallback=None)
+        local_copy = yield from api.errors.or_miss(download.open(), fallback=None)
     except PartGone:
         local_copy = None  # The first read reports the error, as it does without a disk cache.
     return Reading(local_copy or download)

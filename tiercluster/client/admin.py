@@ -24,7 +24,7 @@ from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
 from tiercluster.cluster.seeds import seeds_of
 from tiercluster.cluster.session.operations import MapOp, NodeOp
-from tiercluster.cluster.session.session import Pool
+from tiercluster.cluster.session.pool import Pool
 from tiercluster.common.clock import monotonic
 from tiercluster.common.credentials import credentials_or_default
 from tiercluster.common.units import Duration, duration_argument

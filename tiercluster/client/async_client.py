@@ -62,7 +62,7 @@ from .setup import BaseClient
 # and a program that only stores values should not wait for it.
 if TYPE_CHECKING:
     from tiercluster.cluster.session.event_loop import Loops
-    from tiercluster.memoize.calls.cached_calls import BatchedOptions, CachedOptions, KeywordOptions
+    from tiercluster.memoize.calls.options import BatchedOptions, CachedOptions, KeywordOptions
     from tiercluster.memoize.catalog.reports import FunctionStats
     from tiercluster.memoize.hashing.fingerprints import HashBy
     from tiercluster.memoize.inputs.depends_on import Dependency
@@ -517,7 +517,7 @@ class AsyncClient(BaseClient[AsyncConnection]):
     # --- running procedures ---------------------------------------------------------------------
 
     async def _run_with_fallback(self, procedure: Procedure[T], fallback: T) -> T:
-        return await self._run(self._api.or_miss(procedure, fallback))
+        return await self._run(self._api.errors.or_miss(procedure, fallback))
 
     async def _run(self, procedure: Procedure[T]) -> T:
         return await run_async(procedure, self._execute_step)

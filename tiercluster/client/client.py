@@ -57,7 +57,7 @@ from .setup import BaseClient, clone_client, connection_of
 # The methods that need `memoize` import it themselves. It is more than half of the client's code,
 # and a program that only stores values should not wait for it.
 if TYPE_CHECKING:
-    from tiercluster.memoize.calls.cached_calls import BatchedOptions, CachedOptions, KeywordOptions
+    from tiercluster.memoize.calls.options import BatchedOptions, CachedOptions, KeywordOptions
     from tiercluster.memoize.catalog.reports import FunctionStats
     from tiercluster.memoize.hashing.fingerprints import HashBy
     from tiercluster.memoize.inputs.depends_on import Dependency
@@ -221,7 +221,7 @@ class Client(BaseClient[Connection]):
             api.lookups.count(is_hit=read.datas[0] is not None)
             return read.value(api.values, default)
         except TierclusterError as error:
-            if api.swallow_if_allowed(error):  # as with on_error="miss"
+            if api.errors.swallow_if_allowed(error):  # as with on_error="miss"
                 return default
             raise
 
@@ -1094,7 +1094,7 @@ class Client(BaseClient[Connection]):
         try:
             return run(procedure, self._execute_step)
         except TierclusterError as error:
-            if self._api.swallow_if_allowed(error):
+            if self._api.errors.swallow_if_allowed(error):
                 return fallback
             raise
 
@@ -1178,4 +1178,4 @@ class CacheMapping(MutableMapping[str, Any]):
         self._run_with_fallback(scans.delete_prefix(self._api, ""), fallback=0)
 
     def _run_with_fallback(self, procedure: Procedure[T], fallback: T) -> T:
-        return self._run(self._api.or_miss(procedure, fallback))
+        return self._run(self._api.errors.or_miss(procedure, fallback))

@@ -33,7 +33,8 @@ from tiercluster.cluster.protocol.node_status import (
 from tiercluster.cluster.protocol.routing import SlotRoute, holders
 from tiercluster.cluster.seeds import seeds_of
 from tiercluster.cluster.session.operations import MapOp, NodeOp, fetch_map
-from tiercluster.cluster.session.session import Pool, Session
+from tiercluster.cluster.session.pool import Pool
+from tiercluster.cluster.session.session import Session
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration
 from tiercluster.errors import (

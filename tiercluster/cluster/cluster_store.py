@@ -37,7 +37,8 @@ from .protocol.messages import MAX_FOUND_PARTS, Hello, Kind
 from .protocol.routing import Router
 from .seeds import proxy_of
 from .session.operations import MapOp, NodeOp, fetch_map, router_of
-from .session.session import Pool, Session
+from .session.pool import Pool
+from .session.session import Session
 
 if TYPE_CHECKING:
     from .session.event_loop import Loops

@@ -219,7 +219,7 @@ class TierclusterFileSystem(ChainedFileSystem):
         run = runner_of(self.client)
         keys = {number: f"fsspec/{version.name}/{number}" for number in numbers}
         blocks_by_key: dict[str, Any] = {}
-        run(api.or_recompute(api.get_many(keys.values(), blocks_by_key)))
+        run(api.errors.or_recompute(api.get_many(keys.values(), blocks_by_key)))
 
         def is_missing(number: int) -> bool:
             block = blocks_by_key.get(keys[number])
@@ -237,7 +237,7 @@ class TierclusterFileSystem(ChainedFileSystem):
                 else:
                     store = add(api, key, block, api.ttl_of(DEFAULT), tags=())
                 blocks_by_key[key] = block
-                run(api.best_effort(store, fallback=False))
+                run(api.errors.best_effort(store, fallback=False))
 
         return [blocks_by_key[key] for key in keys.values()]
 

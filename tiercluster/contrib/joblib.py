@@ -263,7 +263,9 @@ class _MetadataLoader:
         if not lock_state.is_exclusive:  # Nobody waits for us.
             return Outcome(None, Status.NOT_STORED)
 
-        stored = yield from self.api.best_effort(self.api.lookup(self.encoded_key), fallback=None)
+        stored = yield from self.api.errors.best_effort(
+            self.api.lookup(self.encoded_key), fallback=None
+        )
         return Outcome(None, Status.NOT_STORED if stored is None else Status.STORED)
 
     def can_prepare(self) -> Procedure[bool]:

@@ -59,7 +59,7 @@ class KeyGlob:
         invalidated too.
         """
         selection = Selection(api.space.starting_with(start + self.prefix), self._redis_pattern)
-        return api.or_miss(delete_selected(api, selection.encode()), 0)
+        return api.errors.or_miss(delete_selected(api, selection.encode()), 0)
 
 
 def _to_redis_syntax(token: re.Match[str]) -> str:

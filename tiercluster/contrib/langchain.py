@@ -80,7 +80,7 @@ class TierclusterCache(BaseCache):
         """Return the cached response to a prompt, or None if it is missing or cannot be decoded."""
         api = self._json_api()
         key = self._prefix + _digest(prompt, llm_string)
-        stored = runner_of(self._client)(api.or_recompute(api.get(key, None)))
+        stored = runner_of(self._client)(api.errors.or_recompute(api.get(key, None)))
         try:
             return None if stored is None else self._decode_generations(stored)
         except _VALIDATION_ERRORS:
@@ -108,7 +108,7 @@ class TierclusterCache(BaseCache):
             _log.log(level, "A response of a language model was not cached: %s", error)
 
             # Do not leave an older response in the cache.
-            run(api.best_effort(api.delete(key, None), fallback=False))
+            run(api.errors.best_effort(api.delete(key, None), fallback=False))
         except TierclusterError as error:
             api.swallowed.note(error, "the response was returned but not cached")
 

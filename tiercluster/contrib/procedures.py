@@ -30,7 +30,7 @@ def run(
 ) -> T:
     """Run a procedure, a generator of requests, on a blocking client, and return its result.
 
-    ``on_error="miss"`` applies only to the steps that the procedure wraps in `Api.or_miss`.
+    ``on_error="miss"`` applies only to the steps that the procedure wraps in `ErrorPolicy.or_miss`.
     """
     result: T = runner_of(client)(procedure(api_of(client), *args, **kwargs))
     return result
@@ -54,21 +54,23 @@ def has(api: Api, key: str) -> Procedure[bool]:
     mistake that miss for a cached None.
     """
     if not api.values.signs:
-        return (yield from api.or_miss(api.exists(key), fallback=False))
+        return (yield from api.errors.or_miss(api.exists(key), fallback=False))
 
-    hit = yield from api.or_miss(api.lookup(api.space.encode_key(key)), fallback=None)
+    hit = yield from api.errors.or_miss(api.lookup(api.space.encode_key(key)), fallback=None)
     return hit is not None
 
 
 def move(api: Api, old: str, new: str) -> Procedure[bool]:
     """Move a value to another key, with its TTL, tags and persistence; False if it is absent."""
-    entry = yield from api.or_miss(_read_entry(api, old), fallback=None)
+    entry = yield from api.errors.or_miss(_read_entry(api, old), fallback=None)
     if entry is None:
         return False
 
-    yield from api.or_miss(api.put(new, entry.value, entry.ttl, entry.metadata), fallback=False)
+    yield from api.errors.or_miss(
+        api.put(new, entry.value, entry.ttl, entry.metadata), fallback=False
+    )
     if new != old:
-        yield from api.or_miss(api.delete(old, None), fallback=False)
+        yield from api.errors.or_miss(api.delete(old, None), fallback=False)
     return True
 
 
@@ -146,5 +148,5 @@ def get_or_add(api: Api, key: str, compute: Any, ttl: TTL, tags: Iterable[Key]) 
     if not loader.was_superseded:
         return value
 
-    hit = yield from api.best_effort(api.cached(loader.encoded_key), fallback=None)
+    hit = yield from api.errors.best_effort(api.cached(loader.encoded_key), fallback=None)
     return value if hit is None else hit.value

@@ -9,7 +9,9 @@ From the top layer to the bottom:
     transfers.py        uploads and downloads of large values
     engine.py           locking, retries and recovery from failures, once for each process
     eviction.py         keeps the cache within its size limit
-    entries.py          reads the tables, and changes them in transactions
+    background_sync.py  brings quick results to the disk without making their caller wait
+    transaction.py      changes the tables
+    entries.py          reads the tables
     database.py         one SQLite connection, with guards against lost commits
     directory.py        the folders on disk
     markers.py          the files that show which processes are using those folders

@@ -18,8 +18,8 @@ from tiercluster.values.serialization import PERSISTENT
 from . import value_files
 from .database import Database
 from .engine import Engine, get_engine
-from .entries import Transaction
 from .handlers import handle_operation
+from .transaction import Transaction
 
 MIN_LOCK_TIMEOUT_S: Final = 0.25  # long enough for another process to finish a short change
 

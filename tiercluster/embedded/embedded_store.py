@@ -27,8 +27,9 @@ from .connection import EmbeddedConnection, SizeLimit
 from .database import Database
 from .directory import DAMAGED_FOLDER
 from .engine import Engine
-from .entries import Transaction, key_successor, prefix_upper_bound
+from .entries import key_successor, prefix_upper_bound
 from .handlers import run_with_database, run_with_engine
+from .transaction import Transaction
 from .transfers import FileDownload, FileUpload
 
 MAX_ROW_VALUE_BYTES: Final = 128 * 2**10  # above this size, a file is faster than a database row

@@ -37,9 +37,10 @@ from . import eviction, value_files
 from .background_sync import BackgroundSync
 from .database import Database, create_database
 from .directory import CacheFolders, LockBusy, remove_dead_process_markers
-from .entries import MAX_PENDING_HITS, Transaction
+from .entries import MAX_PENDING_HITS
 from .markers import Marker
 from .rows import CorruptionError
+from .transaction import Transaction
 
 T = TypeVar("T")
 

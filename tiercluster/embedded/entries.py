@@ -1,4 +1,4 @@
-"""Reads the entries in a local cache's SQLite database, and changes them in transactions.
+"""Reads the entries in a local cache's SQLite database.
 
 Everything here may raise `CorruptionError`, OSError and the errors of sqlite3.
 """
@@ -6,66 +6,26 @@ Everything here may raise `CorruptionError`, OSError and the errors of sqlite3.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import cache, lru_cache
-from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
-from tiercluster.operations.operations import Attachment
-from tiercluster.operations.parts import Manifest, manifest_in
-from tiercluster.operations.ranking import (
-    BASE_COST,
-    MAX_HITS,
-    TOKEN_PRIORITY,
-    counted_bytes,
-    gain_of,
-)
 from tiercluster.values.keys import TAGS_MARK
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_VALUE_BYTES
-from tiercluster.values.serialization import (
-    COST,
-    COST_SHIFT,
-    COSTS_S,
-    ENCODING,
-    ENVELOPE,
-    PERSISTENT,
-    RAW,
-    head_of,
-    is_claim,
-    unseal,
-)
 
 from . import value_files
 from .database import Database
-from .rows import CorruptionError, EntryHeader, new_header, parse_header
-
-T = TypeVar("T")
+from .rows import CorruptionError, EntryHeader, parse_header
 
 MAX_KEYS_PER_QUERY: Final = 128
-ROW_OVERHEAD_BYTES: Final = 100  # what an entry takes besides its key and its body
-MIN_BYTES_TO_COMPRESS: Final = 2048  # a smaller value takes little space beside its key and record
-# After this many incompressible values in a row, a transaction only tries a sample of the rest.
-MAX_COMPRESSION_FAILURES: Final = 4
-COMPRESSION_SAMPLE_INTERVAL: Final = 32
-# An attachment's position is its entry's minus this offset, so rows of similar size share pages.
-ATTACHMENT_OFFSET: Final = 2**56
-# Attachments that outlive their large entries take about 1/50 of the space of such entries.
-ATTACHMENT_SPACE_DIVISOR: Final = 50
-# Priorities get a random jitter. With few distinct values, a batch changes few pages of the index.
-JITTER_STEPS: Final = 8
 HIT_FLUSH_DELAY_S: Final = 2.0  # how long a process may keep hit counts in memory
 MAX_PENDING_HITS: Final = 10_000  # for how many entries it may do so
-MAX_OWN_CLAIMS: Final = 20_000  # see `Database.own_claims`
 
 # This is always true, but without it a search by key would not use the index (is_claim, key).
 USE_KEY_INDEX: Final = "is_claim IN (0, 1)"
 _UNEXPIRED_IN_RANGE: Final = "key >= ? AND key < ? AND ifnull(expires > ?, TRUE)"
-_EXPIRY_OR_NULL: Final = "nullif(?, 9e999)"  # infinity is stored as NULL
-_INSERT_ENTRY: Final = (
-    f"INSERT INTO entries VALUES (?, ?, ?, {_EXPIRY_OR_NULL}, nullif(?, 0), ?, ?)"
-)
 _NEIGHBOURS: Final = """
     SELECT * FROM (SELECT key, head FROM entries WHERE (is_claim, key) >= (0, ?1)
         ORDER BY is_claim, key LIMIT 1)
@@ -97,7 +57,7 @@ def is_internal_key(key: bytes) -> bool:
     return key.startswith(b"\0", 1) and key[0] > 0
 
 
-def _is_tag_token_key(key: bytes) -> bool:
+def is_tag_token_key(key: bytes) -> bool:
     """Return whether the key is that of the internal entry which keeps a tag's values valid."""
     return key.startswith(TAGS_MARK, 1) and key[0] >= len(TAGS_MARK)
 
@@ -155,7 +115,7 @@ def read_values(
                 flush_at = now
             continue
 
-        results[key] = header, _decode_body(database, header, body)
+        results[key] = header, decode_body(database, header, body)
         pending_hits[header.position] = pending_hits.get(header.position, 0) + 1
 
     if len(pending_hits) >= MAX_PENDING_HITS:
@@ -164,7 +124,7 @@ def read_values(
     return results
 
 
-def _decode_body(database: Database, header: EntryHeader, body: object) -> bytes | None:
+def decode_body(database: Database, header: EntryHeader, body: object) -> bytes | None:
     """Verify and decompress the stored body of an entry. Return None if it is damaged.
 
     A damaged body costs only this one value. The entry's key and header are intact, so writes and
@@ -201,7 +161,7 @@ def verify_next_batch(database: Database, after_key: bytes) -> dict[bytes, bool]
     is_intact_by_key = {}
     for key, packed_header, body in rows:
         header = parse_header(key, packed_header)
-        is_intact_by_key[key] = _decode_body(database, header, body) is not None
+        is_intact_by_key[key] = decode_body(database, header, body) is not None
 
         # Only a corrupt index returns such a key, which could make the caller loop forever.
         if key <= after_key:
@@ -248,483 +208,3 @@ def verify_index_near(database: Database, key: bytes) -> None:
     """
     for neighbour_key, packed_header in database.query(_NEIGHBOURS, (bytearray(key),)):
         parse_header(neighbour_key, packed_header)
-
-
-# --- changing -------------------------------------------------------------------------------------
-
-
-class Transaction:
-    """A set of changes that take effect together. The caller must hold the directory's lock.
-
-    Insertions and removals are collected, and written at the end with one statement for each kind.
-    Reads within the transaction therefore do not see them, and a key must be changed only once.
-
-    Attributes:
-        state: The cache's global state, which is saved with the commit.
-        now: The time on the cache's clock when the transaction began.
-        needs_sync: Whether the commit must be on disk before it is acknowledged.
-        obsolete_files: The large values whose files should be deleted after the commit.
-    """
-
-    def __init__(self, database: Database) -> None:
-        self.database = database
-        self.needs_sync = False
-        self.obsolete_files: list[Manifest] = []
-        self._removed_by_position: dict[int, EntryHeader] = {}
-        self._removed_ranks: list[tuple[int]] = []
-        self._new_entry_rows: list[tuple[object, ...]] = []
-        self._new_claims: dict[bytes, EntryHeader] = {}
-        self._new_rank_rows: list[tuple[object, ...]] = []
-        self._uncompressed_streak = 0  # how many values in a row were stored uncompressed
-
-    def run(self, make_changes: Callable[[Transaction], T]) -> T:
-        """Call ``make_changes`` with this transaction, commit, and return the function's result."""
-        database = self.database
-
-        # The connection's own context manager commits or rolls back. It is written in C, so a
-        # KeyboardInterrupt cannot skip that and leave the transaction open.
-        with database.sql as sql:
-            sql.execute("BEGIN IMMEDIATE")
-            self._load_state()
-            self._take_own_claims()
-            self._write_pending_hits()
-            result = make_changes(self)
-            self._write_collected_changes()
-            sql.execute("UPDATE state SET packed = ?", (bytearray(self.state.pack()),))
-
-        self._own_claims.update(self._new_claims)
-        database.own_claims_commit = self.state.commit_number
-        database.own_claims = self._own_claims
-
-        # Ask for an fsync if any removal is not on disk yet, even an earlier commit's. Otherwise:
-        # 1. Another process evicts a key's value, or deletes it and is killed before its sync.
-        # 2. We write or delete that key. It has no entry, so we seem to remove nothing.
-        # 3. A power cut undoes both commits, and the old value is back.
-        if not database.is_synced(self.state.last_removal_commit):
-            self.needs_sync = True
-        return result
-
-    def _load_state(self) -> None:
-        """Read the cache's global state, and advance its counters for this commit."""
-        state = self.database.read_state()
-        self.state = state
-        self.now = state.time
-        state.commit_number += 1
-
-        # Versions follow the wall clock, so that a new database never reuses the versions of a lost
-        # one. Callers may still hold those for a compare-and-set.
-        unix_microseconds = int(state.unix_time * 1e6)
-        state.last_version = max(state.last_version, unix_microseconds)
-
-    def _take_own_claims(self) -> None:
-        """Take over the placeholders that this process knows, unless another has committed since.
-
-        They go back only after the commit, so a transaction that fails forgets them.
-        """
-        database = self.database
-        claims, database.own_claims = database.own_claims, {}
-        are_current = database.own_claims_commit == self.state.commit_number - 1
-        self._own_claims = claims if are_current and len(claims) <= MAX_OWN_CLAIMS else {}
-
-    def find_unexpired(self, keys: Sequence[bytes]) -> dict[bytes, EntryHeader]:
-        """Return the headers of these keys' unexpired entries, and remove the expired entries."""
-        own_claims = self._own_claims
-        headers = {key: own_claims[key] for key in keys if key in own_claims}
-        headers |= read_headers(self.database, [key for key in keys if key not in own_claims])
-
-        unexpired = {}
-        for key, header in headers.items():
-            if header.expires_at <= self.now:
-                self.remove(header)
-            else:
-                unexpired[key] = header
-        return unexpired
-
-    def read_value(self, header: EntryHeader) -> bytes | None:
-        """Return an entry's value. If the value is damaged, remove the entry and return None."""
-        # With max(), there is a result (NULL) even if damage has made the row disappear.
-        [(body,)] = self.database.query(
-            "SELECT max(body) FROM entries WHERE position = ?", (header.position,)
-        )
-
-        value = _decode_body(self.database, header, body)
-        if value is None:
-            self.remove(header)
-        return value
-
-    def expiry_time(self, ttl_s: float | None) -> float:
-        """Return when an entry with this TTL expires if it is stored now."""
-        return inf if ttl_s is None else self.now + ttl_s
-
-    def remove(self, header: EntryHeader, *, by_version: bool = False) -> None:
-        """Remove an entry. The files of a large value are deleted after the commit.
-
-        Args:
-            header: The entry's header.
-            by_version: Whether the caller named the entry's exact version, as in a compare-and-set.
-        """
-        if header.position in self._removed_by_position:
-            return
-        self._removed_by_position[header.position] = header
-
-        # A claim is a placeholder for a result that is being computed. When its owner removes it,
-        # that invalidates nothing, so a power cut may undo the removal.
-        is_placeholder = is_claim(header.value_prefix, header.flags)
-        is_releasing_claim = by_version and is_placeholder
-        if not is_releasing_claim:
-            self._make_removal_durable(header.key)
-
-        if is_placeholder:
-            self._own_claims.pop(header.key, None)
-        else:  # A placeholder has no rank.
-            self._removed_ranks.append((header.position,))
-
-        if header.file_bytes:
-            manifest = manifest_in(header.value_prefix, header.flags)
-            if manifest is not None:
-                self.state.file_bytes -= header.file_bytes
-                self.obsolete_files.append(manifest)
-
-    def _make_removal_durable(self, key: bytes) -> None:
-        """Require an fsync of this commit if it removes a user's value or invalidates a tag.
-
-        It does no harm if a power cut brings back other internal entries, such as locks.
-        """
-        if not is_internal_key(key) or _is_tag_token_key(key):
-            self.state.last_removal_commit = self.state.commit_number
-
-    def set_expiry(self, header: EntryHeader, expires_at: float) -> None:
-        """Change the time at which an entry expires."""
-        if expires_at < header.expires_at:
-            # Like a delete, an earlier expiry must not be undone by a power cut.
-            self._make_removal_durable(header.key)
-        if header.flags & PERSISTENT:
-            self.needs_sync = True
-
-        self._own_claims.pop(header.key, None)
-        changed_header = header._replace(expires_at=expires_at)
-        self.database.query(
-            f"UPDATE entries SET expires = {_EXPIRY_OR_NULL}, head = ? WHERE position = ?",
-            (expires_at, changed_header.pack(), header.position),
-        )
-
-    def pin(self, header: EntryHeader, until: float) -> None:
-        """Protect an entry from eviction until the given time."""
-        self.database.query(
-            "UPDATE ranks SET pinned_until = ? WHERE position = ?", (until, header.position)
-        )
-
-    def add(
-        self,
-        key: bytes,
-        value: bytes,
-        flags: int,
-        expires_at: float,
-        *,
-        attachment: Attachment | None = None,
-        cost_s: float = 0.0,
-    ) -> int:
-        """Store a new value, and return its version. The caller must have removed any old entry.
-
-        Args:
-            key: The encoded key.
-            value: The encoded value. For a large value, this is the manifest that lists its files.
-            flags: The value's encoding, persistence and approximate cost.
-            expires_at: The time of expiry, on the cache's clock.
-            attachment: A small bookkeeping entry to store together with this entry.
-            cost_s: How long the value took to compute, if known more exactly than in ``flags``.
-        """
-        state = self.state
-        state.last_version += 1
-        if flags & PERSISTENT:
-            self.needs_sync = True
-
-        value_prefix = head_of(value, flags)
-        manifest = manifest_in(value_prefix, flags) if value_prefix else None
-        if expires_at <= self.now:
-            # Nobody could ever read this entry, so it is not stored, and its files are not needed.
-            if manifest is not None:
-                self.obsolete_files.append(manifest)
-            return state.last_version
-
-        file_bytes = value_files.total_size(self.database.folders, manifest) if manifest else 0
-        state.file_bytes += file_bytes
-        body = self._compress_if_worthwhile(value)
-        disk_bytes = _estimate_row_bytes(key, body) + file_bytes
-
-        header = new_header(
-            (
-                self._allocate_position(disk_bytes),
-                state.last_version,
-                expires_at,
-                flags,
-                len(value),
-                xxh3_64_intdigest(body),
-                file_bytes,
-                attachment is not None,
-                value_prefix,
-                key,
-            )
-        )
-        self._new_entry_rows.append(_build_entry_row(header, body, manifest, is_placeholder=False))
-        self._add_eviction_rank(header, disk_bytes, cost_s)
-        if attachment is not None:
-            self._add_attachment(header, attachment)
-        return header.version
-
-    def add_claim(self, key: bytes, placeholder: bytes, expires_at: float) -> int:
-        """Store the placeholder for a result that is being computed, and return its version.
-
-        It gets no rank for eviction, because it must stay until its result has been computed.
-        """
-        state = self.state
-        state.last_version += 1
-        if expires_at > self.now:
-            position = state.written_bytes + 1
-            state.written_bytes += _estimate_row_bytes(key, placeholder)
-            header = new_header(
-                (
-                    position,
-                    state.last_version,
-                    expires_at,
-                    ENVELOPE,
-                    len(placeholder),
-                    xxh3_64_intdigest(placeholder),
-                    0,  # It has neither files
-                    False,  # nor an attachment.
-                    placeholder,
-                    key,
-                )
-            )
-            row = _build_entry_row(header, placeholder, manifest=None, is_placeholder=True)
-            self._new_entry_rows.append(row)
-            self._new_claims[key] = header
-        return state.last_version
-
-    def _allocate_position(self, disk_bytes: int) -> int:
-        """Count the bytes of a new entry as written, and return the entry's row id.
-
-        The id is the number of the entry's first byte, among all bytes ever written, from 1. So it
-        also tells how recent the entry is.
-        """
-        state = self.state
-        state.written_bytes += disk_bytes
-
-        # The most recently written bytes are evicted last. A huge value counts as smaller than it
-        # is, or it would lose that protection at the very next write.
-        capped_bytes = counted_bytes(disk_bytes, state.limit_bytes)
-        return state.written_bytes - capped_bytes + 1
-
-    def _add_attachment(self, owner: EntryHeader, attachment: Attachment) -> None:
-        """Store a small bookkeeping entry that belongs to the new entry ``owner``.
-
-        The attachment gets no eviction priority, so it stays for as long as its owner does.
-        """
-        header = EntryHeader(
-            position=owner.position - ATTACHMENT_OFFSET,
-            version=owner.version,
-            expires_at=self.expiry_time(attachment.ttl),
-            flags=RAW | (owner.flags & ~ENCODING),  # raw bytes, with the owner's other flags
-            size_bytes=len(attachment.value),
-            body_checksum=xxh3_64_intdigest(attachment.value),
-            file_bytes=0,
-            has_attachment=False,
-            value_prefix=b"",
-            key=attachment.key,
-        )
-        self._new_entry_rows.append(
-            _build_entry_row(header, attachment.value, manifest=None, is_placeholder=False)
-        )
-        self.state.written_bytes += _estimate_row_bytes(attachment.key, attachment.value)
-
-    def _compress_if_worthwhile(self, value: bytes) -> bytes:
-        """Return the value compressed, or unchanged if compression would save too little."""
-        if len(value) < MIN_BYTES_TO_COMPRESS:
-            return value
-
-        # The values of a batch tend to be alike, so after several failures only a sample is tried.
-        self._uncompressed_streak += 1
-        has_failed_often = self._uncompressed_streak > MAX_COMPRESSION_FAILURES
-        is_sampled = self._uncompressed_streak % COMPRESSION_SAMPLE_INTERVAL == 0
-        if has_failed_often and not is_sampled:
-            return value
-
-        compressed = value_files.try_compress(self.database.compressor, value)
-        if compressed is None:
-            return value
-
-        self._uncompressed_streak = 0
-        return compressed
-
-    # --- eviction priorities, which `operations/ranking.py` explains ------------------------------
-
-    def _add_eviction_rank(self, header: EntryHeader, disk_bytes: int, cost_s: float) -> None:
-        """Give a new entry its place in the eviction order. The lowest priority goes first.
-
-        Besides ordinary values, there are *tokens*, each of which keeps one tag's values valid.
-        """
-        if _is_tag_token_key(header.key):
-            # Evicting a tag's token invalidates all values with the tag, so it ranks above them.
-            self.state.tag_token_count += 1
-            priority = TOKEN_PRIORITY + self.state.tag_token_count
-            cost_per_byte = 0
-            is_new = 0  # A token needs no further protection from eviction.
-            rank_row = (header.position, priority, cost_per_byte, disk_bytes, is_new)
-            self._new_rank_rows.append(rank_row)
-        else:
-            self._rank_by_cost(header, disk_bytes, cost_s)
-
-    def _rank_by_cost(self, header: EntryHeader, disk_bytes: int, cost_s: float) -> None:
-        """Give a new value an eviction priority that grows with its computing time per byte."""
-        cost_per_byte = _computing_time_s(header, cost_s) / disk_bytes
-
-        # Without jitter, values of equal cost would be evicted oldest first, and a loop over
-        # slightly more values than the cache holds would never get a hit.
-        jitter_step = xxh3_64_intdigest(header.key, seed=header.version) % JITTER_STEPS
-        jitter = jitter_step / JITTER_STEPS
-
-        priority = self.state.base_priority + gain_of(cost_per_byte, hits=0, draw=jitter)
-        if not is_internal_key(header.key):
-            self.state.newest_priority = priority
-
-        is_new = 1  # New entries are evicted last, whatever their priority.
-        rank_row = (header.position, priority, cost_per_byte + BASE_COST, disk_bytes, is_new)
-        self._new_rank_rows.append(rank_row)
-
-    def _write_pending_hits(self) -> None:
-        """Save the hits that were counted in memory, which raises their entries' priorities.
-
-        A value's new priority grows with its hits and its cost. The token of a tag gets the
-        priority of the newest token.
-        """
-        database = self.database
-        database.flush_hits_at = inf
-        if not database.pending_hits:
-            return
-
-        # The parameters are numbered, because binding them by name is slower for many rows:
-        # ?1 is the entry's position, ?2 its new hits, ?3 the token count, and ?4 the base priority.
-        total_hits = f"min(hits + ?2, {MAX_HITS})"
-        statement = f"""
-            UPDATE ranks
-            SET hits = {total_hits},
-                priority = CASE
-                    WHEN priority >= {TOKEN_PRIORITY} THEN {TOKEN_PRIORITY} + ?3
-                    ELSE ?4 + (1 + {total_hits}) * cost
-                END
-            WHERE position = ?1
-        """
-        parameters = [
-            (position, new_hits, self.state.tag_token_count, self.state.base_priority)
-            for position, new_hits in sorted(database.pending_hits.items())
-        ]
-        database.sql.executemany(statement, parameters)
-        database.pending_hits.clear()
-
-    def _make_attachments_evictable(self) -> None:
-        """Give an eviction priority to the attachments of the entries that are being removed.
-
-        An attachment is a small record about a cached function's result. It outlives the result for
-        a while, so that it can explain why a later call misses. The smaller it is compared to the
-        result, the longer it stays.
-        """
-        owners = [header for header in self._removed_by_position.values() if header.has_attachment]
-        if not owners:
-            return
-
-        # The attachment ranks above its owner by a bonus, which grows with the ratio of the sizes.
-        # `priority`, `cost` and `bytes` are the owner's. `key` and `body` are the attachment's.
-        attachment_bytes = f"({ROW_OVERHEAD_BYTES} + 2 * length(key) + length(body))"
-        bonus = f"cost * (0.5 + 1.0 * bytes / {attachment_bytes} / {ATTACHMENT_SPACE_DIVISOR})"
-        statement = f"""
-            INSERT INTO ranks (position, priority, cost, bytes, is_new)
-            SELECT :attachment, max(priority, :base_priority) + {bonus}, cost, {attachment_bytes}, 0
-            FROM ranks, entries
-            WHERE ranks.position = :owner AND entries.position = :attachment
-        """
-        parameters = [
-            {
-                "owner": owner.position,
-                "attachment": owner.position - ATTACHMENT_OFFSET,
-                "base_priority": self.state.base_priority,
-            }
-            for owner in owners
-        ]
-        self.database.sql.executemany(statement, parameters)
-
-    # --- writing --------------------------------------------------------------------------------
-
-    def _write_collected_changes(self) -> None:
-        """Run the SQL statements for the removals and insertions that were collected."""
-        database = self.database
-        if self._new_entry_rows and database.is_disk_nearly_full:
-            # New entries must not take the last free space, which an eviction would need.
-            database.folders.require_free_space(0)
-
-        if self._removed_by_position:
-            self._delete_removed_rows()
-
-        if self._new_entry_rows:
-            database.sql.executemany(_INSERT_ENTRY, self._new_entry_rows)
-        if self._new_rank_rows:
-            database.sql.executemany(
-                "INSERT INTO ranks (position, priority, cost, bytes, is_new)"
-                " VALUES (?, ?, ?, ?, ?)",
-                self._new_rank_rows,
-            )
-
-    def _delete_removed_rows(self) -> None:
-        """Delete the rows of the removed entries from both tables."""
-        sql = self.database.sql
-        positions = [(position,) for position in self._removed_by_position]
-
-        cursor = sql.executemany("DELETE FROM entries WHERE position = ?", positions)
-        if cursor.rowcount != len(positions):
-            raise CorruptionError("an entry is missing from its table")
-
-        self._make_attachments_evictable()  # This reads the ranks that are deleted next.
-        sql.executemany("DELETE FROM ranks WHERE position = ?", self._removed_ranks)
-
-
-def remove_damaged(keys: Sequence[bytes], transaction: Transaction) -> None:
-    """Remove the entries of these keys, unless an intact value has been stored in the meantime."""
-    for header in transaction.find_unexpired(keys).values():
-        transaction.read_value(header)  # This removes the entry if its value is damaged.
-
-
-def _computing_time_s(header: EntryHeader, reported_cost_s: float) -> float:
-    """Return how long an entry's value took to compute, from the most exact source there is."""
-    if header.file_bytes:
-        exact_cost_s = unseal(header.value_prefix).metadata.cost_s  # A large value records it.
-    else:
-        exact_cost_s = reported_cost_s
-    if exact_cost_s:
-        return exact_cost_s
-
-    cost_class = (header.flags & COST) >> COST_SHIFT
-    return COSTS_S[cost_class]
-
-
-def _estimate_row_bytes(key: bytes, body: bytes) -> int:
-    """Estimate an entry's size in the database. Its key is stored in the table and in the index."""
-    return ROW_OVERHEAD_BYTES + 2 * len(key) + len(body)
-
-
-def _build_entry_row(
-    header: EntryHeader, body: bytes, manifest: Manifest | None, *, is_placeholder: bool
-) -> tuple[object, ...]:
-    """Return the column values with which to insert one entry into the table ``entries``.
-
-    This runs for every write, so it avoids bytes, bool and None where it can: sqlite3 looks for an
-    adapter for those types, which takes longer than a copy into a bytearray.
-    """
-    file_id = manifest.id if manifest else 0  # The INSERT statement turns 0 into NULL.
-    return (
-        header.position,
-        1 if is_placeholder else 0,
-        bytearray(header.key),
-        header.expires_at,
-        file_id,
-        bytearray(header.pack()),
-        bytearray(body),
-    )

@@ -23,8 +23,9 @@ from tiercluster.values.keys import LOCKS_MARK
 from . import value_files
 from .database import PAGE_BYTES, Database
 from .directory import BASE_RESERVE_BYTES, MIN_HEADROOM_BYTES
-from .entries import ROW_OVERHEAD_BYTES, Transaction, select_headers
+from .entries import select_headers
 from .rows import EntryHeader, parse_header
+from .transaction import ROW_OVERHEAD_BYTES, Transaction
 
 MIN_CACHE_BYTES: Final = 4 * 2**20
 MIN_EVICTED_BYTES: Final = 2**15  # rows share their pages, so a few rows would often free none

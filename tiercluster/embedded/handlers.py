@@ -46,8 +46,9 @@ from tiercluster.values.serialization import (
 from . import entries
 from .database import PAGE_BYTES, Database
 from .engine import Engine, LockTimeout
-from .entries import MAX_KEYS_PER_QUERY, Transaction, verify_index_near
+from .entries import MAX_KEYS_PER_QUERY, verify_index_near
 from .rows import EntryHeader
+from .transaction import Transaction, remove_damaged
 
 T = TypeVar("T")
 
@@ -157,7 +158,7 @@ def _handle_get(engine: Engine, operation: GetOp, timeout_s: float) -> None:
         if damaged_keys:
             # Remove damaged entries, or they would keep recomputed values from being stored.
             with suppress(Unavailable):
-                engine.write_without_sync(partial(entries.remove_damaged, damaged_keys), timeout_s)
+                engine.write_without_sync(partial(remove_damaged, damaged_keys), timeout_s)
         engine.flush_hits()
 
     if operation.claim and operation.datas[0] is None:

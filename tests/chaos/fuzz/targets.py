@@ -29,7 +29,7 @@ from tiercluster.cluster.protocol.codec import (
 from tiercluster.cluster.protocol.messages import MapUpdate, Report, WireError
 from tiercluster.cluster.protocol.node_status import decode_status, encode_status
 from tiercluster.cluster.protocol.usage import decode_usage, encode_usage
-from tiercluster.cluster.session.members import MapFeed
+from tiercluster.cluster.session.map_feed import MapFeed
 from tiercluster.errors import InvalidKey, ProtocolError, SerializationError
 from tiercluster.node.cold import marker
 from tiercluster.node.cold.disk import Damaged

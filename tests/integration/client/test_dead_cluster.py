@@ -12,7 +12,7 @@ import pytest
 from tests.harness.cluster import wait_until
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.cluster.session import members
+from tiercluster.cluster.session import outages
 from tiercluster.cluster.session.session import Session
 
 CALLS = 50
@@ -21,7 +21,7 @@ LONG_S = 3600.0  # long enough to hang a test whose call waits for it
 
 @pytest.fixture(autouse=True)
 def no_second_look(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(members, "PROBE_EVERY_S", LONG_S)
+    monkeypatch.setattr(outages, "PROBE_EVERY_S", LONG_S)
 
 
 @pytest.fixture(params=["refuses", "is silent"])
@@ -71,7 +71,7 @@ def test_calls_fail_fast_for_a_dead_node_that_the_map_shows_as_up(
     triple: ServedCluster, waits: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As when the quorum is lost: the map keeps showing the node as up."""
-    monkeypatch.setattr(members, "NODE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(outages, "NODE_TIMEOUT_S", 0.0)
     good, bad = triple.key_of("n1"), triple.key_of("n2")
     with Client(triple.address, timeout=0.3) as client:
         wait_until(lambda: client.set_many({good: 1, bad: 2}) == [], "they are stored")

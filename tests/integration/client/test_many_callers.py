@@ -15,9 +15,8 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
 from tiercluster.client.setup import connection_of
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
-from tiercluster.cluster.session import event_loop, members
-from tiercluster.cluster.session import session as session_module
-from tiercluster.cluster.session.session import MAX_SESSIONS
+from tiercluster.cluster.session import event_loop, members, pool, shared_session
+from tiercluster.cluster.session.pool import MAX_SESSIONS
 
 from .interrupting import descriptors
 
@@ -102,8 +101,8 @@ def test_a_node_that_refused_a_call_is_still_asked_for_the_map(
 def test_the_shared_session_keeps_deadlines_and_ends_when_idle(
     single: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_module, "MAX_SESSIONS", 0)
-    monkeypatch.setattr(session_module, "IDLE_S", 0.0)
+    monkeypatch.setattr(pool, "MAX_SESSIONS", 0)
+    monkeypatch.setattr(shared_session, "IDLE_S", 0.0)
     single["n1"].script(Kind.GET, lambda _: None)
     with Client(single.address, timeout=0.2) as client:
         for _ in range(2):

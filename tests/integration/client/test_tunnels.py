@@ -22,7 +22,7 @@ from tests.harness.tunnel import DOWN, UP, Tunnel
 from tiercluster import AsyncClient, Client
 from tiercluster.cli.main import cli
 from tiercluster.cluster.large import storing
-from tiercluster.cluster.session.session import MAX_SESSIONS
+from tiercluster.cluster.session.pool import MAX_SESSIONS
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 
 pytestmark = pytest.mark.linux  # a tunnel listens on 127.0.0.2

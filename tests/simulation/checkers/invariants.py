@@ -25,7 +25,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import holders_and_guests, slot_of
 from tiercluster.cluster.session.attempt import Attempt
-from tiercluster.cluster.session.event_loop import MergedRead
+from tiercluster.cluster.session.merged_reads import MergedRead
 from tiercluster.node.common.cold_messages import ColdCommand, ColdRead, ColdWrite
 from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.common.tier_index import REMOTE

@@ -10,7 +10,13 @@ import pytest
 from tiercluster.calls import api, circuit_breaker, locks
 from tiercluster.cluster.large import transfer
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize.calls import batches, cached_calls, results, single_flight
+from tiercluster.memoize.calls import (
+    batches,
+    cached_calls,
+    call_loader,
+    result_writer,
+    single_flight,
+)
 from tiercluster.memoize.calls.cached_calls import Batching, CachedCalls, Caching
 from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.memoize.catalog import catalog
@@ -113,8 +119,9 @@ def make_caller(make: Make, monkeypatch: pytest.MonkeyPatch) -> MakeCaller:
             api,
             circuit_breaker,
             batches,
-            results,
+            result_writer,
             cached_calls,
+            call_loader,
             single_flight,
             locks,
             catalog,

@@ -18,7 +18,12 @@ from tests.simulation.models.scripts import Scripts
 from tests.simulation.worlds.absences import BACK_S
 from tiercluster.calls import api, circuit_breaker, locks
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize.calls import cached_calls, results, single_flight
+from tiercluster.memoize.calls import (
+    cached_calls,
+    call_loader,
+    result_writer,
+    single_flight,
+)
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.node.peers.replication import sender
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
@@ -132,7 +137,15 @@ def test_a_replicas_hung_ledger_delays_no_read_and_no_new_result(
     make: Make, monkeypatch: pytest.MonkeyPatch, size_bytes: int
 ) -> None:
     cluster = make()
-    for module in api, circuit_breaker, results, cached_calls, single_flight, locks:
+    for module in (
+        api,
+        circuit_breaker,
+        result_writer,
+        cached_calls,
+        call_loader,
+        single_flight,
+        locks,
+    ):
         monkeypatch.setattr(module, "monotonic", lambda: cluster.loop.now)
     # Calls wait for the owner's own fsync, which the model sometimes makes slow.
     monkeypatch.setattr(cold_model, "SYNC_S", [min(cold_model.SYNC_S)])

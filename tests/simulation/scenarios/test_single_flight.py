@@ -20,7 +20,12 @@ from tiercluster.calls import api, circuit_breaker, locks
 from tiercluster.calls.api import Api
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize.calls import cached_calls, results, single_flight
+from tiercluster.memoize.calls import (
+    cached_calls,
+    call_loader,
+    result_writer,
+    single_flight,
+)
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S, lock_name
 from tiercluster.operations.steps import Compute, Pause, Procedure
@@ -138,7 +143,15 @@ def make_job(make: Make, monkeypatch: pytest.MonkeyPatch) -> MakeJob:
     def make_job(nodes: int, **changes: Any) -> Job:
         sizes = {"memory_bytes": TIER_BYTES, "cold_bytes": TIER_BYTES}
         cluster = make(nodes, **sizes | changes)
-        for module in api, circuit_breaker, results, cached_calls, single_flight, locks:
+        for module in (
+            api,
+            circuit_breaker,
+            result_writer,
+            cached_calls,
+            call_loader,
+            single_flight,
+            locks,
+        ):
             monkeypatch.setattr(module, "monotonic", lambda: cluster.loop.now)
         return Job(cluster)
 

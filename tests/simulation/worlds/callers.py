@@ -29,10 +29,11 @@ from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import (
     cached_calls,
+    call_loader,
     explanations,
     flights,
     inheritance,
-    results,
+    result_writer,
     single_flight,
     stalls,
 )
@@ -71,9 +72,10 @@ def in_virtual_time(loop: Loop) -> Iterator[None]:
             locks,
             unconfirmed,
             cached_calls,
+            call_loader,
             flights,
             inheritance,
-            results,
+            result_writer,
             stalls,
             single_flight,
             catalog,

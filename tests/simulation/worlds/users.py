@@ -16,7 +16,7 @@ from tests.simulation.checkers.promises import Call
 from tests.simulation.models.client_model import SimClient
 from tests.simulation.models.loop import Loop
 from tests.simulation.models.node_model import SimNode
-from tiercluster.cluster.session.event_loop import MergedRead
+from tiercluster.cluster.session.merged_reads import MergedRead
 from tiercluster.operations.operations import DeleteOp, GetOp, PeekOp, TouchOp
 from tiercluster.values.keys import Space
 

@@ -31,7 +31,7 @@ class WithPending(Memory):
     def failing(self, procedure: Any) -> Any:
         self.fails = dict.fromkeys((DeleteOp, GetOp, StoreOp, TouchOp), AWAY)
         try:
-            return self.run(self.api.or_miss(procedure, None))
+            return self.run(self.api.errors.or_miss(procedure, None))
         finally:
             self.fails = {}
 

@@ -14,7 +14,7 @@ from tiercluster import AsyncClient, Client, async_local, local
 from tiercluster.cli.options import Location
 from tiercluster.cli.run.config import SETTINGS
 from tiercluster.client.setup import ClientOptions, api_of
-from tiercluster.memoize.calls.cached_calls import CachedOptions
+from tiercluster.memoize.calls.options import CachedOptions
 
 
 @pytest.mark.parametrize("hour", ["1h", timedelta(hours=1)])

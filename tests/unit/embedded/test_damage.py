@@ -13,7 +13,7 @@ import pytest
 
 import tiercluster
 from tiercluster import Client
-from tiercluster.embedded import entries
+from tiercluster.embedded import handlers
 from tiercluster.embedded.database import PAGE_BYTES
 from tiercluster.embedded.entries import warn_of_unreadable_value
 from tiercluster.errors import Unavailable
@@ -143,7 +143,7 @@ def test_a_damaged_value_that_cannot_be_removed_is_a_miss_too(place: Path) -> No
         cache.set("key", b"987654321")
     flip_a_bit(place, b"987654321")
     with tiercluster.local(place, on_error="raise") as cache:
-        with patch.object(entries, "remove_damaged", side_effect=Unavailable("busy")) as remove:
+        with patch.object(handlers, "remove_damaged", side_effect=Unavailable("busy")) as remove:
             assert cache.get("key") is None
         remove.assert_called()
         assert cache.get("key") is None

@@ -85,6 +85,7 @@ def test_large_results_are_remembered_long_after_their_eviction(
     cache: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tiercluster.memoize.calls.cached_calls.monotonic", count().__next__)
+    monkeypatch.setattr("tiercluster.memoize.calls.call_loader.monotonic", count().__next__)
     train = cache.cached(lambda number: os.urandom(900_000))
     for number in range(30):
         train(number)

@@ -14,6 +14,7 @@ import pytest
 
 from tests.harness.memory_node import Going, Memory
 from tests.harness.seeds import seeds
+from tiercluster.calls.error_policy import ErrorPolicy
 from tiercluster.cluster.protocol.messages import Store
 from tiercluster.cluster.session.operations import build_request
 from tiercluster.errors import Unavailable
@@ -334,6 +335,7 @@ def test_a_result_that_is_not_cached_leaves_no_claim(memory: Memory) -> None:
 
 def test_without_a_claim_the_result_is_returned_and_not_stored(memory: Memory) -> None:
     memory.api.options = replace(memory.api.options, on_error=OnError.MISS)
+    memory.api.errors = ErrorPolicy(memory.api.options, memory.api.swallowed)
     memory.fails = dict.fromkeys((GetOp, OnceStoreOp), Unavailable("the owner is away"))
     assert Report(memory)() == 1
     assert not memory.entries

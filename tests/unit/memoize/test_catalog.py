@@ -23,7 +23,7 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, cached_off
 from tiercluster.client import background
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.memoize.calls import cached_calls
+from tiercluster.memoize.calls import cached_calls, call_loader
 from tiercluster.memoize.catalog import catalog, hits, listings, reports
 from tiercluster.memoize.catalog.listings import matches_name
 from tiercluster.memoize.catalog.reports import FUNCTION_HEADINGS, FunctionStats, Table
@@ -182,6 +182,7 @@ def test_hits_and_time_saved_add_up_over_clients(
     monkeypatch.setattr(hits, "MAX_COUNTED_KEYS", 2)
     for step_s in (0.75, 0.25):  # what a run takes, and then a hit
         monkeypatch.setattr(cached_calls, "monotonic", itertools.count(0.0, step_s).__next__)
+        monkeypatch.setattr(call_loader, "monotonic", itertools.count(0.0, step_s).__next__)
         list(map(cache.cached(same), [1, 2, 3]))
     assert figures() == [(3, 1.5)]
     with Client(served.address, namespace=cache.namespace, timeout=30) as closed:
@@ -192,6 +193,7 @@ def test_hits_and_time_saved_add_up_over_clients(
         idle.cached(same)(1)
         wait_until(lambda: figures() == [(5, 2.5)], "its thread reports")
     monkeypatch.setattr(cached_calls, "monotonic", itertools.count(0.0, 5.25).__next__)
+    monkeypatch.setattr(call_loader, "monotonic", itertools.count(0.0, 5.25).__next__)
     cache.cached(same)(1)
     assert figures() == [(6, -2.0)]
     assert str(cache.functions()).endswith(" -2.0 s")

@@ -102,7 +102,9 @@ def test_no_kind_of_call_runs(cache: Client, decorator: str) -> None:
 
 
 @pytest.mark.parametrize("decorator", ["cached", "batched"])
-@pytest.mark.parametrize("place", ["client.functions.home_of", "calls.api.Api.or_recompute"])
+@pytest.mark.parametrize(
+    "place", ["client.functions.home_of", "calls.error_policy.ErrorPolicy.or_recompute"]
+)
 def test_a_bug_runs_nothing(cache: Client, decorator: str, place: str) -> None:
     with patch(f"tiercluster.{place}", side_effect=KeyError):
         assert_refused("bug in tiercluster", getattr(cache, decorator)(paid), [1])

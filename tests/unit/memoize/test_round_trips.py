@@ -20,7 +20,7 @@ from tiercluster.cluster.protocol.messages import (
     Store,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
-from tiercluster.cluster.session.event_loop import MergedRead
+from tiercluster.cluster.session.merged_reads import MergedRead
 from tiercluster.cluster.session.operations import kind_of
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls import claims

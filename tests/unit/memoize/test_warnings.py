@@ -13,10 +13,10 @@ import pytest
 import tiercluster
 from tests.harness.pages import DOCS
 from tests.harness.projects import Project
-from tiercluster.calls.api import NOT_CACHED
+from tiercluster.calls.error_policy import NOT_CACHED
 from tiercluster.calls.failures import Swallowed
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.calls import batches, cached_calls
+from tiercluster.memoize.calls import batches, cached_calls, call_loader
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.values.serialization import COSTLY_S
 
@@ -111,7 +111,7 @@ def test_recomputing_a_costly_result_after_a_change_is_silent(
             return [item * RATE for item in items]
     """
     clock = itertools.count(step=2 * COSTLY_S)  # Every run seems to be costly.
-    for module in (cached_calls, batches):
+    for module in (cached_calls, call_loader, batches):
         monkeypatch.setattr(module, "monotonic", lambda: next(clock))
 
     app = project.load(program, decorator=decorator)

@@ -9,7 +9,7 @@ import pytest
 from tests.harness.projects import Project
 from tiercluster.common import stopwatch
 from tiercluster.common.recent import Recent
-from tiercluster.memoize.calls import batches, bypassing, cached_calls
+from tiercluster.memoize.calls import batches, bypassing, cached_calls, call_loader
 from tiercluster.memoize.calls.payoff import STREAK_LENGTH
 from tiercluster.memoize.keys import call, default_keys, trust
 from tiercluster.platforms.waits import Delays
@@ -82,7 +82,7 @@ def machine(project: Project, monkeypatch: Patch) -> Machine:
     made = Machine(project)
     for module in (default_keys, trust, stopwatch):
         monkeypatch.setattr(module, "cpu_time", lambda: made.cpu_s)
-    for module in (batches, cached_calls, call, default_keys, bypassing):
+    for module in (batches, cached_calls, call_loader, call, default_keys, bypassing):
         monkeypatch.setattr(module, "monotonic", lambda: made.now)
     monkeypatch.setattr(stopwatch, "read_delays", lambda: Delays(0.0, {}, 0.0))
     monkeypatch.setattr(stopwatch, "wait_count", lambda: made.waits)

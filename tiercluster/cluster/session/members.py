@@ -1,4 +1,4 @@
-"""A client's links to the cluster's members, its copy of the tier map, and its record of outages.
+"""Keeps a session connected to the cluster's members, and tells why one cannot be reached.
 
 A *seed* is a node address that the user has given. `Members` opens links, greets each member with a
 HELLO request, and keeps a subscription to the map at a member that answers.
@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
 from functools import lru_cache
 from operator import attrgetter
 from typing import NamedTuple
@@ -52,9 +51,7 @@ from tiercluster.tiermap import (
     Member,
     NodeState,
     TierMap,
-    decode_delta,
     decode_map,
-    patch,
     process_of,
 )
 
@@ -67,7 +64,9 @@ from .attempt import (
     Pace,
     lost_quorum_error,
 )
+from .map_feed import MapFeed
 from .operations import MapOp
+from .outages import ANYBODY
 
 RENEW_S = 2.0  # between renewals of the subscription to map changes
 HURRIED_RENEW_S = 0.1  # replaces RENEW_S while an answer is overdue
@@ -83,12 +82,6 @@ NO_CLUSTER = TierMap().identity  # reported by a member that has not caught up
 # The most pending links in a search for a live node, counted for members and for seeds.
 MAX_SPARE_LINKS = 8
 
-PROBE_EVERY_S = 1.0
-PROBE_S = 0.6  # a little longer than the pause between two attempts to connect
-ANYBODY = ""  # instead of a node: the whole cluster
-# How long a node must be unreachable before calls fail fast. The others may need this long to take
-# over its keys.
-NODE_TIMEOUT_S = 5.0
 
 REMEDIES = (
     "list for each node an address that can be reached, such as a tunnel (`ssh -L`), or pass "
@@ -1065,131 +1058,3 @@ def _has_failed(link: Link, since: float) -> bool:
     """Return whether a link is refused, or has failed to connect since this time."""
     has_failed_to_connect = link.failed_at is not None and link.failed_at >= since
     return not link.is_ready and (has_failed_to_connect or link.refusal is not None)
-
-
-class MapFeed:
-    """A session's newest tier map, updated from newer snapshots and deltas of the same cluster."""
-
-    __slots__ = ("cluster", "cluster_id", "router", "version")
-
-    def __init__(self, router: Router | None = None) -> None:
-        self.router = router
-        self.version = router.version if router else 0
-        self.cluster = router.tier_map.identity if router else None
-        self.cluster_id = router.tier_map.cluster_id if router else ""
-
-    def apply(self, update: MapUpdate, version: int) -> bool:
-        """Apply a snapshot or a delta.
-
-        Returns:
-            True if the map is now at ``version`` or newer; False if the caller must request a
-            snapshot.
-
-        Raises:
-            ProtocolError: The update cannot be decoded.
-        """
-        if self.router is not None and version <= self.router.version:
-            return True
-
-        try:
-            is_snapshot = update.base == 0
-            if is_snapshot:
-                return self.use(decode_map(update.data))
-
-            # A delta applies only to the exact map from which it was made.
-            delta = decode_delta(update.data)
-            cluster = delta.partial_map.cluster, delta.partial_map.cluster_id
-            if self.router is None or cluster != self.cluster:
-                return False
-            current_map = self.router.tier_map
-            if delta.base_version != self.version or delta.base_digest != current_map.digest:
-                return False
-            return self.use(patch(current_map, delta))
-        except ValueError as error:
-            raise ProtocolError(f"cannot decode the tier map: {error}") from None
-
-    def use(self, tier_map: TierMap, *, another_cluster: bool = False) -> bool:
-        """Adopt the map if it is newer and of the same cluster, or if ``another_cluster`` is set.
-
-        A map without members is ignored, because its node has not caught up.
-
-        Returns:
-            Whether our map is now at least as new as the given one.
-        """
-        if not tier_map.members:
-            return False
-
-        current = self.router
-        if current is not None and not another_cluster:
-            if tier_map.identity != current.tier_map.identity:
-                return False
-            if tier_map.version <= current.version:
-                return True
-
-        self.router = Router(tier_map)
-        self.version = tier_map.version
-        self.cluster = tier_map.identity
-        self.cluster_id = tier_map.cluster_id
-        return True
-
-
-@dataclass(slots=True)
-class _Outage:
-    began: float
-    probe_at: float = 0.0
-    prober: int = 0  # the call that is waiting for the member
-
-
-class Outages:
-    """The members that one client's calls have found unreachable: a circuit breaker for each.
-
-    Threads share it without a lock, as each step is atomic. ``current`` is empty while all is well.
-
-        answers --a call could not reach it-----> suspected --still so after NODE_TIMEOUT_S--> away
-           ^                                                                                |
-           +------------------- it answers a call, or it has reconnected -------------------+
-
-    A call that needs a member that is away fails at once, unless it has `Patience.ALWAYS` or more.
-    Reconnecting continues meanwhile, and every PROBE_EVERY_S one call waits for the member, up to
-    PROBE_S. So clients that call rarely also notice its return.
-    """
-
-    def __init__(self) -> None:
-        self.current: dict[str, _Outage] = {}
-
-    def note(self, node: str, now: float) -> None:
-        """Record that a call could not reach the member ``node``, and schedule the next probe."""
-        outage = self.current.setdefault(node, _Outage(now))
-        outage.probe_at = now + PROBE_EVERY_S
-        outage.prober = 0
-
-    def end(self, node: str) -> None:
-        self.current.pop(node, None)
-
-    def should_fail_fast(self, node: str, call: int, began: float, now: float) -> bool:
-        """Return whether a call should fail at once, because ``node`` is known to be unreachable.
-
-        Now and then one call is chosen as a probe, and waits briefly to see whether the node is
-        back. This method makes that choice, and records it.
-
-        Args:
-            node: A member's id, or ANYBODY for the whole cluster.
-            call: A number that identifies the call.
-            began: When the call began.
-            now: The monotonic time.
-        """
-        # Early in the outage of one node, calls still wait, because others may take over its keys.
-        outage = self.current.get(node)
-        timeout_s = 0.0 if node == ANYBODY else NODE_TIMEOUT_S
-        if outage is None or began < outage.began + timeout_s:
-            return False
-
-        if outage.prober == call:  # This call is the probe, and may wait for PROBE_S.
-            return now >= began + PROBE_S
-        if now < outage.probe_at:
-            return True
-
-        # The next probe is due, so let this call be the probe.
-        outage.prober = call
-        outage.probe_at = now + PROBE_S + PROBE_EVERY_S
-        return False

@@ -1,10 +1,14 @@
 """What a call does: look the result up, or run the function and store it.
 
 cached_calls    a call of a decorated function; start here
+call_loader     the run of the function after a single call has missed
+options         the keyword arguments of the decorators
 batches         a call of a function that takes a list, with `batch_arguments` and `rows`
+overlap         computing one batch while a node stores the one before
 runs            one run of the function, and the checks after it
 plugins         the code that a run loads by a computed name
-results, claims storing a result, unless it was invalidated after the run began
+results         encoding the results of a run, which `result_writer` stores
+claims          keeping a result from being stored if it was invalidated after its run began
 inheritance     what a result takes over from the cached results that its run has used
 draws           what a run has done to the global random generators
 single_flight   computing a missing value once while other callers wait

@@ -51,19 +51,12 @@ from tiercluster.values.serialization import Metadata
 
 from . import claims, rows
 from .batch_arguments import Batch, BatchParameters
-from .cached_calls import (
-    INPUTS_CHANGED,
-    BatchedOptions,
-    Batching,
-    CachedCalls,
-    Caching,
-    UncachedCalls,
-    reason_not_to_store,
-    why_uncached,
-)
+from .cached_calls import Batching, CachedCalls, Caching, UncachedCalls, why_uncached
+from .call_loader import INPUTS_CHANGED, reason_not_to_store
 from .claims import MAX_BULK_KEYS, EarlyClaims
 from .explanations import Hit, list_inputs
 from .inheritance import current_heir
+from .options import BatchedOptions
 from .overlap import Overlap
 from .payoff import NOTICEABLE_CHECK_S
 from .results import CacheFill, RunResults, Storable
@@ -325,7 +318,7 @@ class BatchedCalls(CachedCalls):
                 raise failure
 
         delete_all = self._call_tags.invalidate_after(self._api, delete_each(), prefixes)
-        yield from self._api.or_miss(delete_all, fallback=None)
+        yield from self._api.errors.or_miss(delete_all, fallback=None)
         yield from self._catalog.invalidate(deleted_keys)
         return bool(deleted_keys)
 
@@ -747,7 +740,9 @@ class BatchedCalls(CachedCalls):
 
             unread = stretch
             if len(stretch) > read_size:
-                unread = (yield from self._api.or_recompute(self._select_stored(stretch))) or []
+                unread = (
+                    yield from self._api.errors.or_recompute(self._select_stored(stretch))
+                ) or []
 
             while unread:
                 chunk = unread[:read_size]
@@ -775,7 +770,7 @@ class BatchedCalls(CachedCalls):
         """Read the cached values of these calls into a dict, and return how many were found."""
         size_before = len(into)
         read = self._api.read_many([call.key for call in calls], into)
-        yield from self._api.or_recompute(read, self._variants.on_unreadable_result)
+        yield from self._api.errors.or_recompute(read, self._variants.on_unreadable_result)
 
         has_misses = len(into) - size_before < len(calls)
         if has_misses:

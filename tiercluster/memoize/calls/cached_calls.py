@@ -21,12 +21,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
 from math import inf
-from typing import Any, Final, NamedTuple, NoReturn, Self, TypedDict, TypeVar
+from typing import Any, NamedTuple, NoReturn, Self, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Fetch
 from tiercluster.common.clock import monotonic
-from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.common.units import Duration
 from tiercluster.errors import DeadlineExceeded, SerializationError, TierclusterError, Unavailable
 from tiercluster.memoize import switches
@@ -56,7 +55,7 @@ from tiercluster.memoize.inputs import generators
 from tiercluster.memoize.inputs.depends_on import Dependency, UncheckableInput
 from tiercluster.memoize.inputs.watching import record_files
 from tiercluster.memoize.keys.call import Call
-from tiercluster.memoize.keys.errors import ImportedLate, NoKey, UntestedPython
+from tiercluster.memoize.keys.errors import NoKey, UntestedPython
 from tiercluster.memoize.keys.function_keys import FunctionKeys, KeyMaker, Version
 from tiercluster.memoize.keys.key_settings import tracking_of
 from tiercluster.memoize.keys.project_options import with_project_options
@@ -80,16 +79,16 @@ from tiercluster.values.serialization import (
 
 from . import claims
 from .bypassing import KeepReason, PayoffMonitor, payoff_for, warn_about_slow_download
+from .call_loader import CallLoader, Decorated, can_key_change, has_default_key
 from .call_log import CallLog, log_uncached_call
 from .claims import Claim
 from .explanations import Explainer
 from .former_names import FormerNames
 from .inheritance import Heir, Source, SourceApi, current_heir
 from .payoff import NOTICEABLE_CHECK_S
-from .results import RUNS_UNCACHED, CacheFill, RunResults, Storable, StoreContext
-from .runs import Run, begin_run, complete_key, repeat_earlier_imports, yield_to_event_loop
+from .results import RUNS_UNCACHED, StoreContext
+from .runs import complete_key, repeat_earlier_imports, yield_to_event_loop
 from .single_flight import (
-    EXCLUDED,
     RENEWED_LOCK,
     LockState,
     Outcome,
@@ -103,8 +102,6 @@ from .single_flight import (
 from .variants import Choice, Variants
 
 T = TypeVar("T")
-
-INPUTS_CHANGED: Final = "its inputs changed between the cache lookup and the start of the function"
 
 
 def function_and_ttl(function_or_ttl: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
@@ -123,48 +120,6 @@ def function_and_ttl(function_or_ttl: Any, ttl: TTL | Default) -> tuple[Any, TTL
     if ttl is not DEFAULT:
         raise TypeError("cached() got multiple values for argument 'ttl'")
     return None, function_or_ttl
-
-
-class CommonOptions(TypedDict, total=False):
-    """The options of both decorators that cannot be given by position."""
-
-    ignore: Sequence[str]
-    hash_by: HashBy | None
-    depends_on: Sequence[Dependency]
-    untracked: Sequence[str]
-    watch: bool
-    version: Version
-    serializer: SerializerName | Serializer | None
-    previews: bool
-    cache_none: bool
-    unless: Callable[[Any], bool] | None
-    tags: Sequence[str]
-    persist: bool | None
-
-
-class KeywordOptions(CommonOptions, total=False):
-    """The options of `Client.cached` that cannot be given by position."""
-
-    lock: bool | Duration | None
-    stale: Duration
-
-
-class CachedOptions(KeywordOptions, total=False):
-    """All options of `Client.cached`."""
-
-    ttl: TTL | Default
-    key: KeyMaker
-
-
-class BatchedOptions(CommonOptions, total=False):
-    """All options of `Client.batched`."""
-
-    ttl: TTL | Default
-    key: KeyMaker
-    batch_size: int
-    progress: bool
-    split: Sequence[str]
-    shared: Sequence[str]
 
 
 class Batching(NamedTuple):
@@ -502,7 +457,7 @@ class CachedCalls:
             read = self._read_with_ttl(claim.encoded_key, fetch)
         else:
             read = api.lookup(claim.encoded_key, fetch)
-        cached: Any = yield from api.or_recompute(read, self._variants.on_unreadable_result)
+        cached: Any = yield from api.errors.or_recompute(read, self._variants.on_unreadable_result)
 
         if cached is None:
             handle_miss = self._handle_miss(call, claim, started_at, deadline)
@@ -732,7 +687,7 @@ class CachedCalls:
         lock = self._lock or RENEWED_LOCK
         cache_lock, lock_state = lock.new_attempt(self._api, loader.encoded_key)
         try:
-            is_granted = yield from self._api.best_effort(
+            is_granted = yield from self._api.errors.best_effort(
                 cache_lock.acquire(), fallback=0, consequence="the cached value was returned"
             )
             if not is_granted:
@@ -762,7 +717,7 @@ class CachedCalls:
         """Recompute a stale result, unless the lock's previous holder has just renewed it."""
         encoded_key = self._api.space.encode_key(loader.call.key)
         read = self._read_with_ttl(encoded_key, self._api.fetch)
-        current = yield from self._api.or_recompute(read)
+        current = yield from self._api.errors.or_recompute(read)
         if current is not None and current.ttl_s > stale.ttl_s:  # a longer TTL means a new result
             return Outcome(current.value, Status.ALREADY_CACHED)
         self._log.replacement(loader.call, "expired: this caller renews the stale result")
@@ -791,7 +746,7 @@ class CachedCalls:
             yield from self._introduce(heir, [call])
 
         # Only a default key changes with the code, and so may have results of other code versions.
-        return (yield from self._recompute(call, delete_other_versions=_has_default_key(call)))
+        return (yield from self._recompute(call, delete_other_versions=has_default_key(call)))
 
     def _invalidate_and_run_uncached(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -812,9 +767,9 @@ class CachedCalls:
             call = extended_call
 
         # Stop the earlier runs that began under another key, and may end under ours.
-        can_key_change = _can_key_change(call)
+        may_key_change = can_key_change(call)
         common_key_prefix = call.group
-        if delete_other_versions or can_key_change:
+        if delete_other_versions or may_key_change:
             yield from self._delete_all_versions(common_key_prefix, except_key=call.key)
         yield from self._invalidate_under_former_names(call.args, call.kwargs)
 
@@ -826,7 +781,7 @@ class CachedCalls:
 
         # If our result was refused, an earlier run may have moved from our key to another one, and
         # stored its outdated result there.
-        if can_key_change and outcome.status is not Status.STORED:
+        if may_key_change and outcome.status is not Status.STORED:
             yield from self._delete_all_versions(common_key_prefix)
         return outcome.value
 
@@ -857,9 +812,11 @@ class CachedCalls:
 
         if other_variant_keys:
             # All new results are in place, so a plain delete of the others is enough.
-            yield from self._api.or_recompute(self._api.delete_many(other_variant_keys))
+            yield from self._api.errors.or_recompute(self._api.delete_many(other_variant_keys))
         if call_ids:
-            yield from self._api.or_recompute(self._call_tags.invalidate(self._api, call_ids))
+            yield from self._api.errors.or_recompute(
+                self._call_tags.invalidate(self._api, call_ids)
+            )
 
     # --- deleting ---------------------------------------------------------------------------------
 
@@ -882,7 +839,9 @@ class CachedCalls:
             return (yield from self._delete_keys([custom_key], call_ids=[custom_key]))
         except NoKey as error:  # a call without a key has no result, but its callers may have one
             yield from self._report_missing_key(error)
-            yield from self._api.or_miss(self._call_tags.invalidate(self._api, []), fallback=None)
+            yield from self._api.errors.or_miss(
+                self._call_tags.invalidate(self._api, []), fallback=None
+            )
             return False
 
     def _delete_all_versions(
@@ -892,7 +851,7 @@ class CachedCalls:
         delete = scans.delete_group(self._api, key_prefix, except_key)
         if reach_callers:
             delete = self._call_tags.invalidate_after(self._api, delete, [key_prefix])
-        deleted_keys = yield from self._api.or_miss(delete, fallback=[])
+        deleted_keys = yield from self._api.errors.or_miss(delete, fallback=[])
         yield from self._catalog.invalidate(deleted_keys)
         return bool(deleted_keys)
 
@@ -905,7 +864,7 @@ class CachedCalls:
         send_delete = self._api.unconfirmed.write_or_invalidate(delete)
         if call_ids:
             send_delete = self._call_tags.invalidate_after(self._api, send_delete, call_ids)
-        yield from self._api.or_miss(send_delete, fallback=None)
+        yield from self._api.errors.or_miss(send_delete, fallback=None)
 
         deleted_keys = list(compress(keys, delete.found))
         yield from self._catalog.invalidate(deleted_keys)
@@ -1071,7 +1030,9 @@ class CachedCalls:
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Procedure[bool]:
         """Make sure that no copy of a script still finds an old result under a former name."""
-        names = yield from self._api.or_miss(self._former_names.revoke_other_copies(), fallback=[])
+        names = yield from self._api.errors.or_miss(
+            self._former_names.revoke_other_copies(), fallback=[]
+        )
         had_result = False
         for former in self._as_previously_named(names):
             had_result |= yield from former.invalidate(tuple(args), dict(kwargs))
@@ -1095,226 +1056,6 @@ class UncachedCalls:
     key_for = invalidate = explain = results = prune = clear = _refuse
 
 
-class Decorated(NamedTuple):
-    """The objects that all calls of one cached function share."""
-
-    function: Callable[..., Any]
-    caching: Caching
-    context: StoreContext
-    log: CallLog
-
-
-class _TimedResult(NamedTuple):
-    """What a function has returned, and how long it ran.
-
-    Attributes:
-        busy_s: The time that it would take on an idle machine; None if it mostly waited.
-    """
-
-    value: Any
-    cost_s: float
-    busy_s: float | None
-
-
-class CallLoader:
-    """The `Loader` for one call, which runs the function and stores its result.
-
-    The result is stored only if the key still describes what the function has read. Otherwise later
-    calls would get a result of other inputs.
-
-    Args:
-        decorated: The function and its shared objects.
-        call: The call that has missed.
-        ttl_s: The TTL of the result.
-        claim: The claim that the missed read has made on the key, if any.
-        mode: `switches.REFRESH` if the user has asked for a new result, or else `switches.ON`.
-        is_miss: False if the run replaces a result that may still be stored.
-    """
-
-    def __init__(
-        self,
-        decorated: Decorated,
-        call: Call,
-        ttl_s: float | None,
-        claim: Claim | None,
-        mode: str,
-        *,
-        is_miss: bool,
-    ) -> None:
-        self.call = call
-        self._decorated = decorated
-        self._ttl_s = ttl_s
-        self._claim = claim
-        self._mode = mode
-        self._is_miss = is_miss
-
-        self._context = decorated.context
-        self.api = self._context.api
-        self._keys = self._context.keys
-        self._catalog = self._context.explainer.catalog
-
-    @property
-    def encoded_key(self) -> bytes:
-        """The key of the call's first variant, so that callers of all variants share one lock."""
-        first_variant = self._keys.scheme.in_variant(self.call, 0)
-        return self.api.space.encode_key(first_variant.key)
-
-    @property
-    def owns_claim(self) -> bool:
-        return self._claim is not None and self._claim.is_owned
-
-    def read(self) -> Procedure[Just | None]:
-        """Return the cached result if there is one by now, in any variant of the call."""
-        variants = self._context.variants
-        if not self._keys.scheme.has_variants:
-            lookup = self.api.lookup(self.api.space.encode_key(self.call.key))
-            return (yield from self.api.or_recompute(lookup, variants.on_unreadable_result))
-
-        (choice,) = yield from variants.choose([self.call], force_search=True)
-        self.call = choice.call
-        return choice.cached
-
-    def compute_and_store(self, lock_state: LockState) -> Procedure[Outcome]:
-        """Run the function, and try to cache its result."""
-        # If the key has changed while we waited for another caller, the new key may have a result.
-        if lock_state.may_have_waited:
-            cached = yield from self._read_if_key_has_changed()
-            if cached is not None:
-                return Outcome(cached.value, Status.ALREADY_CACHED)
-
-        if self._is_miss:
-            yield from self._decorated.log.miss(self.call)
-
-        # `CacheFill` handles batches of calls, so this call is presented as a batch of one.
-        def run_function(metadata_per_call: Sequence[Metadata | None]) -> Procedure[RunResults]:
-            (metadata,) = metadata_per_call
-            result = yield from self._run_function(lock_state, metadata)
-            return [result]
-
-        fill = CacheFill(
-            self._context,
-            calls=[self.call],
-            lock_state=lock_state,
-            ttl_s=self._ttl_s,
-            existing_claims=[self._claim] if self._claim else [],
-            mode=self._mode,
-        )
-        (outcome,) = yield from fill.run(run_function)
-        return outcome
-
-    def can_prepare(self) -> Procedure[bool]:
-        # Pass no lock, because a lock's holder may overwrite the entry, and so a newer result.
-        return CacheFill(self._context, [self.call], LockState(), self._ttl_s).can_prepare()
-
-    def _read_if_key_has_changed(self) -> Procedure[Just | None]:
-        has_changed = yield from self._update_key()
-        if not has_changed:
-            return None
-        return (yield from self.read())
-
-    def _update_key(self) -> Procedure[bool]:
-        """Derive the key again after a wait for the lock, and return whether it has changed.
-
-        If the lock's holder has written an input file or imported a module, its result is under
-        another key.
-        """
-        old_call = self.call
-        if not _can_key_change(old_call):
-            return False
-
-        try:
-            new_call = self._keys.scheme.call(old_call.args, old_call.kwargs)
-            new_call = yield from complete_key(self._keys, new_call)
-            new_call = yield from repeat_earlier_imports(self._keys, self._catalog, new_call)
-        except (UncheckableInput, SerializationError):  # there is no new key, so keep the old one
-            return False
-
-        # A key ends in a number that tells several results of one call apart. Give the new key the
-        # same number, so that the keys differ only if the inputs do.
-        new_call = self._keys.scheme.in_variant(new_call, old_call.variant)
-        if new_call.key == old_call.key:
-            return False
-        self.call = new_call
-        return True
-
-    def _run_function(
-        self, lock_state: LockState, metadata: Metadata | None
-    ) -> Procedure[Storable | Outcome]:
-        """Run the function, and return its result as a `Storable` unless it must stay uncached.
-
-        ``metadata`` is None if the key could not be reserved, or the tags could not be read.
-        """
-        are_inputs_unchanged = self._is_key_still_valid(lock_state)
-        run = begin_run(self._keys, self._context.trust.libraries, self.call)
-        timed = yield from self._run_and_time(run, lock_state)
-
-        if metadata is None:
-            return Outcome(timed.value, Status.UNPREPARED)
-        if not are_inputs_unchanged:
-            return Outcome(timed.value, Status.NOT_STORED, INPUTS_CHANGED)
-        reason = reason_not_to_store(self._decorated, timed.value)
-        if reason is not None:
-            return Outcome(timed.value, Status.NOT_STORED, reason)
-
-        # The trace lists the files and variables that the function used, for later hits to check.
-        try:
-            call_after_run = yield from self._check_inputs_after_run(run)
-            (trace,) = yield from run.build_traces(call_after_run, timed.value)
-        except TierclusterError as error:
-            reason = yield from self._context.report_refusal(error)
-            return Outcome(timed.value, Status.NOT_STORED, reason)
-
-        metadata = metadata._replace(cost_s=timed.cost_s, busy_s=timed.busy_s, trace=trace)
-        return Storable(timed.value, call_after_run, metadata)
-
-    def _run_and_time(self, run: Run, lock_state: LockState) -> Procedure[_TimedResult]:
-        """Call the user's function, and measure how long it takes."""
-        call = self.call
-        function = partial(self._decorated.function, *call.args, **call.kwargs)
-
-        # If the key was slow to derive, a precise run time is needed to tell whether caching pays.
-        was_key_slow = call.check_s > NOTICEABLE_CHECK_S
-        stopwatch = Stopwatch(is_thorough=was_key_slow)
-
-        started_at = monotonic()
-        with lock_state.while_function_runs():
-            value = yield from run.compute(Compute(function))
-        elapsed_s = monotonic() - started_at
-        busy_s = stopwatch.busy_s(elapsed_s)
-
-        call.run_times = elapsed_s, busy_s  # `PayoffMonitor` reads them when the call has ended
-        return _TimedResult(value, cost_s=elapsed_s, busy_s=busy_s)
-
-    def _is_key_still_valid(self, lock_state: LockState) -> bool:
-        """Return False if another thread or task has changed an argument since the key was derived.
-
-        A default key is verified after the run anyway, so it needs this extra check only after a
-        wait for another caller. An argument could be changed during that wait, and changed back
-        during the run.
-        """
-        if _has_default_key(self.call) and not lock_state.may_have_waited:
-            return True
-        return self._keys.scheme.is_unchanged(self.call)
-
-    def _check_inputs_after_run(self, run: Run) -> Procedure[Call]:
-        """Return the call with its final key, which covers any modules that the run imported."""
-        try:
-            return (yield from run.check_inputs())
-        except ImportedLate as late:
-            yield from run.record_imports(self._catalog, [self.call], self._ttl_s)
-            return (yield from run.add_late_imports_to_key(late))
-
-
-def _has_default_key(call: Call) -> bool:
-    """Return whether a call's key was derived from its inputs, rather than given by ``key=``."""
-    return bool(call.group)
-
-
-def _can_key_change(call: Call) -> bool:
-    """Return whether a call's key depends on files, or on modules that a run may import."""
-    return bool(call.has_external_inputs or call.awaited_modules)
-
-
 def _fail_instead_of_running(step: Compute) -> Procedure[Any]:
     """Act as if the function had raised, so that the call gives up its claims."""
     if type(step) is Compute:  # subclasses are this library's own work on files
@@ -1324,16 +1065,3 @@ def _fail_instead_of_running(step: Compute) -> Procedure[Any]:
 
 def why_uncached(error: TierclusterError) -> str:
     return error.why if isinstance(error, NoKey) else str(error)
-
-
-def reason_not_to_store(decorated: Decorated, value: Any) -> str | None:
-    """Return why a function's result must not be stored; None if it may be."""
-    if inspect.iscoroutine(value):
-        remedy = "Put the decorator directly on the async def function that creates the coroutine"
-        caveat = Caveat("returns a coroutine, which is not cached", remedy=remedy)
-        decorated.context.keys.caveats.add(caveat)
-        return "it returns a coroutine"
-
-    if not decorated.caching.allows(value):
-        return EXCLUDED
-    return None

@@ -213,7 +213,7 @@ def take(api: Api, claims: Sequence[Claim], *, is_exclusive: bool = False) -> Pr
     for chunk in in_chunks(_in_state(State.UNCLAIMED, claims)):
         _set_state(State.REQUESTED, chunk)
         taking = with_one_timeout(_take_requested(api, chunk, is_exclusive=is_exclusive))
-        yield from api.best_effort(taking, fallback=None)
+        yield from api.errors.best_effort(taking, fallback=None)
 
         unsuccessful = _in_state(State.REQUESTED, chunk)
         _set_state(State.UNCLAIMED, unsuccessful)

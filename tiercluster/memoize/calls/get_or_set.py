@@ -10,7 +10,8 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
-from tiercluster.calls.api import NOT_CACHED, Api
+from tiercluster.calls.api import Api
+from tiercluster.calls.error_policy import NOT_CACHED
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration
 from tiercluster.errors import CannotWrite, SerializationError
@@ -145,7 +146,7 @@ class ValueLoader:
         metadata = add_inherited(inherited_tokens, metadata._replace(cost_s=cost_s))
         store_once = partial(self._store, value, metadata, heir.limit_ttl(self._source.ttl_s))
         store = lock_state.store_with_retries(self.api, store_once, cost_s)
-        status = yield from self.api.best_effort(store, fallback=Status.NOT_STORED)
+        status = yield from self.api.errors.best_effort(store, fallback=Status.NOT_STORED)
         return Outcome(value, status)
 
     def can_prepare(self) -> Procedure[bool]:

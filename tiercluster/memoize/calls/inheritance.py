@@ -244,7 +244,7 @@ class Heir:
     def _read(self, ids: Sequence[bytes]) -> Procedure[Tokens | None]:
         api = self._source.api
         read = with_one_timeout(api.tags.add_tokens_by_id(ids, _OPTIONAL, persist=False))
-        metadata = yield from api.best_effort(
+        metadata = yield from api.errors.best_effort(
             api.circuit_breaker.guard(read), fallback=None, subject=self._source.name
         )
         return None if metadata is None else metadata.tokens

@@ -9,15 +9,15 @@ begins after the first two, a costly result is kept, and stored under its claim 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from tiercluster.calls.api import NOT_CACHED, Api
-from tiercluster.calls.circuit_breaker import OUTAGE_ERRORS, DeferredResult
-from tiercluster.common.clock import monotonic
+from tiercluster.calls.api import Api
+from tiercluster.calls.circuit_breaker import OUTAGE_ERRORS
+from tiercluster.calls.error_policy import NOT_CACHED
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.records import Record
@@ -36,13 +36,14 @@ from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import draft_of
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.result_keys import ResultKey
-from tiercluster.values.serialization import COSTLY_S, PERSISTENT, Large, Metadata
+from tiercluster.values.serialization import COSTLY_S, Large, Metadata
 
 from . import claims, rows
-from .claims import Claim, Entry, State
+from .claims import Claim, Entry
 from .explanations import Explainer
 from .inheritance import Heir, Source, add_inherited
 from .previews import preview_arguments
+from .result_writer import EncodedResult, ResultWriter, select_stored
 from .runs import Exclusions
 from .single_flight import LockState, Outcome, Status
 from .variants import Variants
@@ -81,20 +82,6 @@ Computation = Callable[[Sequence[Metadata | None]], Procedure[RunResults]]
 
 # What decides the stored metadata of a result; see the arguments of `CacheFill._complete_trace`.
 _TraceSources = tuple[Metadata, tuple[Input, ...], bool]
-
-
-class _Write(NamedTuple):
-    """All that is stored of a result. It keeps neither the value nor the call's arguments alive.
-
-    Attributes:
-        call_index: The position of the result's call in the `CacheFill`.
-    """
-
-    call_index: int
-    entry: Entry
-    metadata: Metadata
-    size_bytes: int
-    record: Record | None
 
 
 class _Frame(NamedTuple):
@@ -405,7 +392,7 @@ class CacheFill:
 
     def _encode_all(
         self, results: RunResults
-    ) -> Procedure[tuple[list[_Write], dict[int, Outcome]]]:
+    ) -> Procedure[tuple[list[EncodedResult], dict[int, Outcome]]]:
         """Serialize the results that are to be stored.
 
         Returns:
@@ -455,7 +442,7 @@ class CacheFill:
         has_moved = yield from claim.move_to(choice.call.key, is_exclusive=is_exclusive)
         return choice.call if has_moved else None
 
-    def _encode(self, index: int, result: Storable) -> Procedure[_Write]:
+    def _encode(self, index: int, result: Storable) -> Procedure[EncodedResult]:
         """Serialize a result, with its trace: the list of inputs that a later hit must check."""
         codec = self._api.values
         value = result.value
@@ -486,7 +473,7 @@ class CacheFill:
 
         return self._build_write(index, result, data, flags, size_bytes=sum(map(len, buffers)))
 
-    def _reuse_frame(self, index: int, result: Storable) -> _Write | None:
+    def _reuse_frame(self, index: int, result: Storable) -> EncodedResult | None:
         """Serialize a packed row like the one before. Return None for any other result."""
         frame = self._frame
         row = result.value
@@ -540,7 +527,7 @@ class CacheFill:
 
     def _build_write(
         self, index: int, result: Storable, data: bytes | Large, flags: int, *, size_bytes: int
-    ) -> _Write:
+    ) -> EncodedResult:
         """Pair a serialized result with its claim, and with its record if it gets one."""
         record = None
         attachment = None
@@ -549,7 +536,7 @@ class CacheFill:
             attachment = self._context.explainer.catalog.attachment_for(record)
 
         entry = Entry(self._claims[index], data, flags, attachment)
-        return _Write(index, entry, result.metadata, size_bytes, record)
+        return EncodedResult(index, entry, result.metadata, size_bytes, record)
 
     def _build_record(self, result: Storable, size_bytes: int) -> Record:
         """Build the record that describes a result in listings and explanations."""
@@ -567,13 +554,13 @@ class CacheFill:
         )
 
     def _store(
-        self, writes: Sequence[_Write], results: RunResults
+        self, writes: Sequence[EncodedResult], results: RunResults
     ) -> Procedure[dict[int, Outcome]]:
         """Store results in one request, and return the outcome of each by the index of its call."""
         first = results[writes[0].call_index]  # all have the same code version and cost
         assert isinstance(first, Storable)
         code_hashes = self._context.keys.scheme.symbols(first.call)
-        writer = _Writer(self._api, self._context.explainer, code_hashes, self._ttl_s)
+        writer = ResultWriter(self._api, self._context.explainer, code_hashes, self._ttl_s)
         is_quick = first.metadata.cost_s * len(self._calls) < COSTLY_S
         # The next batch must know whether records were stored, and must not delay any request.
         is_only_request = len(writes) == len(results) and writes[0].record is None
@@ -591,7 +578,7 @@ class CacheFill:
 
         # The other results have met no error: each was stored, or refused because its entry was
         # changed or deleted during the run.
-        stored_indexes = {write.call_index for write in _select_stored(writes)}
+        stored_indexes = {write.call_index for write in select_stored(writes)}
         stored = Status.STORED  # Hot path: looking up a member of an enum is slow.
         for write in writes:
             index = write.call_index
@@ -603,8 +590,8 @@ class CacheFill:
     def _handle_failed_store(
         self,
         error: TierclusterError,
-        writer: _Writer,
-        writes: Sequence[_Write],
+        writer: ResultWriter,
+        writes: Sequence[EncodedResult],
         results: RunResults,
     ) -> dict[int, Outcome]:
         """Queue the unstored results for after the outage, or else report that they are not cached.
@@ -625,130 +612,3 @@ class CacheFill:
             else:
                 outcomes[write.call_index] = self._context.report_not_stored(value, error)
         return outcomes
-
-
-class _Writer(NamedTuple):
-    """Stores encoded results, now or after an outage.
-
-    Attributes:
-        symbols: The hashes of the code and globals that computed the results, by label.
-    """
-
-    api: Api
-    explainer: Explainer
-    symbols: Mapping[str, bytes]
-    ttl_s: float | None
-
-    def store(
-        self, writes: Sequence[_Write], *, may_sync_later: bool = False, may_suspend: bool = False
-    ) -> Procedure[None]:
-        """Store the results of one request, each only if its key is still reserved for it."""
-        yield from self._persist_tag_tokens(writes)
-
-        entries = [write.entry for write in writes]
-        cost_s = writes[0].metadata.cost_s  # the same for all, since one run has computed them
-        yield from claims.store(
-            self.api,
-            entries,
-            self.ttl_s,
-            cost_s,
-            may_sync_later=may_sync_later,
-            may_suspend=may_suspend,
-        )
-
-    def _persist_tag_tokens(self, writes: Sequence[_Write]) -> Procedure[None]:
-        """Make the tags of persistent results survive a restart, like the results themselves.
-
-        Each tag has a random token in the cache, and a result is valid only while the tokens of
-        its tags are unchanged. So losing a token would invalidate the result.
-        """
-        tokens = [
-            token
-            for write in writes
-            if write.entry.flags & PERSISTENT and not write.metadata.has_persistent_tokens
-            for token in write.metadata.tokens
-        ]
-        if tokens:
-            distinct_tokens = tuple(dict.fromkeys(tokens))
-            metadata = Metadata(distinct_tokens, is_optional=True)
-            yield from self.api.persist_tokens(PERSISTENT, metadata)
-
-    def record_stored(self, writes: Sequence[_Write]) -> Procedure[None]:
-        """Tell the explainer which of these results were stored."""
-        stored = _select_stored(writes)
-        self.explainer.forget_not_stored(write.entry.claim.key for write in stored)
-
-        records = [write.record for write in stored if write.record is not None]
-        if records:
-            yield from self.explainer.remember_stored(records, self.symbols, stored[0].entry.flags)
-
-    def defer(self, write: _Write, on_done: Callable[[], None]) -> bool:
-        """Queue a costly result to be stored after an outage, and return whether it was queued.
-
-        Args:
-            write: The result. The client's circuit breaker keeps a copy, if it has room.
-            on_done: Called once the result has been stored or given up.
-        """
-        breaker = self.api.circuit_breaker
-        is_in_outage = breaker.is_open
-        is_persistent = bool(write.entry.flags & PERSISTENT)
-        is_worth_keeping = is_persistent or write.metadata.cost_s >= COSTLY_S
-        if not (is_in_outage and is_worth_keeping and breaker.has_room(write.size_bytes)):
-            return False
-
-        # The data may share memory with the result, which the user is free to change.
-        try:
-            entry_copy = write.entry._replace(data=_copy_data(write.entry.data))
-        except MemoryError:
-            return False
-
-        write_copy = write._replace(entry=entry_copy)
-        deferred = DeferredResult(
-            size_bytes=write.size_bytes,
-            cost_s=write.metadata.cost_s,
-            store_id=write.entry.claim.store_id,
-            store=partial(self._store_deferred, write_copy, deferred_at=monotonic()),
-            end=on_done,
-        )
-        return breaker.defer(deferred)
-
-    def _store_deferred(self, write: _Write, deferred_at: float) -> Procedure[bool]:
-        """Store a result after an outage for the rest of its TTL, and return whether that worked.
-
-        The result is dropped if it has expired, or this client has tried to invalidate it.
-        """
-        claim = write.entry.claim
-        remaining_ttl_s = None
-        if self.ttl_s is not None:
-            remaining_ttl_s = self.ttl_s - (monotonic() - deferred_at)
-
-        has_expired = remaining_ttl_s is not None and remaining_ttl_s <= 0
-        if self._has_pending_invalidation(write) or has_expired:
-            yield from claims.withdraw([claim])
-            return False
-
-        writer_with_remaining_ttl = self._replace(ttl_s=remaining_ttl_s)
-        yield from writer_with_remaining_ttl.store([write])
-        yield from self.record_stored([write])
-        return claim.state is State.STORED
-
-    def _has_pending_invalidation(self, write: _Write) -> bool:
-        """Return whether a delete of the result's key, or of one of its tags, is still queued."""
-        tag_keys = self.api.tags.encode_keys(tag for tag, _ in write.metadata.tokens)
-        keys = [write.entry.claim.encoded_key, *tag_keys]
-        return any(self.api.unconfirmed.hides(key) for key in keys)
-
-
-def _select_stored(writes: Sequence[_Write]) -> list[_Write]:
-    stored = State.STORED
-    return [write for write in writes if write.entry.claim.state is stored]
-
-
-def _copy_data(data: bytes | Large) -> bytes | Large:
-    """Return encoded data that shares no memory with the result.
-
-    The buffers of a large result are the memory of its arrays, which the caller may change.
-    """
-    if isinstance(data, Large):
-        return data._replace(buffers=[bytes(buffer) for buffer in data.buffers])
-    return data

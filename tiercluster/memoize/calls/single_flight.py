@@ -186,7 +186,7 @@ class LockState:
         # 2. Another client changes the price, and invalidates its tag.
         # 3. We read the tag's new token, and store the old price with it, as valid.
         read = api.tags.add_tokens_by_id(distinct_ids, base, api.persists(base.persist))
-        with_all_tokens = yield from api.best_effort(with_one_timeout(read), fallback=None)
+        with_all_tokens = yield from api.errors.best_effort(with_one_timeout(read), fallback=None)
         if with_all_tokens is None:
             return None
 
@@ -478,7 +478,7 @@ class SingleFlight:
             return None
         except TierclusterError as error:
             if not self._should_retry_after_failure():
-                if not self._api.computes_despite(error):
+                if not self._api.errors.computes_despite(error):
                     raise
                 self._has_stopped_waiting = True
             return None

@@ -185,7 +185,7 @@ class Variants:
         choices: list[Choice] = []
         for start in range(0, len(calls), MAX_CALLS_PER_READ):
             chunk = calls[start : start + MAX_CALLS_PER_READ]
-            chunk_choices = yield from self._api.or_recompute(self._read_and_choose(chunk))
+            chunk_choices = yield from self._api.errors.or_recompute(self._read_and_choose(chunk))
             if chunk_choices is None:  # the read has failed
                 chunk_choices = [Choice(call) for call in chunk]
             choices += chunk_choices

@@ -18,7 +18,7 @@ from tiercluster.cli.exit_codes import Code
 from tiercluster.cli.main import cli
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.session.operations import DeletePrefixOp
-from tiercluster.cluster.session.session import Pool
+from tiercluster.cluster.session.pool import Pool
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.catalog.entries import api_for
 from tiercluster.operations.operations import Operation

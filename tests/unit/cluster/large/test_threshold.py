@@ -18,7 +18,7 @@ from tiercluster.cluster.large.upload import COPIED_POLL_S
 from tiercluster.cluster.protocol.round_trip import RoundTrip
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.protocol.speeds import MIN_SLOW_PERIOD_S
-from tiercluster.cluster.session.session import Pool
+from tiercluster.cluster.session.pool import Pool
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.node.common.failures import FailureKind

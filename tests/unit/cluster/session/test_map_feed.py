@@ -8,7 +8,7 @@ import pytest
 
 from tiercluster.cluster.protocol.messages import MapUpdate
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.members import MapFeed
+from tiercluster.cluster.session.map_feed import MapFeed
 from tiercluster.errors import ProtocolError
 from tiercluster.tiermap import TierMap, diff, encode_delta, encode_map
 

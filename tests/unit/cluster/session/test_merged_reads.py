@@ -7,7 +7,7 @@ from typing import Any
 
 from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get, Kind, Reply, Status, Values
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.event_loop import (
+from tiercluster.cluster.session.merged_reads import (
     DEADLINES_S,
     MAX_MERGED,
     MergedRead,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tiercluster.cluster.session.members import (
+from tiercluster.cluster.session.outages import (
     ANYBODY,
     NODE_TIMEOUT_S,
     PROBE_EVERY_S,

@@ -11,7 +11,7 @@ import zmq
 
 from tiercluster import Client
 from tiercluster.cluster.net.sockets import new_context
-from tiercluster.cluster.session.session import Pool
+from tiercluster.cluster.session.pool import Pool
 from tiercluster.errors import Unavailable
 
 ADDRESS = "127.0.0.1:1"

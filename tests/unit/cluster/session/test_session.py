@@ -20,8 +20,8 @@ from tiercluster.cluster.protocol.messages import (
     Welcome,
 )
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.members import PROBE_EVERY_S
 from tiercluster.cluster.session.operations import MapOp
+from tiercluster.cluster.session.outages import PROBE_EVERY_S
 from tiercluster.cluster.session.session import Session
 from tiercluster.errors import NoQuorum, Unavailable
 from tiercluster.operations.operations import Incr, IncrOp

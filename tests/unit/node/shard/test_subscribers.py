@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tiercluster.cluster.protocol.messages import Kind, Request, Subscribe
-from tiercluster.cluster.session.members import MapFeed
+from tiercluster.cluster.session.map_feed import MapFeed
 from tiercluster.node.common.effects import Origin, Outbox
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.shard.requests import Replies

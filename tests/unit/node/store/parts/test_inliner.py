@@ -147,7 +147,7 @@ def test_a_recomputed_value_does_not_replace_a_file_on_its_only_and_sick_disk(
 ) -> None:
     def fill(key: str) -> bool:
         one.run(get_or_set(one.api, key, 1, ttl=None, lock=None))
-        return bool(one.run(one.api.or_recompute(one.api.get(key, None))) == 1)
+        return bool(one.run(one.api.errors.or_recompute(one.api.get(key, None))) == 1)
 
     def give_up(step: Any) -> None:
         if is_read(step):

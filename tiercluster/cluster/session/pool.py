@@ -1,0 +1,323 @@
+"""Lends the sessions of a blocking client to its threads, one for each concurrent call.
+
+`Pool.call` takes an idle `Session`, runs the call on it, and gives it back. Calls that find the
+pool exhausted go to a `SharedSession`.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import cast
+
+from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.net.sockets import Context, close_all, new_context, share
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.protocol.speeds import Speeds
+from tiercluster.common.threads import fork_lock, process
+from tiercluster.operations.interface import ClientClosed, Counts
+from tiercluster.operations.operations import Operation
+
+from .outages import Outages
+from .session import InFlight, Session
+from .shared_session import SharedSession
+
+MAX_SESSIONS = 10  # per pool; each session takes five file descriptors per node
+
+
+class Pool:
+    """The sessions of one blocking client, one for each concurrent call.
+
+    Each session is used by one thread at a time. Calls beyond MAX_SESSIONS share one more.
+
+    A thread takes the idle session that was used last, and gives it back. Nothing here can
+    deadlock: signal handlers and finalizers may call the client while their thread is in this code.
+    An exception may end a call anywhere; a session that is not given back is closed with its last
+    reference. After a fork the child leaves everything it inherited alone and starts with nothing.
+
+    Attributes:
+        router: The map that new sessions begin with, because the seeds may be gone by then.
+        speeds: The client's record of how fast the members deliver large values.
+    """
+
+    def __init__(
+        self,
+        seeds: Iterable[str],
+        keys: CurveKeys | None,
+        router: Router | None = None,
+        speeds: Speeds | None = None,
+    ) -> None:
+        self.router = router
+        self.speeds = speeds or Speeds()
+        self.seeds = seeds
+        self.keys = keys
+        self.is_closed = False
+        self._retired = Counts()
+
+        self._state = _ProcessSessions()
+        # After a fork this also holds the parent's state: the child must neither touch it nor let
+        # it be collected.
+        self._state_by_process = {self._state.process: self._state}
+
+    def call(self, operation: Operation, timeout: float) -> None:
+        """Carry out the operation within ``timeout`` seconds, and raise its error if it fails."""
+        session = self._acquire() if operation.in_flight is None else self._reclaim(operation)
+        if isinstance(session, SharedSession):
+            session.call(operation, timeout)
+            return
+
+        try:
+            error = session.run(operation, timeout)
+        except BaseException:  # The session was interrupted, so its state is unknown.
+            self.discard(session)
+            raise
+
+        if operation.in_flight is None:  # Otherwise the session stays with the operation.
+            self.release(session)
+        if error is not None:
+            raise error
+
+    def _reclaim(self, operation: Operation) -> Session | SharedSession:
+        """Return the session on which an operation has returned early.
+
+        The child of a fork must leave that reply to its parent, and sends the request again.
+        """
+        in_flight = cast(InFlight, operation.in_flight)
+        if in_flight.pid == os.getpid():
+            return in_flight.session
+        operation.in_flight = None
+        return self._acquire()
+
+    def _acquire(self) -> Session | SharedSession:
+        """Return an idle session, or a new one, or the shared one if the pool is full.
+
+        The caller must not release the shared session.
+
+        Raises:
+            ClientClosed: The pool is closed.
+        """
+        state = self._current_process_state()
+        try:
+            return state.idle.pop()
+        except IndexError:
+            pass
+
+        if state.sockets.count < MAX_SESSIONS:
+            session = self._create_session(state)
+            # Check again, because other threads may have created sessions in the meantime.
+            if state.sockets.count <= MAX_SESSIONS:
+                return session
+            self.discard(session)
+
+        shared = self.shared()
+        if shared.thread.is_here:  # The shared session's thread cannot wait for itself.
+            return self._create_session(state)
+        return shared
+
+    def release(self, session: Session) -> None:
+        """Return a session to the pool."""
+        state = self._current_process_state()
+        self.router = session.feed.router or self.router
+        state.idle.append(session)
+        if self.is_closed:
+            self._close_idle(state)
+
+    def _current_process_state(self) -> _ProcessSessions:
+        """Return the sessions of this process. The child of a fork starts without any."""
+        state = self._state
+        # Hot path: compare only the process id, which is the first item of `process()`.
+        if state.process[0] != os.getpid():
+            state = self._state_by_process.setdefault(process(), _ProcessSessions())
+            self._state = state
+        return state
+
+    def wait_for_map(self, version: int, until: float) -> Router | None:
+        """Wait until a map newer than ``version`` or the time ``until``; return the newest map."""
+        session = self.open()
+        try:
+            session.wait_for_map(version, until)
+            return session.feed.router
+        finally:
+            self.release(session)
+
+    def open(self) -> Session:
+        """Take a session for extended use, even beyond MAX_SESSIONS.
+
+        Raises:
+            ClientClosed: The pool is closed.
+        """
+        state = self._current_process_state()
+        try:
+            return state.idle.pop()
+        except IndexError:
+            return self._create_session(state)
+
+    def shared(self) -> SharedSession:
+        """Return this process's shared session, creating it if needed.
+
+        Raises:
+            ClientClosed: The pool is closed.
+        """
+        if self.is_closed:
+            raise ClientClosed("the client is closed")
+
+        state = self._current_process_state()
+        shared = state.shared.get("ours")
+        if shared is None:
+            # `setdefault` is atomic, so threads that race here all get the same session.
+            shared = state.shared.setdefault("ours", SharedSession(self))
+        return shared
+
+    def _create_session(self, state: _ProcessSessions) -> Session:
+        """Create a session, or raise ClientClosed if the pool is closed."""
+        if self.is_closed:
+            raise ClientClosed("the client is closed")
+
+        session = state.sockets.create_session(self.seeds, self.keys, self.router, self.speeds)
+        if self.is_closed:  # The pool was closed in the meantime.
+            self.discard(session)
+            raise ClientClosed("the client is closed")
+        return session
+
+    def discard(self, session: Session) -> None:
+        """Close a session, whatever state it is in, and keep its statistics."""
+        state = self._current_process_state()
+        session.is_closed = True
+        session.members.stop_forwarders()
+        state.sockets.close(session.context)
+
+        with fork_lock():
+            self._retired = self._retired + session.counts
+        if self.is_closed:
+            state.sockets.end()
+
+    def close(self) -> None:
+        """Close all idle sessions. Sessions in use are closed when they are released."""
+        self.is_closed = True
+        state = self._state
+        if state.process != process():
+            return  # The sessions were inherited through a fork, and belong to the parent.
+
+        self._close_idle(state)
+        shared = state.shared.pop("ours", None)
+        if shared is not None:
+            shared.close()
+        state.sockets.end()
+
+    def sessions(self) -> list[Session]:
+        return self._current_process_state().sockets.sessions()
+
+    def counts(self) -> Counts:
+        return counts_of(self.sessions(), self.retired)
+
+    @property
+    def retired(self) -> Counts:
+        """The summed call statistics of all sessions that have been closed."""
+        return self._retired
+
+    def _close_idle(self, state: _ProcessSessions) -> None:
+        """Close the sessions that no thread is using."""
+        while True:
+            try:
+                session = state.idle.popleft()
+            except IndexError:
+                return
+            self.discard(session)
+
+
+def counts_of(sessions: list[Session], retired: Counts) -> Counts:
+    """Add up the counters of a connection's open and closed sessions."""
+    return replace(
+        sum((session.counts for session in sessions), retired),
+        connections=sum(len(session.members.links) for session in sessions),
+        map_version=max((session.feed.version for session in sessions), default=0),
+    )
+
+
+class _ProcessSessions:
+    """The sessions and the context of one process."""
+
+    def __init__(self) -> None:
+        self.process = process()
+        self.idle: deque[Session] = deque()
+        self.shared: dict[str, SharedSession] = {}  # at most one; a dict, as `setdefault` is atomic
+        self.sockets = _ProcessSockets()
+        # Runs when this object is collected, whether or not the client was closed.
+        weakref.finalize(self, self.sockets.end, everything=True).atexit = False
+
+
+class _ProcessSockets:
+    """The ZeroMQ context of one process, and the sockets of each session in it.
+
+    It refers to the sessions only weakly, because it outlives them.
+    """
+
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+        self._contexts: dict[str, Context] = {}  # at most one; a dict, as `setdefault` is atomic
+        self._outages = Outages()
+        self._sessions_by_shadow: dict[Context, weakref.ref[Session]] = {}
+
+    def create_session(
+        self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None, speeds: Speeds
+    ) -> Session:
+        """Create a session that connects on first use, and is closed when garbage-collected."""
+        context = self._contexts.get("ours")
+        if context is None:
+            context = self._adopt_context(new_context(has_many=True))
+
+        # Each session has its own handle to the context, through which its sockets can be closed.
+        shadow = share(context)
+        session = Session(shadow, seeds, keys, router, outages=self._outages, speeds=speeds)
+        weakref.finalize(session, self.close, shadow).atexit = False
+        self._sessions_by_shadow[shadow] = weakref.ref(session)
+        return session
+
+    def _adopt_context(self, candidate: Context) -> Context:
+        """Adopt a newly created ZeroMQ context, and return the context that this process uses.
+
+        If another thread has created one first, ``candidate`` is terminated instead.
+        """
+        context = self._contexts.setdefault("ours", candidate)
+        if context is not candidate:
+            candidate.term()
+        return context
+
+    def sessions(self) -> list[Session]:
+        """Return the sessions that have been neither closed nor garbage-collected."""
+        sessions = [session_ref() for session_ref in list(self._sessions_by_shadow.values())]
+        return [session for session in sessions if session is not None]
+
+    @property
+    def count(self) -> int:
+        return len(self._sessions_by_shadow)
+
+    def close(self, shadow: Context) -> None:
+        """Close the sockets made through ``shadow``, one session's handle to the ZeroMQ context.
+
+        This does nothing in the child of a fork.
+        """
+        if os.getpid() == self._pid:
+            close_all(shadow)
+            self._sessions_by_shadow.pop(shadow, None)
+
+    def end(self, *, everything: bool = False) -> None:
+        """Terminate the ZeroMQ context, unless a session still uses it.
+
+        With ``everything``, all sessions are closed first. In a forked child this does nothing.
+        """
+        if os.getpid() != self._pid:
+            return
+
+        for shadow, session_ref in list(self._sessions_by_shadow.items()):
+            # A session that was garbage-collected is still listed if its finalizer was interrupted.
+            if everything or session_ref() is None:
+                self.close(shadow)
+
+        if not self._sessions_by_shadow:
+            context = self._contexts.pop("ours", None)
+            if context is not None:
+                context.term()
