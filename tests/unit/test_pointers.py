@@ -21,7 +21,7 @@ def _shown_to_users(path: Path) -> str:
     text = path.read_text(encoding="utf-8")
     if text.startswith('"""') and path.parent not in PUBLIC_FOLDERS:
         text = text.split('"""', 2)[2]
-    return re.sub(r"# .*", "", text)
+    return re.sub(r"# .*|hashlib\.md5", "", text)  # The hash is not a Markdown file.
 
 
 def test_messages_help_and_docstrings_point_to_nothing_that_the_wheel_lacks() -> None:
