@@ -50,7 +50,7 @@ PAUSE_S = 0.05  # the backoff after a failed request; doubles with each further 
 MAX_PAUSE_S = 0.8
 BARRIER_S = 2.0
 REPORT_EACH_S = 10.0  # minimum time between reports of different etcd errors
-# The term tells the coordinator that a status does not come from a feed.
+# The term tells the coordinator that a status does not come from a subscription.
 WITH_ETCD = LeaderStatus("etcd", is_leader=False, quorum=True, term=1)
 WITHOUT_ETCD = LeaderStatus(None, is_leader=False, quorum=False, term=1)
 
