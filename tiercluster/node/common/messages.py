@@ -312,8 +312,8 @@ class StoreClosed:
     """A stop has saved ``entries`` entries for the next process, and failed to save ``lost``.
 
     The shell must save the encoded ``missed_changes``, if any. ``losses`` is the final
-    `ShardTurn.lost`. ``has_marker`` says that the disk was closed cleanly. The other fields are
-    those of `NodeSaved`.
+    `ShardTurn.lost`. ``has_marker`` says that the disk was closed cleanly, and ``has_ledger`` that
+    it has persistent entries. The other fields are those of `NodeSaved`.
     """
 
     entries: int
@@ -323,6 +323,7 @@ class StoreClosed:
     missed_changes: bytes = b""
     losses: tuple[tuple[Loss, int], ...] = ()
     has_marker: bool = False
+    has_ledger: bool = False
 
 
 @dataclass(frozen=True, slots=True)

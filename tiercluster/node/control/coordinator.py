@@ -331,7 +331,9 @@ class Coordinator:
             case ServingChanged():
                 self._serving = event
             case StoreClosed():
-                self._shard_report = replace(self._shard_report, lost=event.losses)
+                self._shard_report = replace(
+                    self._shard_report, lost=event.losses, has_ledger=event.has_ledger
+                )
                 self._actions += self._lifecycle.stopping.on_store_closed(
                     event, self._quorum.has_quorum, now
                 )
@@ -676,10 +678,8 @@ class Coordinator:
         tier_map = self._state.map
         is_caught_up = self._quorum.is_caught_up
 
-        # A stopping node reports its losses at once, as if the pause between reports were over.
-        reporting_time = inf if self.is_stopping else now
-        loss_reports = self._losses.proposals(self._shard_report, reporting_time)
-        proposals = self._check_own_tiers(loss_reports, now)
+        disk_reports = self._disk_reports(now)
+        proposals = self._check_own_tiers(disk_reports, now)
 
         # An outdated map would lead to wrong proposals about the rest of the cluster.
         if is_caught_up:
@@ -697,16 +697,29 @@ class Coordinator:
         )
         self._actions += actions
 
-        # When the whole cluster stops, losses must be recorded first, or the exit would drop them.
-        must_report_losses_first = bool(loss_reports) and self.is_stopping and tier_map.is_stopped
-        if not must_report_losses_first:
+        # When the whole cluster stops, those reports must come first, or the exit would drop them.
+        must_report_first = bool(disk_reports) and self.is_stopping and tier_map.is_stopped
+        if not must_report_first:
             proposals += membership_proposals
         return proposals
 
-    def _check_own_tiers(self, loss_reports: list[Proposal], now: float) -> list[Proposal]:
+    def _disk_reports(self, now: float) -> list[Proposal]:
+        """Return the proposals about this node's disk that must not be lost with this process."""
+        # A stopping node reports its losses at once, as if the pause between reports were over.
+        reporting_time = inf if self.is_stopping else now
+        reports = self._losses.proposals(self._shard_report, reporting_time)
+
+        # The cluster's first persistent write may have come just before the stop. Unless the map
+        # records it, the next start does not know that this disk has values worth waiting for.
+        has_stopped_serving = self._lifecycle.is_joined and not self._lifecycle.is_active_member
+        if has_stopped_serving:
+            reports += self._tiers.first_ledger_proposals(self._shard_report, self._state.map)
+        return reports
+
+    def _check_own_tiers(self, disk_reports: list[Proposal], now: float) -> list[Proposal]:
         """Start the tier probes that are due, and return all proposals about this node's storage.
 
-        The result includes ``loss_reports``, the proposals that record lost values.
+        The result includes ``disk_reports``.
         """
         tier_map = self._state.map
         is_active_member = self._lifecycle.is_active_member
@@ -716,7 +729,7 @@ class Coordinator:
         self._tiers.sync_with_map(me, now, jitter)
         tiers_to_probe, proposals = self._tiers.tick(now, jitter)
 
-        proposals += loss_reports
+        proposals += disk_reports
         if is_active_member:
             proposals += self._tiers.ledger_proposals(self._shard_report, tier_map)
             proposals += self._tiers.slow_disk_proposals(self._slow_disk)

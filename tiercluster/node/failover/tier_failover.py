@@ -399,10 +399,13 @@ class TierFailover:
             )
             return [Proposal("ledger", key=version_to_invalidate, command=command)]
 
-        is_first_ledger_in_cluster = shard_report.has_ledger and not tier_map.has_ledgers
-        if is_first_ledger_in_cluster:
-            return [Proposal("ledger", key="first ledger", command=UseLedgers(id="", by=node))]
-        return []
+        return self.first_ledger_proposals(shard_report, tier_map)
+
+    def first_ledger_proposals(self, shard_report: ShardTurn, tier_map: TierMap) -> list[Proposal]:
+        """Propose `UseLedgers` if this node has a ledger, and the map knows of none."""
+        if not shard_report.has_ledger or tier_map.has_ledgers:
+            return []
+        return [Proposal("ledger", key="first ledger", command=UseLedgers(id="", by=self._node))]
 
     def slow_disk_proposals(self, report: SlowDiskReport | None) -> list[Proposal]:
         """Propose `TierFailed` for this node's disk, if the shard has found it too slow to keep."""

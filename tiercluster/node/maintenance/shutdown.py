@@ -394,6 +394,7 @@ class Shutdown(Job):
             missed_changes=missed_changes.encode() if missed_changes else b"",
             losses=tuple(self.store.missing.lost.items()),
             has_marker=has_marker,
+            has_ledger=self.store.ledger_index.is_used,
         )
         self._phase = _Phase.OVER
         self.outbox.control(self.closed)

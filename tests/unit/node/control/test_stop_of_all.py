@@ -195,6 +195,18 @@ def saving() -> CoordinatorUnderTest:
     return world
 
 
+def test_a_stop_right_after_the_first_persistent_write_still_records_the_ledger() -> None:
+    world = CoordinatorUnderTest("n2", "n3")
+    world.commit(command(StopCluster))
+
+    # No periodic report of the shard has mentioned the ledger yet.
+    world.tell(StoreClosed(7, 0, has_ledger=True))
+    world.run(0.1)
+
+    assert world.state.map.has_ledgers
+    assert world.state.map.stop.report_of(member(world.state, "n1"))
+
+
 def test_a_node_keeps_its_vote_until_the_others_have_saved() -> None:
     world = saving()
     assert world.logged("entries_not_saved")[0]["entries"] == 1
