@@ -1,5 +1,15 @@
 """What a result depends on outside the program: files, the environment and URLs.
 
+These terms are used throughout the package:
+
+- A *run* is one execution of the user's function, after a miss. Its `Watch` collects what it uses.
+- A result's *trace* is the list of its inputs and their states. It is stored with the result.
+- A *path* is absolute, with symbolic links resolved. A *name* is a path as the run spelled it.
+- *Native code*, such as that of Polars, opens files without Python's knowledge. So do other
+  processes. Their files can only be inferred from the strings in the call.
+- A *listing* is a directory and a glob. A *template* is an f-string, with ``{}`` for each field.
+- A *memoized function* is a function of the user's under `functools.cache`.
+
 While the function runs:
 
     patches        installs the audit hook and the wrappers, such as `path_wrappers`
@@ -34,7 +44,7 @@ At a hit:
     files          reads the state of a path, by way of `file_hashes`
     secret_hashes  hashes tokens and passwords, so that no reader can guess them
     generators     reads and restores the states of the global random generators
-    memo_values    hashes what a loader holds if its files are unknown
+    memo_values    hashes the values that memoized functions hold
     depends_on     implements the option of that name
     urls           asks a web server for the version of a URL's content
 """

@@ -31,12 +31,13 @@ def files_behind(value: Any) -> list[str]:
 
 def _file_of_engine(value: Any) -> list[str]:
     """Return the file of an engine, or of a session, session factory or connection that has one."""
-    state = vars(value)
-    bind = state.get("bind") or state.get("kw", {}).get("bind") or value
-    for holder in ("sync_engine", "engine"):
-        bind = vars(bind).get(holder, bind)
+    # A session has its engine in ``bind``, and a session factory in ``kw["bind"]``.
+    attributes = vars(value)
+    engine = attributes.get("bind") or attributes.get("kw", {}).get("bind") or value
+    for inner_engine in ("sync_engine", "engine"):  # of an async engine, and of a connection
+        engine = vars(engine).get(inner_engine, engine)
 
-    url = vars(bind).get("url")
+    url = vars(engine).get("url")
     if url is None or not url.database or url.get_backend_name() not in _FILE_BACKENDS:
         return []
     return [url.database.removeprefix("file:")]
@@ -63,12 +64,14 @@ def names_in_views(file_names: Iterable[str]) -> Iterator[str]:
 
 
 def _read_views(name: str) -> list[str]:
+    """Return the SQL of each view in a DuckDB file, or nothing if the file cannot be opened."""
     duckdb = sys.modules.get("duckdb")
     if duckdb is None:
         return []
 
-    # For a file of SQLite, DuckDB would download an extension. If this process has the database
-    # open already, only the settings of that connection work.
+    # The safest settings come first: if the file turns out to be SQLite's, DuckDB must not download
+    # an extension for it. But if the program has this database open, DuckDB refuses any settings
+    # that differ from the program's. So the usual ones are tried next.
     attempts: list[dict[str, Any]] = [
         {"read_only": True, "config": {"autoinstall_known_extensions": False}},
         {"read_only": True},

@@ -306,37 +306,45 @@ def _path_of_descriptor(descriptor: int) -> str | None:
 
 
 def on_path_text(text: object) -> None:
-    """Record that a `pathlib.Path` was turned into text, or that `os.path` has built a path."""
+    """Record a path that has become a plain string, since native code could now open it.
+
+    This is called for ``str(path)``, and for the results of `os.path.join` and ``expanduser``.
+    """
     calling_frame = sys._getframe(1).f_back  # Frame 1 is our wrapper.
     if type(text) is not str or not watching.RUNNING:
         return
 
     try:
-        watches = active_watches()
-        function = outermost_standard_function(calling_frame)
-        if watches and function in _SELF_REPORTING_FUNCTIONS:
-            return
-        caller = find_caller_for_file(text, calling_frame)
-        if caller is None or calling_frame is None:
-            return
-        if function == "join" and caller is Caller.USER:  # its result is recorded instead
-            return
-
-        # A thread that was started earlier may work for any run, and its reads go unrecorded.
-        if not watches:
-            for watch in list(watching.RUNNING):
-                watch.record_stray_path_text(text)
-            return
-
-        codes = _user_code_on_stack(calling_frame)
-        for watch in watches:
-            watch.record_path_text(text, caller, codes)
+        _record_path_text(calling_frame, text)
     except _BAD_PATH_ERRORS:
         pass
     except Exception as error:
         if not is_bug(error):
             raise
         _defer_bug(error)
+
+
+def _record_path_text(frame: FrameType | None, text: str) -> None:
+    """Record a path string for the running cached functions, unless other events cover it."""
+    watches = active_watches()
+    standard_function = outermost_standard_function(frame)
+    if watches and standard_function in _SELF_REPORTING_FUNCTIONS:
+        return  # A function such as ``Path.read_text`` raises an event for the file itself.
+
+    caller = find_caller_for_file(text, frame)
+    if caller is None or frame is None:
+        return
+    if standard_function == "join" and caller is Caller.USER:
+        return  # This is only one part of a path. The joined path is recorded instead.
+
+    if watches:
+        running_code = _user_code_on_stack(frame)
+        for watch in watches:
+            watch.record_path_text(text, caller, running_code)
+    else:
+        # This thread was started earlier. It may be working for any of the running functions.
+        for watch in list(watching.RUNNING):
+            watch.record_stray_path_text(text)
 
 
 # --- programs, servers and threads ----------------------------------------------------------------

@@ -31,8 +31,6 @@ _TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl")
 class FileChanges:
     """The files that one finished run has read and written.
 
-    A *path* is absolute, with symbolic links resolved. A *name* is a path as the run spelled it.
-
     Attributes:
         read: The files that Python opened for reading, by path.
         written: The files that Python wrote without reading them first, by path.

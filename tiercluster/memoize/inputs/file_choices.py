@@ -39,7 +39,7 @@ class FileChoices:
         listings: The directory listings that the run made.
         files_in_key: The names of the files that the call's key already covers.
         named: The names of the existing files that the call gives in full.
-        handed: The paths that the run has handed over; see `handed_paths`.
+        handed: The paths that the run has passed to other code; see `handed_paths`.
     """
 
     def __init__(
@@ -66,13 +66,13 @@ class FileChoices:
         return self._choices_by_folder.get(folder_path, {})
 
     def chosen_matches(self, template: Listing) -> list[str]:
-        """Return those matches of an f-string such as ``f"photos/{n}.jpg"`` that the run picked.
+        """Return those matches of an f-string such as ``f"photos/{n}.jpg"`` that the run chose.
 
         The list is empty if there is no sign that the run used only some of the matching files.
         """
-        # The best evidence is that the run has opened, written or handed over some of the matches.
+        # The best evidence is that the run has opened, written or passed on some of the matches.
         used_files = [*self._opened_choices, *self._written_names]
-        used_files += [name for name in self._handed if self._is_handed_by_choice(name)]
+        used_files += [name for name in self._handed if self._is_existing_choice(name)]
         used_matches = self._without_hard_coded(template.matches_among(used_files))
         if used_matches:
             return used_matches
@@ -85,7 +85,7 @@ class FileChoices:
             return named_matches
         return []
 
-    def _is_handed_by_choice(self, name: str) -> bool:
+    def _is_existing_choice(self, name: str) -> bool:
         return os_path.exists(name) and not self._is_only_previewed(name)
 
     def drop_unchosen(self, listing: Listing, names: Sequence[str]) -> list[str]:
@@ -113,9 +113,9 @@ class FileChoices:
         if self._watch.has_workers or has_started_program:
             return set()
 
-        # Neither a peek at the first file nor a fixed name like ``labels.csv`` is a selection.
-        selected = [name for name in opened if not self._is_only_previewed(name)]
-        return {file_type_of(name) for name in self._without_hard_coded(selected)}
+        # Neither a peek at the first file nor a fixed name like ``labels.csv`` is a choice.
+        chosen = [name for name in opened if not self._is_only_previewed(name)]
+        return {file_type_of(name) for name in self._without_hard_coded(chosen)}
 
     def may_read_unopened(self, names: Sequence[str]) -> bool:
         """Return whether native code may have read these files without Python's knowledge.
@@ -159,7 +159,7 @@ class FileChoices:
 
     @lazy_property
     def _choices_by_folder(self) -> dict[str, dict[str, list[str]]]:
-        """The files that the run picked, by the path of each folder above them and by file type.
+        """The files that the run chose, by the path of each folder above them and by file type.
 
         For example: ``{"/data": {"*.jpg": ["/data/photos/7.jpg"]}, "/data/photos": ...}``.
         """
@@ -168,25 +168,25 @@ class FileChoices:
 
         choices: dict[str, dict[str, list[str]]] = {}
         for name in (*self._opened_choices, *self._named, *self._written_names):
-            for folder_path in self._folders_picked_from(name, may_vary=name in varying_names):
+            for folder_path in self._folders_chosen_from(name, may_vary=name in varying_names):
                 names_by_type = choices.setdefault(folder_path, {})
                 names_by_type.setdefault(file_type_of(name), []).append(name)
         return choices
 
-    def _folders_picked_from(self, name: str, *, may_vary: bool) -> list[str]:
+    def _folders_chosen_from(self, name: str, *, may_vary: bool) -> list[str]:
         """Return the folders above a file in which the run preferred it to other entries.
 
-        A part of the path that is fixed in the code was not picked from among its neighbours. With
-        ``f"out/{run}/model.pt"``, the run picks from ``out``, but not from ``out/run7``.
+        A part of the path that is fixed in the code was not chosen from among its neighbours. With
+        ``f"out/{run}/model.pt"``, the run chooses from ``out``, but not from ``out/run7``.
 
         Args:
             name: The file.
             may_vary: Whether the file's own name is known to differ between calls.
         """
-        picked_paths = path_and_parents(self._watch.absolute(name))
+        chosen_paths = path_and_parents(self._watch.absolute(name))
         if not may_vary:
-            picked_paths = dropwhile(self._strings.is_hard_coded, picked_paths)
-        return [self._changes.real_paths[os_path.dirname(path)] for path in picked_paths]
+            chosen_paths = dropwhile(self._strings.is_hard_coded, chosen_paths)
+        return [self._changes.real_paths[os_path.dirname(path)] for path in chosen_paths]
 
     @lazy_property
     def _written_names(self) -> list[str]:

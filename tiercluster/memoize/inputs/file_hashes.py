@@ -68,8 +68,8 @@ def hash_files(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
     if not unknown_files:
         return digests
 
-    # Not every stamp identifies the contents. A file that was modified within the last clock
-    # tick can change again without a new timestamp, and files in /proc always report size 0.
+    # A hash may be remembered only if the file cannot change and keep its stamp. That rules out
+    # files that were modified within the last clock tick, those in /proc (size 0), and tmpfs.
     reliable_stamps = {
         path: stamp_of(status)
         for path, status in unknown_files.items()

@@ -32,7 +32,7 @@ from .file_changes import FileChanges
 from .file_choices import SOURCE_TYPES, FileChoices
 from .files import ABSENT, EMPTY, Listing, path_and_parents
 from .folders import NO_SUFFIX, FileShape, Folder, file_type_of
-from .handed_paths import MAX_UNFINISHED, HandedPaths
+from .handed_paths import MAX_MISSING_PATHS, HandedPaths
 from .named_files import CallStrings, is_specific_path
 from .private_names import SecretFilter, has_common_suffix, is_clearly_path
 from .traces import Kind
@@ -87,8 +87,6 @@ def _is_download(path: str) -> bool:
 
 class FileRules:
     """Finds the files, folders and listings that one finished run depends on.
-
-    A *path* is absolute, with symbolic links resolved. A *name* is a path as the run spelled it.
 
     Args:
         watch: What Python was seen to use during the run.
@@ -222,7 +220,8 @@ class FileRules:
             if write is None or write.caller is Caller.USER or not self._may_be_input(path):
                 continue
             if self._is_software(path) and _is_download(path):
-                self.files.setdefault(path, FileInput(path, Kind.OUTPUT, (ABSENT,)))
+                download = FileInput(path, Kind.OUTPUT, other_valid_states=(ABSENT,))
+                self.files.setdefault(path, download)
 
     def _is_input_data(self, path: str, read: FileRead) -> bool:
         """Return whether an opened file existed before the run, and is not a library's own file."""
@@ -456,28 +455,29 @@ class FileRules:
             self._add_check_for_new_files(name, file_types)
 
     def _add_handed_paths(self) -> None:
-        """Add the files, folders and globs that the run has handed to code which may read them."""
+        """Add the files, folders and globs that the run has passed to code which may read them."""
         names = [*self._handed.in_named_folders, *filter(self._may_be_data, self._handed.elsewhere)]
         self._add_possibly_read_files(list(filter(os_path.isfile, names)))
 
-        unfinished = []
+        missing = []
         for name in names:
             if os_path.isdir(name):
                 if not self._strings.is_only_a_prefix(name):
                     self._add_folder(name)
             elif not os_path.exists(name) and self._path_of(name) not in self.changes.read:
-                unfinished.append(name)
+                missing.append(name)
 
-        # The reader may expand a glob, or append a suffix to the name.
-        patterns = list(filter(has_magic, unfinished))
-        patterns += [f"{name}*" for name in unfinished[:MAX_UNFINISHED] if not has_magic(name)]
-        self._add_glob([Listing.from_glob(pattern, start="") for pattern in patterns])
+        # A path that does not exist may be a glob, or the library may have appended a suffix to it.
+        globs = list(filter(has_magic, missing))
+        globs += [f"{name}*" for name in missing[:MAX_MISSING_PATHS] if not has_magic(name)]
+        self._add_glob([Listing.from_glob(glob, start="") for glob in globs])
 
     def _may_be_data(self, name: str) -> bool:
-        """Return whether a path that the call does not name is more than a library's own."""
+        """Return whether a path that the call does not name may hold the user's data."""
         path = self._path_of(name)
         if self._is_software(path) or files.is_code(path) or self.changes.is_output(path):
             return False
+
         if os_path.isdir(path):
             return is_specific_path(path) and path not in self.changes.modified_directories
         if has_magic(name):
@@ -609,9 +609,9 @@ class FileRules:
         if not is_bare_suffix or not is_specific_path(directory):
             return
 
-        # If the run picked particular files of this type, it does not depend on the others.
-        picked_by_type = self._choices.chosen_in(self._path_of(directory))
-        if pattern in picked_by_type:
+        # If the run chose particular files of this type, it does not depend on the others.
+        chosen_by_type = self._choices.chosen_in(self._path_of(directory))
+        if pattern in chosen_by_type:
             return
 
         folder = Folder(directory, self._watch.exclusions.excludes_path)
@@ -623,7 +623,7 @@ class FileRules:
     def _add_folder(self, name: str) -> None:
         """Make the result depend on the files below a folder that the run may have read.
 
-        If the run picked particular files of one type, such as ``photos/7.jpg``, the other files of
+        If the run chose particular files of one type, such as ``photos/7.jpg``, the other files of
         that type are left out.
         """
         path = self._path_of(name)
@@ -637,15 +637,15 @@ class FileRules:
             self.too_large.add(name)
             return
 
-        picked_by_type = self._choices.chosen_in(path)
-        for file_type, picked in picked_by_type.items():
+        chosen_by_type = self._choices.chosen_in(path)
+        for file_type, chosen in chosen_by_type.items():
             # Writing ``total.csv`` does not show that the other CSV files went unread.
-            are_all_outputs = all(self.changes.is_output(self._path_of(file)) for file in picked)
+            are_all_outputs = all(self.changes.is_output(self._path_of(file)) for file in chosen)
             if are_all_outputs:
-                self._add_all_but_outputs(folder, Listing(name, file_type), outputs=picked)
+                self._add_all_but_outputs(folder, Listing(name, file_type), outputs=chosen)
 
-        self._add_folder_contents(name, folder, skipped_types=picked_by_type.keys())
-        self._add_removed_files(path, chosen_types=picked_by_type.keys())
+        self._add_folder_contents(name, folder, skipped_types=chosen_by_type.keys())
+        self._add_removed_files(path, chosen_types=chosen_by_type.keys())
 
     def _add_folder_contents(
         self, name: str, folder: Folder, skipped_types: Collection[str]

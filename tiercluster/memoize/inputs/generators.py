@@ -39,8 +39,8 @@ _NUMPY_BYTES = 4 * (seeds.WORDS + 1)  # the same words and position, in NumPy's 
 _HEADER_BYTES = object.__basicsize__
 _PYTHON_BYTES = _random.Random.__basicsize__ - _HEADER_BYTES
 
-_python_states: dict[tuple[bytes, float | None], Any] = {}  # the latest one, by its memory
-_packed_numpy_states: dict[bytes, bytes] = {}  # the latest one, by that memory
+_latest_python_state: dict[tuple[bytes, float | None], Any] = {}  # by its raw memory
+_latest_numpy_state: dict[bytes, bytes] = {}  # packed, by its raw memory
 
 
 class OpaqueGenerator(NamedTuple):
@@ -116,18 +116,20 @@ def _ctypes() -> Any:
 
 
 def _snapshot_python(random: Any) -> Snapshot:
-    # `getstate` creates 625 numbers, so it is called only if the generator's memory has changed.
+    """Return the state of the generator in the module `random`."""
     generator = random.getstate.__self__
     if not isinstance(generator, _random.Random):  # the program has replaced the function
         return _snapshot_of_python_state(random.getstate())
 
+    # Each miss takes two snapshots, and `getstate` is slow because it creates 625 numbers. So read
+    # the object's raw memory first, and reuse the previous state if that memory is unchanged.
     memory = _ctypes().string_at(id(generator) + _HEADER_BYTES, _PYTHON_BYTES)
     contents = (memory, cast("Any", generator).gauss_next)
-    state = _python_states.get(contents)
+    state = _latest_python_state.get(contents)
     if state is None:
         state = random.getstate()
-        _python_states.clear()
-        _python_states[contents] = state
+        _latest_python_state.clear()
+        _latest_python_state[contents] = state
     return _snapshot_of_python_state(state)
 
 
@@ -146,6 +148,7 @@ def _restore_python(random: Any, packed: bytes) -> None:
 
 
 def _snapshot_numpy(random: Any) -> Snapshot:
+    """Return the state of the generator in the module `numpy.random`."""
     bit_generator = random.get_bit_generator()
     if type(bit_generator) is not random.MT19937:
         # The program has installed another algorithm, whose state we can compare but not restore.
@@ -154,19 +157,20 @@ def _snapshot_numpy(random: Any) -> Snapshot:
 
     # `get_state` is slow, so it is called only if the generator's memory has changed.
     memory = _ctypes().string_at(bit_generator.ctypes.state_address, _NUMPY_BYTES)
-    packed = _packed_numpy_states.get(memory) or _pack_numpy(random, memory)
+    packed = _latest_numpy_state.get(memory) or _pack_numpy(random, memory)
     is_seeded = bit_generator.seed_seq is None  # `seed` discards the sequence
     return Snapshot(packed, pack=lambda: packed, is_seeded=lambda: is_seeded)
 
 
 def _pack_numpy(random: Any, memory: bytes) -> bytes:
+    """Return NumPy's state as bytes, and remember those for as long as ``memory`` is the same."""
     state = random.get_state(legacy=False)
     tail = _TWISTER_TAIL.pack(state["state"]["pos"], state["has_gauss"], state["gauss"])
     packed: bytes = state["state"]["key"].astype("<u4", copy=False).tobytes() + tail
 
-    _packed_numpy_states.clear()
+    _latest_numpy_state.clear()
     if not state["has_gauss"]:  # Drawing a kept normal number would not change the memory.
-        _packed_numpy_states[memory] = packed
+        _latest_numpy_state[memory] = packed
     return packed
 
 
@@ -177,7 +181,7 @@ def _restore_numpy(random: Any, packed: bytes) -> None:
 
     random.seed(0)  # `set_state` alone would not mark the generator as seeded.
     random.set_state(("MT19937", words, position, has_normal, normal))
-    _packed_numpy_states.clear()
+    _latest_numpy_state.clear()
 
 
 def _snapshot_torch(torch: Any) -> Snapshot:

@@ -1,16 +1,16 @@
-"""Tells which paths a run has really handed to code that may read them.
+"""Works out which paths a cached function has passed to code that may read files natively.
 
 A call that names the folder ``data`` may pass it to native code, which reads all of it unseen. But
 often the folder is only the start of a longer path, however that is built. A run shows this:
 
 - Native code can use a `pathlib.Path` only as text, and we see each conversion. We also see each
-  result of `os.path.join`, and each path that a library expands. These are the *handed* paths.
+  result of `os.path.join`, and each path that a library expands. These are the *passed* paths.
 - Many runs use no library that could read a file without Python's knowledge.
 
-In both cases, the handed paths below the folder are inputs in its place. Any other string may reach
+In both cases, the passed paths below the folder are inputs in its place. Any other string may reach
 native code unseen, so only the bytecode can show that it is harmless (`code.path_uses`).
 
-Handed paths also reveal folders that the call does not name, such as one from a settings file.
+Passed paths also reveal folders that the call does not name, such as one from a settings file.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from .value_strings import strings_in
 from .watching import Caller, Watch
 from .workers import REMOTE_EXECUTORS
 
-MAX_UNFINISHED: Final = 32  # handed paths that do not exist, each of which takes a listing
+MAX_MISSING_PATHS: Final = 32  # passed paths that do not exist, each of which takes a listing
 
 # These open their files through Python, or first expand the path. Any other library may not.
-_OPEN_LIBRARIES = frozenset(
+_LIBRARIES_THAT_READ_IN_PYTHON = frozenset(
     ("tiercluster", "numpy", "pandas", "pydantic", "pydantic_settings", "yaml", "PIL", "tqdm")
 )
 # These parts of the standard library read natively, or pass work to threads that we do not watch.
-_OPAQUE_STANDARD_MODULES = frozenset(
+_STANDARD_MODULES_THAT_READ_UNSEEN = frozenset(
     ("ctypes", "dbm", "shelve", "sqlite3", "_sqlite3", "multiprocessing", "queue", "importlib")
 )
 # With these, code gets the text of a folder from a longer path, without a conversion that we see.
@@ -41,12 +41,12 @@ _SHORTENERS = frozenset(("dirname", "parts", "rpartition", "rsplit"))
 
 
 class HandedPaths:
-    """The paths that one finished run has handed over.
+    """The paths that one finished run has passed to other code.
 
     Args:
         watch: What Python was seen to use during the run.
         strings: The strings in the call's code and arguments.
-        result: What the function returned. Its callers may hand over any path in it.
+        result: What the function returned. Its callers may pass on any path in it.
     """
 
     def __init__(self, watch: Watch, strings: CallStrings, result: Any) -> None:
@@ -55,40 +55,47 @@ class HandedPaths:
         self._result = result
 
     def can_replace(self, folder: str) -> bool:
-        """Return whether the run can have read in a named folder only what it has handed over."""
+        """Return whether the passed paths below a folder are all that the run can have read there.
+
+        If so, the result depends on those paths instead of the whole folder.
+        """
         path = self._watch.absolute(folder)
-        if not self._is_complete or path in self._names_by_path:
+        is_folder_itself_passed = path in self._names_by_path
+        if is_folder_itself_passed or not self._has_seen_all_paths:
             return False
         if self._is_never_text(folder):
             return True
 
-        # Its text may be anywhere in the run, so also ask for evidence of how that has used it.
-        is_observable = self._strings.is_only_joined(folder) or not self._may_read_unseen
-        return is_observable and any(used.startswith(f"{path}/") for used in self._used_paths)
+        # The folder exists as a plain string, which native code could get without our noticing.
+        if self._may_read_natively and not self._strings.is_only_joined(folder):
+            return False
+        return any(used.startswith(f"{path}/") for used in self._used_paths)
 
     def _is_never_text(self, folder: str) -> bool:
-        """Return whether a folder's path has existed only in the form of `pathlib`'s paths."""
-        if self._watch.absolute(folder) in self._names_by_path:
+        """Return whether a folder has only existed as a `Path`, and never as a plain string."""
+        if self._watch.absolute(folder) in self._names_by_path:  # The run has converted it.
             return False
+
         texts = self._strings.texts_ending_in(folder)
         if texts is None or any("/" in text for text in texts):
             return False
         if not texts:
             return True
 
-        # A string such as "events" names ``data/events`` only together with the text of ``data``.
+        # Only its last segment is a string, as in ``DATA / "events"``. Native code could use that
+        # only if it had the parent as a string, too.
         parent = os_path.dirname(folder)
         is_parent_named = parent in self._strings.named_directories and is_specific_path(parent)
         return is_parent_named and self._is_never_text(parent)
 
     @property
     def choices(self) -> list[str]:
-        """The handed paths in the named folders, if the run can have used no others there."""
-        return self.in_named_folders if self._watch.path_texts and self._is_complete else []
+        """The passed paths in the named folders, if the run can have used no others there."""
+        return self.in_named_folders if self._watch.path_texts and self._has_seen_all_paths else []
 
     @property
     def elsewhere(self) -> list[str]:
-        """The handed paths outside the named folders, as the run spelled them."""
+        """The passed paths outside the named folders, as the run spelled them."""
         if not self._watch.path_texts:
             return []
         names = set(self._names_by_path.values()).intersection(self._watch.path_texts)
@@ -96,47 +103,60 @@ class HandedPaths:
 
     @lazy_property
     def in_named_folders(self) -> list[str]:
-        """The handed paths in the named folders. One that is missing may be a glob or a prefix."""
+        """The passed paths in the named folders. One that is missing may be a glob or a prefix."""
         is_in_named_folder = self._strings.directory_above
         return sorted(
             name for path, name in self._names_by_path.items() if is_in_named_folder(path)
         )
 
     @lazy_property
-    def _is_complete(self) -> bool:
-        """Whether each path that the run has handed over was seen."""
+    def _has_seen_all_paths(self) -> bool:
+        """Whether the run cannot have passed on any path without our noticing."""
         watch = self._watch
-        if watch.has_workers or watch.command_words or not watch.has_all_path_texts:
+        uses_other_processes = (
+            watch.has_workers
+            or watch.command_words
+            or not REMOTE_EXECUTORS.isdisjoint(self._strings.packages)
+        )
+        if uses_other_processes or not watch.has_all_path_texts:
             return False
-        if not REMOTE_EXECUTORS.isdisjoint(self._strings.packages):
+
+        # With a function such as `dirname`, code gets a folder from a path that we have seen.
+        may_shorten_paths = not _SHORTENERS.isdisjoint(self._strings.identifiers)
+        if may_shorten_paths and self._may_read_natively:
             return False
-        if self._may_read_unseen and not _SHORTENERS.isdisjoint(self._strings.identifiers):
-            return False
-        unfinished = [name for name in self.in_named_folders if not os_path.exists(name)]
-        return len(unfinished) <= MAX_UNFINISHED
+
+        missing = [name for name in self.in_named_folders if not os_path.exists(name)]
+        return len(missing) <= MAX_MISSING_PATHS
 
     @lazy_property
-    def _may_read_unseen(self) -> bool:
+    def _may_read_natively(self) -> bool:
         """Whether the call has a library or an object that may read files in native code."""
         if self._strings.has_unknown_objects:
             return True
+
         packages = {*self._strings.packages, *self._watch.libraries}
         packages.update(module.partition(".")[0] for module, _name in self._watch.unpickled)
-        is_opaque = not _OPAQUE_STANDARD_MODULES.isdisjoint(packages)
-        return is_opaque or not _OPEN_LIBRARIES.issuperset(packages - sys.stdlib_module_names)
+        if not _STANDARD_MODULES_THAT_READ_UNSEEN.isdisjoint(packages):
+            return True
+        return not _LIBRARIES_THAT_READ_IN_PYTHON.issuperset(packages - sys.stdlib_module_names)
 
     @lazy_property
     def _names_by_path(self) -> dict[str, str]:
-        """The handed paths as the run spelled them, by their absolute names."""
-        texts = dict(self._watch.path_texts)
-        if texts and not self._may_read_unseen:
+        """The passed paths as the run spelled them, by their absolute names."""
+        callers_by_name = dict(self._watch.path_texts)
+
+        # Without a native reader, a path that the user's code has built is opened through Python,
+        # if at all. It matters here only if a library has got it, or the function has returned it.
+        if callers_by_name and not self._may_read_natively:
             returned = {os_path.normpath(text) for text in strings_in(self._result)}
-            texts = {
+            callers_by_name = {
                 name: caller
-                for name, caller in texts.items()
+                for name, caller in callers_by_name.items()
                 if caller is Caller.LIBRARY or name in returned
             }
-        names = [*list(self._watch.stray_path_texts), *texts]
+
+        names = [*list(self._watch.stray_path_texts), *callers_by_name]
         return {self._watch.absolute(name): name for name in names}
 
     @lazy_property

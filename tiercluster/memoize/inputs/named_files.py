@@ -2,8 +2,6 @@
 
 Polars, DuckDB and other processes open files without Python's knowledge, but Python has to give
 them the names. A string names a file if such a file exists, whatever library the code uses.
-
-A *template* is an f-string or format string in which ``{}`` stands for each unknown part.
 """
 
 from __future__ import annotations
@@ -309,6 +307,7 @@ class CallStrings:
 
     def is_only_given_to_readers(self, path: str) -> bool:
         """Return whether the code uses a file's name only in calls such as ``read_csv(name)``."""
+        # The name may be a literal in the code, or the value of a variable or parameter.
         name = _base_name(path)
         operands = [Operand(text, is_literal=True) for text in self._literals_by_base_name[name]]
         for holder, text, _is_path in (*self.variable_strings, *self._strings_in_arguments):
@@ -316,10 +315,9 @@ class CallStrings:
                 operands.append(Operand(holder or "", is_literal=False))
 
         # An f-string or a query may name the file as well, and write it.
-        is_named_elsewhere = self.guess_output_pattern(path) != file_type_of(path) or any(
-            name in text and _base_name(text) != name for text in self.code_strings
-        )
-        if is_named_elsewhere or not operands:
+        matches_template = self.guess_output_pattern(path) != file_type_of(path)
+        is_in_query = any(name in text and _base_name(text) != name for text in self.code_strings)
+        if matches_template or is_in_query or not operands:
             return False
         return all(self._reader_operands.get(operand) for operand in operands)
 
@@ -595,10 +593,12 @@ class CallStrings:
 
     @lazy_property
     def _uses_by_name(self) -> dict[str, set[_StringUse]]:
-        """What the code does with each of the call's strings, by the string's base name."""
-        roles = find_roles(
-            self.codes, self.function_code, frozenset(self._parameters_naming_entries())
-        )
+        """What the code does with each of the call's strings, by the string's base name.
+
+        A string's *role* says whether it is used as a whole path, or only as a part of one.
+        """
+        path_parameters = frozenset(self._parameters_naming_entries())
+        roles = find_roles(self.codes, self.function_code, path_parameters)
 
         uses = defaultdict[str, set[_StringUse]](set)
         for directory in self.package_directories:
@@ -606,9 +606,12 @@ class CallStrings:
 
         for source, text, is_path in self._strings_with_sources():
             name = _base_name(text)
-            role = Role.WHOLE if source is None else roles.get(source, Role.WHOLE)
             if name in self._unread_setting_names:
                 role = Role.PARTIAL
+            elif source is None:  # It is in a container, so its uses cannot be followed.
+                role = Role.WHOLE
+            else:
+                role = roles.get(source, Role.WHOLE)
             uses[name].add(_StringUse(text, role, is_path))
         return dict(uses)
 

@@ -1,4 +1,4 @@
-"""The wrappers that show which paths a run hands over; see `handed_paths`.
+"""The wrappers that show which paths a run passes on; see `handed_paths`.
 
 The wrapped functions may themselves raise events, as `os.path.expanduser` does by reading ``HOME``.
 So `callers` looks past the frames of this file, as it does past those of the standard library.
@@ -30,7 +30,7 @@ def wrap_conversion(convert: Callable[[Any], Any]) -> Callable[..., Any]:
 
 
 def wrap_join(join_parts: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `os.path.join`. Libraries join many paths of their own, so only the user's count."""
+    """Wrap `os.path.join`. Libraries join many paths of their own, so record only the user's."""
     is_finalizing = sys.is_finalizing
 
     def join(*parts: Any) -> Any:

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from io import IOBase
+from types import CodeType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.lazy import lazy_property
@@ -166,8 +167,10 @@ class Recording:
         """
         self._file_states = self._read_current_states()
 
-        # This check must come last. Otherwise, a file could change between the check and the
-        # hashing, and the old result would be stored with the new hash.
+        # This check must come last. In the other order:
+        # 1. The check finds the file unchanged.
+        # 2. Somebody edits the file.
+        # 3. We hash the new contents, and store the old result with that hash.
         self._check_input_files_unchanged()
 
     def _read_current_states(self) -> dict[str, bytes]:
@@ -202,9 +205,14 @@ class Recording:
 
     def _inputs_by_item(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
         """Return the inputs of each item of a batch, or of the call if there are no items."""
-        shared_inputs = [*self._link_inputs(), *self._listing_inputs(), *self._variable_inputs()]
-        shared_inputs += [*self._secret_inputs(), *self._absent_module_inputs()]
-        shared_inputs += self._time_inputs()
+        shared_inputs = [
+            *self._link_inputs(),
+            *self._listing_inputs(),
+            *self._variable_inputs(),
+            *self._secret_inputs(),
+            *self._absent_module_inputs(),
+            *self._time_inputs(),
+        ]
         if self._depends_on_home_location(result):
             home_state = environment.value_digest(os.environ.get(HOME_VARIABLE))
             shared_inputs.append(_make_input(Kind.VARIABLE, HOME_VARIABLE, [home_state]))
@@ -430,9 +438,10 @@ class Recording:
             )
 
     def _absent_module_inputs(self) -> Iterator[Input]:
-        """Yield the modules that the user's code has looked for in vain, and has done without."""
+        """Yield the modules that the user's code has looked for, and that are not installed."""
         candidates = self._watch.imports.intersection(self._strings.libraries)
         if any(name.endswith("find_spec") for name in self._strings.libraries):
+            # `find_spec` raises no event, so any string in the code may be the module's name.
             candidates |= self._strings.code_strings
 
         for name in sorted(candidates):
@@ -542,10 +551,9 @@ class Recording:
         if code is None or not libraries or self._has_possible_source():
             return
 
-        for use, always_runs in analyze(code).events:
-            reader = use.path[-1] if isinstance(use, Use) and use.path else ""
+        for reader in filter(_FILE_READER.fullmatch, _attributes_always_used_by(code)):
             is_native = any(f"{each}.{reader}" in self._strings.libraries for each in libraries)
-            if always_runs and is_native and _FILE_READER.fullmatch(reader):
+            if is_native:
                 yield HiddenInput(
                     f"it calls {reader}, and tiercluster cannot tell which file that reads",
                     "Pass the file's path as an argument, or list the file in depends_on=",
@@ -595,6 +603,13 @@ class Recording:
             for word in _paths_mentioned_in(path):
                 names.update((word, os_path.join(directory, word)))
         return sorted(names)
+
+
+def _attributes_always_used_by(code: CodeType) -> Iterator[str]:
+    """Yield the last part of each name such as ``cv2.imread`` that is outside of any branch."""
+    for action, always_runs in analyze(code).events:
+        if always_runs and isinstance(action, Use) and action.path:
+            yield action.path[-1]
 
 
 def _always_matters(name: str, read: VariableRead) -> bool:

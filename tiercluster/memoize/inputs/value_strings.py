@@ -100,8 +100,9 @@ def held_strings(name: str | None, value: Any) -> set[HeldString]:
         if text:
             direct_strings.add(HeldString(holder or None, text, _is_standard_path(item)))
 
-    if type(value) is int:
+    if type(value) is int:  # A number may be a part of a file's name.
         return {HeldString(None, text) for text in strings_in(value)}
+
     direct_texts = {(string.text, string.is_path) for string in direct_strings}
     nested_texts = set(_texts_in(value)) - direct_texts
     return direct_strings | {HeldString(None, text, is_path) for text, is_path in nested_texts}

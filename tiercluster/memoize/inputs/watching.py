@@ -112,8 +112,6 @@ class ReadListener(Protocol):
 class Watch:
     """Collects the files, variables and programs that one run of a cached function uses.
 
-    A *path* is absolute, with symbolic links resolved. A *name* is a path as the run spelled it.
-
     Attributes:
         exclusions: The files and variables that are not to be recorded.
         directory: The working directory at the start of the run.
@@ -248,7 +246,7 @@ class Watch:
             )
 
     def record_readers(self, name: str, caller: Caller, codes: Iterable[CodeType]) -> None:
-        """Record which functions were running when a file was read, since one may be a loader."""
+        """Record which functions were running when a file was read, since one may keep its data."""
         name = self.absolute(self._normalize(name))
         for code in codes:
             reads = self.reads_by_code.setdefault(code, {})

@@ -1,5 +1,14 @@
 """The key of a call.
 
+These terms are used throughout the package, besides those of `inputs`:
+
+- A function's *reachable code* (`Reach`) is the user's code and variables that it refers to by
+  name, directly or indirectly.
+- A key's *group* is its start, which depends only on the function's name and arguments. Its
+  *version* is the hash of the reachable code and of the options.
+- The *variants* of a call are its results for different states of the inputs in their traces.
+- A *loader* is a memoized function, or one that fills a variable on first use.
+
 function_keys     the key and the tags, for each kind of the ``key`` option
 default_keys      assembles the key that covers arguments, code, variables and files
 argument_hashes   that key's hashes of the arguments

@@ -81,13 +81,13 @@ class ArgumentHasher:
             NoKey: An argument cannot be hashed exactly.
         """
         call.arguments = self._settings.parameters.arguments(call.args, call.kwargs)
-        description = self.new_description()  # collects the code, paths and tensors in the values
+        hasher = self.new_description()  # collects the code, paths and tensors in the values
         digests: dict[Symbol, bytes] = {}
         mutable_arguments = []
         prefix_parts = []
 
         for argument in call.arguments:
-            fingerprint = self.fingerprint(argument, description, function_code)
+            fingerprint = self.fingerprint(argument, hasher, function_code)
             if fingerprint.hashing_error and function_code is not None:
                 raise self.no_key_error(argument, fingerprint.hashing_error)
             digests[argument_symbol(argument.name)] = fingerprint.digest
@@ -102,13 +102,15 @@ class ArgumentHasher:
 
         call.group = self.key_prefix(prefix_parts)
         call.hashed = [mutable_arguments]  # to detect later if the function mutates them
-        call.paths = description.paths
-        call.modules = description.modules
-        call.has_tensors = description.has_tensors
-        if mutable_arguments and description.modules:
-            classes = frozenset(description.library_classes)
-            call.libraries += (LibraryUse(frozenset(description.modules), classes),)
-        return digests, description.definitions
+
+        # Pass on what the hasher has found inside the arguments.
+        call.paths = hasher.paths
+        call.modules = hasher.modules
+        call.has_tensors = hasher.has_tensors
+        if mutable_arguments and hasher.modules:
+            classes = frozenset(hasher.library_classes)
+            call.libraries += (LibraryUse(frozenset(hasher.modules), classes),)
+        return digests, hasher.definitions
 
     def key_prefix(self, parts: Sequence[object]) -> str:
         """Return the function's name and a hash of ``parts``, as in "shop.price:{3f...}"."""
@@ -117,18 +119,18 @@ class ArgumentHasher:
     def new_description(self) -> Hasher:
         """Return a new object that hashes values by this function's options."""
         settings = self._settings
-        description = Hasher(Labels(), settings.tracking.hash_by, settings.checkout)
-        description.scope = settings.scope
-        return description
+        hasher = Hasher(Labels(), settings.tracking.hash_by, settings.checkout)
+        hasher.scope = settings.scope
+        return hasher
 
     def fingerprint(
-        self, argument: Argument, description: Hasher, function_code: Reach | None = None
+        self, argument: Argument, hasher: Hasher, function_code: Reach | None = None
     ) -> Fingerprint:
         """Hash one argument.
 
         Args:
             argument: The argument.
-            description: Does the hashing, and collects the code and file paths that it finds.
+            hasher: Does the hashing, and collects the code and file paths that it finds.
             function_code: The function's code and variables, which may cover an unhashable default.
 
         Raises:
@@ -136,7 +138,7 @@ class ArgumentHasher:
         """
         value = argument.value
         if type(value) is ClassOf:  # ``self`` is ignored, so only its class is hashed
-            class_digest = digest_of(description.describe_any_class(value.kind))
+            class_digest = digest_of(hasher.describe_any_class(value.cls))
             return Fingerprint(class_digest, class_digest)
 
         # A string argument is data, and is hashed as it is. But a default such as
@@ -144,17 +146,17 @@ class ArgumentHasher:
         if _is_default_string(argument) and portable_path(value, self._settings.checkout) != value:
             value = Path(value)
 
-        earlier_path_count = len(description.paths)
+        earlier_path_count = len(hasher.paths)
         try:
-            return description.fingerprint_argument(value)
+            return hasher.fingerprint_argument(value)
         except TypeError as error:
             if not self._is_hashed_as_variable(argument, function_code):
                 raise self.no_key_error(argument, error) from error
             return _NO_FINGERPRINT
         finally:
-            # A file that the function only appends to is no input, so drop this argument's paths.
+            # A file that the function only appends to is not an input, so drop its path again.
             if argument.name in self._log_parameters:
-                del description.paths[earlier_path_count:]
+                del hasher.paths[earlier_path_count:]
 
     def _is_hashed_as_variable(self, argument: Argument, function_code: Reach | None) -> bool:
         """Return whether an argument is a default that the function's own hash covers in full."""
@@ -179,12 +181,12 @@ class ArgumentHasher:
 
     def no_key_error(self, argument: Argument, reason: object) -> NoKey:
         """Return the error for an argument that cannot be hashed, with advice on how to fix it."""
-        kind = type(argument.value)
+        cls = type(argument.value)
         if isinstance(argument.value, Iterator):
             remedy = "Pass a list instead of an iterator, or a path instead of an open file"
         else:
             # If a list cannot be hashed, the rule is needed for an item's class, not for `list`.
-            class_to_list = "CLASS" if module_of(kind) == "builtins" else kind.__name__
+            class_to_list = "CLASS" if module_of(cls) == "builtins" else cls.__name__
             remedy = (
                 f"Pass hash_by={{{class_to_list}: FUNCTION}}, where FUNCTION returns what "
                 "identifies the object, or give its class a __cache_key__ method"
@@ -257,17 +259,17 @@ class ArgumentHasher:
         Default values are skipped, because they are checked with the function's code and globals.
         Afterwards, add the modules that define the arguments' objects to ``call.modules``.
         """
-        description = self.new_description()
+        hasher = self.new_description()
         for argument, before in hashed:
             try:
-                after = self.fingerprint(argument, description)
+                after = self.fingerprint(argument, hasher)
             except NoKey:
                 after = _NO_FINGERPRINT  # this differs from ``before``, so it is seen as a change
             if argument.value is not argument.default:
                 yield _RehashedArgument(argument.name, before, after)
 
-        call.modules = call.modules | description.modules
-        call.has_client |= description.has_client
+        call.modules = call.modules | hasher.modules
+        call.has_client |= hasher.has_client
 
     def _report_changed(self, advice_by_name: Mapping[str, str]) -> ChangedArgument:
         """Warn about each argument that the function has changed, and return the error to raise."""

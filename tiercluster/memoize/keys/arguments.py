@@ -21,7 +21,7 @@ _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 class ClassOf(NamedTuple):
     """The class of an ignored ``self``, which replaces the instance in the key."""
 
-    kind: type
+    cls: type
 
 
 class Argument(NamedTuple):
@@ -120,9 +120,7 @@ class Parameters:
         # The signature of the outermost decorator's wrapper, to which calls are matched.
         self._wrapper_signature = signature_of(function, follow_wrapped=False)
         self._parameters = list(self._wrapper_signature.parameters.values())
-        self._argument_ids = [
-            _slot_of(parameter, i) for i, parameter in enumerate(self._parameters)
-        ]
+        self._slots = [_slot_of(parameter, i) for i, parameter in enumerate(self._parameters)]
         self._names = [parameter.name for parameter in self._parameters]
         self._defaults = [parameter.default for parameter in self._parameters]
         self._are_all_positional = all(each.kind in _POSITIONAL for each in self._parameters)
@@ -154,7 +152,7 @@ class Parameters:
         # Binding is slow, and is not needed if each parameter is passed by position.
         if not kwargs and self._are_all_positional and len(args) == len(self._parameters):
             # Hot path: most cache hits come here, so this loop runs in C.
-            arguments = list(map(Argument, self._argument_ids, self._names, args, self._defaults))
+            arguments = list(map(Argument, self._slots, self._names, args, self._defaults))
         else:
             arguments = self._bind_arguments(args, kwargs)
 
@@ -172,8 +170,8 @@ class Parameters:
             value = values[name]
 
             if parameter.kind not in VARIADIC:
-                argument_id = self._argument_ids[position]
-                arguments.append(Argument(argument_id, name, value, parameter.default))
+                slot = self._slots[position]
+                arguments.append(Argument(slot, name, value, parameter.default))
                 continue
 
             # The user may ignore ``*args`` or ``**kwargs`` as a whole. That does not apply to a

@@ -35,8 +35,8 @@ class Call:
             files or environment variables (`calls/variants.py`).
         inputs: The hashes of the arguments and of the external inputs.
         arguments: The arguments that the key covers.
-        hashed: The mutable arguments with their fingerprints, to be compared after the run. In a
-            batch, each item has a list of its own.
+        hashed: The mutable arguments with their fingerprints, to compare after the run.
+            In a batch, each item has a list of its own.
         paths: The file paths found in the arguments.
         has_tensors: Whether the arguments hold PyTorch tensors.
         item_classes: For the shared part of a batch, the classes of the items.
@@ -47,7 +47,7 @@ class Call:
         files: The hash of each file in the key, by path.
         absent: The paths in the key that do not exist.
         is_watched: Whether a run records the files and environment variables that it uses.
-        reaches_after: The function's code and variables after the run, if those have changed.
+        reaches_after: The function's code and variables, if the run changed them.
         modules: The modules that define the objects in the arguments.
         loads: What the run has loaded on first use into the arguments.
         run_times: If the function has run, the ``cost_s`` and ``busy_s`` for its record.
@@ -92,7 +92,7 @@ class Call:
     @property
     def own_reaches(self) -> list[Reach]:
         """The code and variables that the function refers to, without code passed in arguments."""
-        return [reach for reach in self.reaches if not reach.origin.is_argument]
+        return [code for code in self.reaches if not code.origin.is_argument]
 
     @property
     def keyed_paths(self) -> tuple[str, ...]:
@@ -106,8 +106,8 @@ class Call:
         for hashed_arguments in self.hashed:
             for _, fingerprint in hashed_arguments:
                 secrets.update(fingerprint.secrets)
-        for reach in self.reaches:
-            secrets.update(reach.secrets)
+        for code in self.reaches:
+            secrets.update(code.secrets)
         return secrets
 
     @property
@@ -116,20 +116,20 @@ class Call:
 
         The set is empty if importing them before the function runs would be unsafe.
         """
-        modules = {module for reach in self.reaches for module in reach.imports.modules}
-        if modules and any(reach.may_affect_imports for reach in self.reaches):
+        modules = {module for code in self.reaches for module in code.imports.modules}
+        if modules and any(code.may_affect_imports for code in self.reaches):
             return set()
         return modules
 
     @property
     def computed_imports(self) -> list[HiddenInput]:
         """Each place where the code imports a module by a computed name."""
-        return [place for reach in self.reaches for place in reach.unhashed.computed_imports]
+        return [place for code in self.reaches for place in code.unhashed.computed_imports]
 
     @property
     def library_modules(self) -> frozenset[str]:
         """The modules, other than the user's, that the arguments and the code refer to."""
-        return frozenset(self.modules).union(*(reach.labels.modules for reach in self.reaches))
+        return frozenset(self.modules).union(*(code.labels.modules for code in self.reaches))
 
     @property
     def library_packages(self) -> set[str]:
@@ -139,23 +139,23 @@ class Call:
     @property
     def uses_tensors(self) -> bool:
         """Whether the arguments, or the variables that the code reads, hold PyTorch tensors."""
-        for reach in self.reaches:  # hot path: a generator would slow each hit down
-            if reach.has_tensors:
+        for code in self.reaches:  # hot path: a generator would slow each hit down
+            if code.has_tensors:
                 return True
         return self.has_tensors
 
     @property
     def has_external_inputs(self) -> bool:
         """Whether the key depends on files, or on anything in ``depends_on``."""
-        for reach in self.reaches:  # hot path: a generator would slow each hit down
-            if reach.files.paths or reach.dependencies:
+        for code in self.reaches:  # hot path: a generator would slow each hit down
+            if code.files.paths or code.dependencies:
                 return True
         return bool(self.paths)
 
     def has_source_of(self, package: str) -> bool:
         """Return whether the key covers all files of a package, as it does for a large one."""
         symbol = Symbol(SymbolKind.PACKAGE_SOURCE, package)
-        return any(symbol in reach.symbols for reach in self.reaches)
+        return any(symbol in code.symbols for code in self.reaches)
 
     def add_file_time(self, seconds: float) -> None:
         self.check_s += seconds

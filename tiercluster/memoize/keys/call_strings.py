@@ -23,11 +23,11 @@ def collect_call_strings(
         call: The call.
         extra_values: Further values to search, such as the items of a batch.
     """
-    keyed_code = call.reaches  # the code and variables that the call refers to
-    code_strings = {text for code in keyed_code for text in code.files.strings}
+    all_code = call.reaches
+    code_strings = {text for code in all_code for text in code.files.strings}
 
     # A string may name a package that has data files, as in `importlib.resources.files("shop")`.
-    directories = {path for code in keyed_code for path in code.files.module_directories}
+    directories = {path for code in all_code for path in code.files.module_directories}
     for package in code_strings & sys.modules.keys():
         directories.update(directories_of(package))
 
@@ -38,19 +38,19 @@ def collect_call_strings(
     return CallStrings(
         # From the code:
         function_code=getattr(innermost(function), "__code__", None),
-        codes=[helper.__code__ for code in keyed_code for helper in code.definitions.functions],
-        libraries={name for code in keyed_code for name in code.names.identifiers},
+        codes=[each.__code__ for code in all_code for each in code.definitions.functions],
+        libraries={name for code in all_code for name in code.names.identifiers},
         packages=call.library_packages,
         has_unknown_objects=any(
-            code.origin.tracking.hides_values or code.origin.large_packages for code in keyed_code
+            code.origin.tracking.hides_values or code.origin.large_packages for code in all_code
         ),
-        identifiers={name for code in keyed_code for name in code.names.read},
+        identifiers={name for code in all_code for name in code.names.read},
         code_strings=code_strings | patterns,
         package_directories=directories,
         # From the variables that the code reads:
-        variable_values=[getter() for code in keyed_code for getter in code.files.getters],
-        variable_paths={path for code in keyed_code for path in code.files.paths},
-        variable_strings={string for code in keyed_code for string in code.files.variable_strings},
+        variable_values=[getter() for code in all_code for getter in code.files.getters],
+        variable_paths={path for code in all_code for path in code.files.paths},
+        variable_strings={string for code in all_code for string in code.files.variable_strings},
         # From the arguments:
         arguments={argument.name: argument.value for argument in call.arguments},
         argument_values=passed_values,

@@ -1,7 +1,4 @@
-"""Hashes the code and variables that a call depends on, reusing the hashes while they are valid.
-
-A `Reach` holds the code and variables that one function or class can get to by name.
-"""
+"""Hashes the code and variables that a call depends on, reusing the hashes while they are valid."""
 
 from __future__ import annotations
 
@@ -79,7 +76,7 @@ class CodeHasher:
         import_ahead(settings.function, settings.tracking.is_untracked)
 
         try:
-            dependencies = reach_of(settings.function, settings.tracking, settings.checkout)
+            code = reach_of(settings.function, settings.tracking, settings.checkout)
         except UnhashableVariable as error:
             raise self._no_key_error(error) from error
 
@@ -87,8 +84,8 @@ class CodeHasher:
         settings.reload_parameters()
         self._indexed_variables = None
 
-        digest = digest_of([dependencies.digest, settings.option_digests])
-        return CodeVersion(dependencies, version_of(digest))
+        digest = digest_of([code.digest, settings.option_digests])
+        return CodeVersion(code, version_of(digest))
 
     def _no_key_error(self, error: UnhashableVariable) -> NoKey:
         reason = (
@@ -158,8 +155,9 @@ class CodeHasher:
 
         digests = {}
         for symbol, definition in sorted_definitions:
-            # After a class is redefined, ``isinstance(old_object, Order)`` is False, although both
-            # classes have the same code. So also hash where else this very class object is used.
+            # A notebook may define ``Order`` twice with the same code. An instance of the old class
+            # then fails ``isinstance(order, Order)``, so it must get another key. For that, also
+            # hash where the function's code refers to this very class object.
             uses = [code.definitions.class_labels.get(id(definition)) for code in all_code]
             code_digest = batch_cache[id(definition)].digest
             digests[Symbol(SymbolKind.CODE, symbol)] = digest_of([code_digest, uses])
@@ -179,8 +177,8 @@ class CodeHasher:
         # Large packages that are already in the key need not be hashed again.
         known_packages = _with_most_summaries(code_so_far)
 
-        # The work for one key is limited. Round the work so far to all or nothing, because the
-        # exact amount differs from call to call, and would keep them from sharing a result.
+        # Only so much code is analyzed for one key. The exact amount so far differs from call to
+        # call, and would keep them from sharing this analysis. So round it to all or nothing.
         is_budget_spent = sum(code.work for code in code_so_far) > MAX_TOTAL_WORK
         earlier_work = MAX_TOTAL_WORK if is_budget_spent else 0
 
@@ -190,11 +188,11 @@ class CodeHasher:
         if cached is not None and cached.origin.sibling is known_packages and cached.is_current():
             return cached
 
-        hashed = self._hash_argument_code(definition, introspected, known_packages, earlier_work)
+        code = self._hash_argument_code(definition, introspected, known_packages, earlier_work)
         is_nested_or_lambda = "<" in getattr(definition, "__qualname__", "")
         if not is_nested_or_lambda:  # caching a closure could keep a lot of data alive
-            self._other_reaches.put(cache_key, hashed)
-        return hashed
+            self._other_reaches.put(cache_key, code)
+        return code
 
     def _hash_argument_code(
         self,
@@ -214,7 +212,7 @@ class CodeHasher:
         settings = self._settings
         options = settings.tracking._replace(depends_on=None, introspected=introspected)
         try:
-            dependencies = reach_of(
+            return reach_of(
                 definition,
                 options,
                 settings.checkout,
@@ -224,8 +222,6 @@ class CodeHasher:
             )
         except UnhashableVariable as error:
             raise self._no_key_error(error) from error
-
-        return dependencies
 
     # --- code outside the key, such as plugins --------------------------------------------------
 

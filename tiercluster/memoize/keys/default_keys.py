@@ -9,8 +9,6 @@ stands for the function's code and variables, and ``inputs`` is a hash of everyt
 that differ only in code, globals and files form a *group*. The braces put a group into one slot of
 the cluster, so that one request can delete it.
 
-A `Reach` holds the code and variables that a function can get to by name, with their hashes.
-
 This module assembles keys. The hashes come from `argument_hashes`, `code_hashes`,
 `library_inputs` and `external_inputs`.
 """
@@ -152,7 +150,8 @@ class DefaultKeys:
             digests[_WATCH_OPTION] = digest_of("off")
         call.inputs = digests
 
-        # Tell the unpickler which classes a result may name. In a clash, the function's own win.
+        # Tell the unpickler which classes a result may contain. The function's own code comes
+        # last, so that its classes replace any others of the same name.
         for code in reversed(call.reaches):
             if code.definitions.classes and (scope := current_scope.get()) is not None:
                 scope.call_classes.update(code.classes_by_name)
@@ -175,29 +174,29 @@ class DefaultKeys:
             call: The call. Its list of the code in the key, ``reaches``, is extended with those.
             passed_code: The classes and functions in the arguments.
         """
-        keyed_code = call.reaches  # the cached function's own code comes first
+        all_code = call.reaches  # the cached function's own code comes first
         digests: dict[Symbol, bytes] = {}
 
         # An argument may select an item of a variable, as in ``rates[country]``.
-        if keyed_code[0].indexed_variables:
-            keyed_code, item_digests = self.code.hash_selected_parts(call, keyed_code[0])
+        if all_code[0].indexed_variables:
+            all_code, item_digests = self.code.hash_selected_parts(call, all_code[0])
             digests.update(item_digests)
 
         # An argument may be a function, or an instance of one of the user's classes.
         if passed_code:
-            keyed_code, code_digests = self.code.hash_definitions(
-                passed_code, keyed_code, batch_cache={}
+            all_code, code_digests = self.code.hash_definitions(
+                passed_code, all_code, batch_cache={}
             )
             digests.update(code_digests)
 
         # An argument may be a query that names a global, as in "select * from sales".
-        function_code = keyed_code[0]
+        function_code = all_code[0]
         if function_code.names.query_runners:
             for argument in call.arguments:
                 if type(argument.value) is str:
                     digests.update(function_code.hash_globals_in_query(argument.value))
 
-        call.reaches = keyed_code
+        call.reaches = all_code
         return digests
 
     def _hash_locations(self, call: Call, use: LocationUse) -> dict[Symbol, bytes]:
@@ -290,15 +289,15 @@ class DefaultKeys:
         seconds_by_input = {CODE: 0.0, FILES: call.files_s}
 
         # A variable costs the time of the checks ("guards") that detect whether it has changed.
-        for dependencies in call.reaches:
-            for variable, check_positions in dependencies.guard_ranges.items():
-                checks = dependencies.guards.subset(check_positions)
+        for code in call.reaches:
+            for variable, check_positions in code.guard_ranges.items():
+                checks = code.guards.subset(check_positions)
                 seconds_by_input[f"the {variable}"] = _cpu_time_of(checks.all_pass)
 
         # An argument costs the time of hashing it.
         for argument in call.arguments:
-            value_hasher = self.arguments.new_description()
-            hash_argument = partial(self.arguments.fingerprint, argument, value_hasher)
+            hasher = self.arguments.new_description()
+            hash_argument = partial(self.arguments.fingerprint, argument, hasher)
             with suppress(NoKey):
                 seconds_by_input[f"the argument {argument.name}"] = _cpu_time_of(hash_argument)
 
@@ -341,26 +340,28 @@ class DefaultKeys:
             self.complete(shared)
 
         # Hot path: a batch may have thousands of items, so prepare what they have in common.
-        hasher = self.arguments
+        argument_hasher = self.arguments
         key_suffix = str(shared.key).removeprefix(shared.group)
         other_arguments = [argument for argument in shared.arguments if argument.name != name]
         item_symbol = argument_symbol(name)
         code_cache: dict[int, Reach] = {}
-        # A description collects the code and paths in a value. Strings and numbers can share one.
+        # A hasher collects the code and paths in a value. Strings and numbers can share one.
         primitive_types = self._primitive_types()
-        shared_description = hasher.new_description()
+        primitive_hasher = argument_hasher.new_description()
         forget_call = self.calls.discard
 
         for call, item in items:
             is_primitive = type(item) in primitive_types
-            description = shared_description if is_primitive else hasher.new_description()
+            hasher = primitive_hasher if is_primitive else argument_hasher.new_description()
             argument = Argument(name, name, item)
-            fingerprint = hasher.fingerprint(argument, description)
+            fingerprint = argument_hasher.fingerprint(argument, hasher)
             if fingerprint.hashing_error:
-                raise hasher.no_key_error(argument, fingerprint.hashing_error)
+                raise argument_hasher.no_key_error(argument, fingerprint.hashing_error)
 
             # The item's key is the shared key, with a prefix (group) that also depends on the item.
-            call.group = hasher.key_prefix([shared.group, fingerprint.digest_without_caches])
+            call.group = argument_hasher.key_prefix(
+                [shared.group, fingerprint.digest_without_caches]
+            )
             call.key = call.group + key_suffix
 
             call.version = shared.version
@@ -369,13 +370,13 @@ class DefaultKeys:
             call.arguments = (argument, *other_arguments)
             if type(item) not in PRIMITIVES:
                 call.hashed = [[(argument, fingerprint)]]  # to detect if the function mutates it
-                call.modules = shared.modules | description.modules
+                call.modules = shared.modules | hasher.modules
 
             # If the item holds code, file paths or tensors, its key has to cover those too.
-            if description.definitions or description.paths or description.has_tensors:
+            if hasher.definitions or hasher.paths or hasher.has_tensors:
                 call.is_watched = shared.is_watched
                 call.inputs = {item_symbol: fingerprint.digest}
-                self._add_item_contents(call, description, code_cache, mode)
+                self._add_item_contents(call, hasher, code_cache, mode)
                 call.inputs = {**shared.inputs, **call.inputs}
             else:
                 call.inputs = {**shared.inputs, item_symbol: fingerprint.digest}
@@ -385,15 +386,25 @@ class DefaultKeys:
     def calls_of_plain_items(
         self, shared: Call, name: str, items: Sequence[Any], arguments_of: Callable[[int], Any]
     ) -> list[Call] | None:
-        """Return the calls of `complete_items` if all items are strings or numbers; else None.
+        """Give each item of a batch its own cache key, quickly, if all are strings or numbers.
 
-        This may read files. `PlainItems` describes the arguments.
+        This may read files.
+
+        Args:
+            shared: The call without its items.
+            name: The parameter that takes the items.
+            items: The items.
+            arguments_of: Returns the ``args`` and ``kwargs`` for the item at an index.
+
+        Returns:
+            A call for each item, or None if `complete_items` is needed for other kinds of item.
         """
         if not self._primitive_types().issuperset(map(type, items)):
             return None
         if not shared.key:
             self.complete(shared)
 
+        # Each item's key is the shared key, with a prefix that also depends on the item's hash.
         fingerprint = self.arguments.new_description().fingerprint_argument
         digests = [fingerprint(item).digest_without_caches for item in items]
         plain_items = PlainItems(shared, name, items, digests, arguments_of)
@@ -462,8 +473,8 @@ class DefaultKeys:
         Args:
             calls: A single call, or the items of a batch.
         """
-        keyed_code = [code for call in calls for code in call.reaches]
-        source_paths = [path for code in keyed_code for path in code.imports.source_files]
+        all_code = [code for call in calls for code in call.reaches]
+        source_paths = [path for code in all_code for path in code.imports.source_files]
         module_files = {self.external.file_symbol(path) for path in source_paths}
 
         inputs_by_call = []

@@ -96,49 +96,49 @@ def advise_hash_by(classes: Collection[type]) -> str:
     The option never has a constant as a placeholder. Pasted as it is, that would give all
     databases the same key.
     """
-    names = {kind: _name_in_code(kind) for kind in classes}
+    names = {cls: _name_in_code(cls) for cls in classes}
     if not all(names.values()):
         return "Use hash_by= to identify the object that contains this value"
 
     rules = []
-    for kind, name in names.items():
-        function = "repr" if _has_own_repr(kind) else "lambda value: ADDRESS"
+    for cls, name in names.items():
+        function = "repr" if _has_own_repr(cls) else "lambda value: ADDRESS"
         rules.append(f"{name}: {function}")
 
-    if all(_has_own_repr(kind) for kind in classes):
+    if all(_has_own_repr(cls) for cls in classes):
         condition = "if repr() shows what identifies the value, such as the URL of a database"
     else:
         condition = "with ADDRESS replaced by what identifies the value, such as a database's path"
     return f"Pass hash_by={{{', '.join(rules)}}}, {condition}"
 
 
-def _has_own_repr(kind: type) -> bool:
+def _has_own_repr(cls: type) -> bool:
     """Return whether a class's repr may identify its objects.
 
     That of a standard class, such as a file or a generator, shows only a name or an address. That
     of a proxy shows another object, whose class we do not know.
     """
-    if is_proxy(kind):
+    if is_proxy(cls):
         return False
 
-    return any("__repr__" in vars(base) for base in kind.__mro__ if not is_stdlib_class(base))
+    return any("__repr__" in vars(base) for base in cls.__mro__ if not is_stdlib_class(base))
 
 
-def _name_in_code(kind: type) -> str | None:
+def _name_in_code(cls: type) -> str | None:
     """Return a name such as "sqlite3.Connection"; None if ``hash_by`` cannot name the class."""
-    if is_user_code(kind):
-        return kind.__name__
-    if module_of(kind) == "builtins":
+    if is_user_code(cls):
+        return cls.__name__
+    if module_of(cls) == "builtins":
         return None
 
     # A class is often defined in a private module, and exported by a public one. That is
     # mostly its package. The classes of `_thread` are the exception: `threading` exports them.
-    package = package_of(kind).lstrip("_")
+    package = package_of(cls).lstrip("_")
     for module in (package, "threading"):
         for name, value in list(globals_in(sys.modules.get(module)).items()):
-            if value is kind and not name.startswith("_"):
+            if value is cls and not name.startswith("_"):
                 return f"{module}.{name}"
-    return f"{module_of(kind)}.{kind.__qualname__}"
+    return f"{module_of(cls)}.{cls.__qualname__}"
 
 
 def listed(names: Sequence[str]) -> str:

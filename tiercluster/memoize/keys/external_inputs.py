@@ -182,21 +182,21 @@ def check_external_inputs(before: Call, after: Call, watch: Watch) -> None:
         )
 
 
-def _is_output(path: str, before: Call, after: Call, file_accesses: Watch) -> bool:
+def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
     """Return whether a file or directory that differs after a run was written by the function.
 
     Args:
         path: The file or directory.
         before: The call, with the hashes that its files had before the run.
         after: The call, with the hashes that they have now.
-        file_accesses: The paths that the run was seen to read and write.
+        watch: The paths that the run was seen to read and write.
     """
     real_path = os_path.realpath(path)
-    if real_path in file_accesses.written:
+    if real_path in watch.written:
         # The file must still exist, because deleting an input is not output.
         return path in after.files
 
-    is_input = path in before.files or real_path in file_accesses.read
+    is_input = path in before.files or real_path in watch.read
     if is_input:
         return False  # something other than the function has changed it
 
@@ -208,12 +208,12 @@ def _is_output(path: str, before: Call, after: Call, file_accesses: Watch) -> bo
     # A new directory was probably made for the files that the run has written. A new file in an
     # existing directory may be an input that has just arrived.
     is_directory = after.files[path] == files.DIRECTORY
-    return is_directory and bool(file_accesses.written)
+    return is_directory and bool(watch.written)
 
 
 def _depends_on_options(call: Call) -> list[DependsOn]:
     """Return the ``depends_on`` of the function, and of the cached functions that it calls."""
-    options = [option for reach in call.reaches for option in reach.dependencies]
+    options = [option for code in call.reaches for option in code.dependencies]
     return list(dict.fromkeys(options))  # without duplicates
 
 

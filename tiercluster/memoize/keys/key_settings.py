@@ -54,7 +54,7 @@ def tracking_of(
 def _maps_classes_to_functions(option: object) -> bool:
     if not isinstance(option, Mapping):
         return False
-    return all(isinstance(kind, type) and callable(rule) for kind, rule in option.items())
+    return all(isinstance(cls, type) and callable(rule) for cls, rule in option.items())
 
 
 class KeySettings:

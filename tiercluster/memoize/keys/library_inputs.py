@@ -1,8 +1,9 @@
-"""Hashes the inputs of a call that no name in its code leads to, because a library holds them.
+"""Hashes the settings of libraries, and the user's monkey patches of their classes.
 
-These are global settings, the user's code that is attached to a library's classes, and the
-docstrings that a library may read. Which of them matter depends on the libraries that the call's
-code and arguments use. Most calls have none, and then nothing is added to their keys.
+No name in a function's code leads to such an input, because a library holds it. A *patch* is
+a function or property that the user has added to a library's class, such as a pandas accessor. The
+docstrings that a library may read are hashed here too. Most calls have none of these, and then
+nothing is added to their keys.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ MAX_PLANS: Final = 64  # combinations of libraries that one function remembers
 
 # Many libraries return objects of these, whose accessors a function can use without importing them.
 _ACCESSOR_LIBRARIES = ("pandas", "polars", "xarray")
-_ATTACHED_CODE = Symbol(SymbolKind.OTHER, "the members that were added to libraries' classes")
+_PATCH_CODE = Symbol(SymbolKind.OTHER, "the members that were added to libraries' classes")
 _DOCSTRINGS = Symbol(SymbolKind.OTHER, "docstrings that a library may read")
 
 
@@ -47,11 +48,12 @@ class _Plan:
     """What has to be hashed for the calls that use certain libraries.
 
     Attributes:
-        patch_code: The name and content of each attachment.
-        guards: Quick checks that notice most new attachments, and any change of the known ones.
+        patch_code: The name and content of each patch.
+        guards: Quick checks that notice most new patches, and any change of the known ones.
     """
 
     def __init__(self, uses: Sequence[LibraryUse], tracking: Tracking) -> None:
+        """Work out which settings and patches can affect code that makes these uses."""
         modules = {module for use in uses for module in use.modules}
         self._names = {name for use in uses for name in use.names}
         self._tracking = tracking
@@ -62,20 +64,29 @@ class _Plan:
         self.setting_groups = global_settings.groups_for(libraries, self._names)
         self.has_docstring_reader = any(map(may_read_docstrings, packages))
 
+        # A library or a pickle may return a DataFrame, even if the code never imports pandas.
         may_get_any_object = bool(libraries) or "pickle" in packages
         self._other_packages = _ACCESSOR_LIBRARIES if may_get_any_object else ()
 
         self.guards = Guards()
-        for package in {*libraries, *self._other_packages}:
-            self.guards.expect(partial(sys.modules.get, package), sys.modules.get(package))
-        classes = [kind for use in uses for kind in use.classes]
-        guard_against_new_patches(modules | self._packages, classes, self._names, self.guards)
-
+        self._guard_against_new_patches(uses, modules, libraries)
         self.patches = self.find_patches()
-        for owner, name, _, _ in self.patches:
-            self.guards.expect(partial(vars(owner).get, name), vars(owner).get(name))
+        for patch in self.patches:
+            read_member = partial(vars(patch.owner).get, patch.name)
+            self.guards.expect(read_member, read_member())
+
         self.patch_code = [(each.label, each.content) for each in self.patches]
         self.has_guards = not self.guards.is_empty
+
+    def _guard_against_new_patches(
+        self, uses: Sequence[LibraryUse], modules: set[str], libraries: set[str]
+    ) -> None:
+        """Add the guards that fail when a library is imported, or a likely class gets a member."""
+        for package in {*libraries, *self._other_packages}:
+            self.guards.expect(partial(sys.modules.get, package), sys.modules.get(package))
+
+        classes = [cls for use in uses for cls in use.classes]
+        guard_against_new_patches(modules | self._packages, classes, self._names, self.guards)
 
     def find_patches(self) -> list[MonkeyPatch]:
         """Search all classes of the libraries, which is too slow for each hit."""
@@ -99,22 +110,23 @@ class LibraryInputs:
         self._plans: Recent[tuple[LibraryUse, ...], _Plan] = Recent(MAX_PLANS)
 
     def hash_inputs(self, call: Call) -> dict[Symbol, bytes]:
-        """Return the hashes to add to a call's key. Any attached code joins ``call.reaches``.
+        """Return the hashes to add to a call's key. Any patches join the call's code.
 
         Raises:
-            NoKey: A setting, or a variable of the attached code, cannot be hashed.
+            NoKey: A setting, or a variable of a patch, cannot be hashed.
         """
         digests: dict[Symbol, bytes] = {}
         for code in call.reaches:  # hot path: a generator would slow each hit down
             call.libraries += (code.library_use,)
         plan = self._plan_for(call)
 
-        # Attached code may use further libraries, which may have attachments too.
+        # A patch may use further libraries, which may have patches too. So repeat this
+        # until no more turn up.
         hashed_count = 0
         while len(plan.patch_code) > hashed_count:
             hashed_count = len(plan.patch_code)
-            attached = {_ATTACHED_CODE: plan.patch_code}
-            call.reaches, digests = self._code.hash_definitions(attached, call.reaches, {})
+            definitions = {_PATCH_CODE: plan.patch_code}
+            call.reaches, digests = self._code.hash_definitions(definitions, call.reaches, {})
             call.libraries += (call.reaches[-1].library_use,)
             plan = self._plan_for(call)
 
@@ -134,6 +146,7 @@ class LibraryInputs:
         return plan
 
     def _hash_settings(self, values: global_settings.Settings) -> dict[Symbol, bytes]:
+        """Hash each setting that is not untracked. Raise `NoKey` if one cannot be hashed."""
         digests = {}
         for name, value in values.items():
             if self._settings.tracking.is_untracked(name, f"env:{name}"):
@@ -149,13 +162,17 @@ class LibraryInputs:
         return digests
 
     def check_unchanged(self, call: Call) -> None:
-        """Verify after a run that its key has the settings and attachments that the run has used.
+        """Verify after a run that its key has the settings and patches that the run has used.
 
         Raises:
             SerializationError: The key does not.
         """
         plan = self._plan_for(call)
-        before = {key: val for key, val in call.inputs.items() if key.kind is SymbolKind.SETTING}
+        before = {
+            symbol: digest
+            for symbol, digest in call.inputs.items()
+            if symbol.kind is SymbolKind.SETTING
+        }
         after = self._hash_settings(global_settings.read_changed(plan.setting_groups))
         changed = sorted({symbol.name for symbol, _ in before.items() ^ after.items()})
         if changed:
@@ -165,8 +182,9 @@ class LibraryInputs:
                 f"function returns. If no other code depends on it, pass untracked={changed}"
             )
 
-        # The checks at each call overlook some attachments. Search thoroughly before storing.
-        overlooked = [each.label for each in plan.find_patches() if not _is_in(each, call)]
+        # The quick checks at each call overlook some patches, so search all classes now.
+        patches = plan.find_patches()
+        overlooked = [each.label for each in patches if not _is_in_key(each, call)]
         if overlooked:
             self._plans = Recent(MAX_PLANS)
             raise SerializationError(
@@ -175,8 +193,9 @@ class LibraryInputs:
             )
 
 
-def _is_in(patch: MonkeyPatch, call: Call) -> bool:
-    """Return whether a call's key covers an attachment, which its own code may have made."""
+def _is_in_key(patch: MonkeyPatch, call: Call) -> bool:
+    """Return whether a call's key covers a patch, which its own code may have made."""
+    # `hash_inputs` adds the patches to a key as one list of labels and contents.
     for code in call.reaches:
         root = code.origin.root
         if type(root) is list and any(label == patch.label for label, _ in root):

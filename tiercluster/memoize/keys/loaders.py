@@ -1,7 +1,7 @@
-"""Hands the inputs of a *loader* on to the later runs that use its value.
+"""Makes results depend on the files behind values that were loaded once and kept in memory.
 
-A loader is a helper under `functools.cache`, or a function that fills a variable on first use. It
-reads its files only once, but each result that is computed with the loaded value depends on them.
+A loader reads its files only once, but each result that is computed with the loaded value depends
+on them.
 
     it ran during a cached call --> its files, and what it has inherited, go to later runs too
     it ran outside of any --------> the value that it holds is the input (`memo_values`)
@@ -9,7 +9,7 @@ reads its files only once, but each result that is computed with the loaded valu
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from types import FunctionType
@@ -29,7 +29,7 @@ from .call import Call
 
 @dataclass
 class Share:
-    """The tags and the expiry of the cached results that a loader has used during one function.
+    """The tags and the expiry of the cached results that a loader has used.
 
     Attributes:
         is_complete: False if some tokens could not be read.
@@ -41,7 +41,8 @@ class Share:
     expires_at: float = inf
 
 
-Estate = dict[Any, Share]  # by the `inheritance.Source` of each function that has run the loader
+# By the `inheritance.Source` of each function that has run the loader.
+Estate = dict[Any, Share]
 
 
 @dataclass
@@ -50,10 +51,10 @@ class _History:
 
     Attributes:
         files: The files that it has read, and whose code opened each.
-        path_texts: The paths that it has handed over, to native code for all we know.
+        path_texts: The paths that it has turned into text, and so may have passed to native code.
         estate: The expiry and tags of the cached results that it has used.
-        seen_misses: For a helper, how often it had run when the last cached call ended.
-        has_unseen_values: Whether a helper has also run outside of cached calls.
+        seen_misses: For a memoized function, how often it had run when the last cached call ended.
+        has_unseen_values: Whether a memoized function has also run outside of cached calls.
     """
 
     files: dict[str, Caller] = field(default_factory=dict)
@@ -84,15 +85,21 @@ class Loaders:
         self._heir = heir
         self._hits_before: dict[Any, int] = {}
 
-        for helper in _helpers_of(call):
-            info = helper.cache_info()
-            history = _histories.setdefault(helper, _History())
-            if info.currsize == 0 or info.misses < history.seen_misses:  # it has been cleared
-                history = _histories[helper] = _History()
-            if info.currsize and info.misses != history.seen_misses:
+        for memoized in _memoized_functions_of(call):
+            info = memoized.cache_info()
+            self._hits_before[memoized] = info.hits
+
+            history = _histories.setdefault(memoized, _History())
+            was_cleared = info.currsize == 0 or info.misses < history.seen_misses
+            if was_cleared:
+                history = _histories[memoized] = _History()
+
+            has_run_outside_cached_calls = info.currsize > 0 and info.misses != history.seen_misses
+            if has_run_outside_cached_calls:
                 history.has_unseen_values = True
-            self._hits_before[helper] = info.hits
-            memo_values.values_of(helper, {}).update(helper, is_by_cached_call=bool(RUNNING))
+
+            values = memo_values.values_of(memoized, hash_by={})
+            values.update(memoized, is_by_cached_call=bool(RUNNING))
 
     def record(
         self, call: Call, arguments: Sequence[Any], filled_before: Container[Any]
@@ -103,82 +110,118 @@ class Loaders:
             call: The call, after its run.
             arguments: Its arguments. A file that they name is an input of any call that names it,
                 and of no other.
-            filled_before: The helpers in the run's plugins that held values when it began.
+            filled_before: The memoized functions in plugins that held values when the run began.
 
         Returns:
             The loaded values that should be inputs, but cannot be hashed.
         """
-        cached_function = innermost(call.reaches[0].origin.root)
-        for load, all_loaders in _lazy_loads_of(call):
-            loaders = list(all_loaders)
-            # If the cached function is itself the loader, its later runs read only their own files.
-            if load in _histories:
-                self._recall(load)
-                loaders = [each for each in loaders if each is not cached_function]
-            _histories.setdefault(load, _History())
-            self._remember(load, loaders, arguments)
+        self._record_lazy_variables(call, arguments)
 
         hidden_inputs: list[HiddenInput] = []
-        for helper in _helpers_of(call):
-            info = helper.cache_info()
-            history = _histories.setdefault(
-                helper, _History(has_unseen_values=helper in filled_before)
-            )
-            values = memo_values.values_of(helper, {})
-            is_known = helper in self._hits_before
-            values.update(helper, is_by_cached_call=is_known or helper not in filled_before)
-
-            has_hits = info.hits > self._hits_before.get(helper, 0)
-            if has_hits:
-                self._recall(helper)
-            if has_hits or info.misses != history.seen_misses:
-                hidden_inputs += self._record_values(helper, values, history)
-                # The run may have passed a folder from the helper's settings to native code.
-                for text in filter(os_path.isdir, values.plain_strings()):
-                    self._watch.record_path_text(text, Caller.USER)
-
-            self._remember(helper, [innermost(helper)], arguments)
-            history.seen_misses = info.misses
+        for memoized in _memoized_functions_of(call):
+            was_filled = memoized in filled_before
+            hidden_inputs += self._record_memoized(memoized, arguments, was_filled=was_filled)
         return hidden_inputs
 
-    def _remember(self, memo: Any, functions: Iterable[Any], arguments: Sequence[Any]) -> None:
-        reads: dict[str, Caller] = {}
-        codes = [function.__code__ for function in functions if type(function) is FunctionType]
+    def _record_lazy_variables(self, call: Call, arguments: Sequence[Any]) -> None:
+        """Handle the variables that are loaded on first use, as in ``if model is None: ...``."""
+        cached_function = innermost(call.reaches[0].origin.root)
+
+        for variable, all_loaders in _lazy_loads_of(call):
+            loaders = list(all_loaders)
+            if variable in _histories:  # An earlier run has loaded it.
+                self._add_earlier_inputs(_histories[variable])
+                # If the cached function has loaded the variable itself, then what it reads in
+                # later runs has nothing to do with the variable.
+                loaders = [loader for loader in loaders if loader is not cached_function]
+
+            history = _histories.setdefault(variable, _History())
+            self._remember_inputs(history, loaders, arguments)
+
+    def _record_memoized(
+        self, memoized: Any, arguments: Sequence[Any], *, was_filled: bool
+    ) -> list[HiddenInput]:
+        """Handle one function under `functools.cache`, and return what cannot be checked of it.
+
+        Args:
+            memoized: The function.
+            arguments: The arguments of the cached call.
+            was_filled: Whether it belongs to a plugin, and held values when the run began.
+        """
+        info = memoized.cache_info()
+        history = _histories.setdefault(memoized, _History(has_unseen_values=was_filled))
+
+        # If its values were inspected before the run, or it had none, any new ones are this run's.
+        was_inspected = memoized in self._hits_before
+        values = memo_values.values_of(memoized, hash_by={})
+        values.update(memoized, is_by_cached_call=was_inspected or not was_filled)
+
+        has_returned_old_value = info.hits > self._hits_before.get(memoized, 0)
+        if has_returned_old_value:
+            self._add_earlier_inputs(history)
+
+        hidden_inputs: list[HiddenInput] = []
+        has_run = info.misses != history.seen_misses
+        if has_returned_old_value or has_run:
+            hidden_inputs += self._record_values(memoized, values, history)
+            # A value may name a folder, which the run may have passed on to native code.
+            for folder in filter(os_path.isdir, values.plain_strings()):
+                self._watch.record_path_text(folder, Caller.USER)
+
+        self._remember_inputs(history, [innermost(memoized)], arguments)
+        history.seen_misses = info.misses
+        return hidden_inputs
+
+    def _remember_inputs(
+        self, history: _History, loaders: Iterable[Any], arguments: Sequence[Any]
+    ) -> None:
+        """Add what the loaders have used during this run to the history of their value."""
+        watch = self._watch
+        codes = [loader.__code__ for loader in loaders if type(loader) is FunctionType]
+
+        opened_files: dict[str, Caller] = {}
         for code in codes:
-            reads |= self._watch.reads_by_code.get(code, {})
-            if len(_histories[memo].path_texts) <= MAX_WATCHED:
-                _histories[memo].path_texts |= self._watch.path_texts_by_code.get(code, set())
+            opened_files |= watch.reads_by_code.get(code, {})
+            if len(history.path_texts) <= MAX_WATCHED:
+                history.path_texts |= watch.path_texts_by_code.get(code, set())
 
-        if self._heir is not None and not self._watch.cached_callers.isdisjoint(codes):
-            self._heir.add_to_estate(_histories[memo].estate)
-        if not reads:
-            return
+        has_called_cached_function = not watch.cached_callers.isdisjoint(codes)
+        if has_called_cached_function and self._heir is not None:
+            self._heir.add_to_estate(history.estate)
 
-        files = _histories[memo].files
-        named = {self._watch.absolute(text) for value in arguments for text in strings_in(value)}
-        for name, caller in reads.items():
-            # One file more than a watch can hold makes each later run refuse to store its result.
-            if name not in named and len(files) <= MAX_WATCHED:
-                files[name] = caller
+        if opened_files:
+            self._remember_files(history, opened_files, arguments)
 
-    def _recall(self, memo: Any) -> None:
-        for name, caller in list(_histories[memo].files.items()):
+    def _remember_files(
+        self, history: _History, opened_files: Mapping[str, Caller], arguments: Sequence[Any]
+    ) -> None:
+        texts = [text for value in arguments for text in strings_in(value)]
+        named_by_arguments = set(map(self._watch.absolute, texts))
+
+        for name, caller in opened_files.items():
+            # Keep one file more than a watch can hold, so that later runs notice the overflow.
+            if name not in named_by_arguments and len(history.files) <= MAX_WATCHED:
+                history.files[name] = caller
+
+    def _add_earlier_inputs(self, history: _History) -> None:
+        """Make this run depend on everything that went into a value which was loaded earlier."""
+        for name, caller in list(history.files.items()):
             self._watch.record_earlier_read(name, caller)
-        for name in list(_histories[memo].path_texts):
+        for name in list(history.path_texts):
             self._watch.record_path_text(name, Caller.LIBRARY)
         if self._heir is not None:
-            self._heir.inherit(_histories[memo].estate)
+            self._heir.inherit(history.estate)
 
     def _record_values(
-        self, helper: Any, values: memo_values.MemoValues, history: _History
+        self, memoized: Any, values: memo_values.MemoValues, history: _History
     ) -> Iterator[HiddenInput]:
-        """Record the helper's values as inputs of the run, and yield why that is not possible."""
-        name = memo_values.name_of(helper)
+        """Make a memoized function's values inputs of the run, or yield why they cannot be."""
+        name = memo_values.name_of(memoized)
         short_name = name.rpartition(".")[2]
         declaration = f"loaded:{short_name}"
 
         states = dict(values.valid_states())
-        is_large = helper.cache_info().currsize > memo_values.MAX_ENTRIES
+        is_large = memoized.cache_info().currsize > memo_values.MAX_ENTRIES
         has_too_many = values.has_too_many or (is_large and history.has_unseen_values)
         if not (states or has_too_many) or self._watch.exclusions.excludes_name(declaration):
             return
@@ -197,8 +240,8 @@ class Loaders:
         )
 
 
-def _helpers_of(call: Call) -> list[Any]:
-    return [helper for code in call.reaches for helper in code.definitions.memoized_helpers]
+def _memoized_functions_of(call: Call) -> list[Any]:
+    return [memoized for code in call.reaches for memoized in code.definitions.memoized_helpers]
 
 
 def _lazy_loads_of(call: Call) -> Iterator[tuple[Any, Iterable[FunctionType]]]:

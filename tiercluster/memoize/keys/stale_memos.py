@@ -1,7 +1,7 @@
 """Detects that a result may be computed from an outdated value that the program keeps in memory.
 
-Such a value sits in a *memo*: a helper under `functools.cache`, or a variable or attribute that is
-loaded on first use. It would be stored in the new result, and so outlive the process. So the
+Such a value sits in a *memo*: a memoized function, or a variable or attribute that is loaded on
+first use. It would be stored in the new result, and so outlive the process. So the
 result is not stored. Clearing the memo could break the program, since it may hold a singleton.
 """
 
@@ -22,7 +22,7 @@ from tiercluster.memoize.symbols import SymbolKind
 from .call import Call
 from .key_settings import KeySettings
 
-# Besides files, these are the inputs of a call that any helper may have read.
+# Besides files, these are the inputs of a call that any loader may have read.
 _SHARED_INPUT_KINDS = (SymbolKind.ENVIRONMENT_VARIABLE, SymbolKind.URL)
 
 # For each memo, the first hash that was seen of each input since the memo was last empty.
@@ -37,13 +37,13 @@ def check_memos(
 ) -> Iterator[HiddenInput]:
     """Yield each in-memory cache that was filled before one of its inputs changed.
 
-    An example is a helper under `functools.cache` that has read a file, which was then edited. Call
+    An example is a memoized function that has read a file, which was then edited. Call
     this before a run, and again afterwards with the inputs that the run has revealed.
 
     Args:
         settings: The cached function's options.
         call: The call.
-        guessed: The hashes of inputs that the run was not seen to read, perhaps because a helper
+        guessed: The hashes of inputs that the run was not seen to read, perhaps because a loader
             had cached them.
         seen: The hashes of the inputs that the run has read itself.
     """
@@ -61,23 +61,23 @@ def check_memos(
             yield _describe_stale_memo(memo)
 
 
-def _is_filled_helper(memo: Any) -> bool:
+def _is_filled_function(memo: Any) -> bool:
     """Return whether a memo is a function under `functools.cache` that holds any results."""
-    is_helper = type(memo) is LRU_CACHE_WRAPPER
-    return is_helper and memo.cache_info().currsize > 0
+    is_function = type(memo) is LRU_CACHE_WRAPPER
+    return is_function and memo.cache_info().currsize > 0
 
 
 def _input_digests_of(memo: Any) -> Recent[Hashable, bytes]:
     """Return the record of a memo's inputs, starting a new one if the memo is new or cleared."""
     digests = _inputs_by_memo.get(memo)
-    is_empty_helper = type(memo) is LRU_CACHE_WRAPPER and not _is_filled_helper(memo)
-    if digests is None or is_empty_helper:
+    is_empty_function = type(memo) is LRU_CACHE_WRAPPER and not _is_filled_function(memo)
+    if digests is None or is_empty_function:
         digests = _inputs_by_memo[memo] = Recent(MAX_FILES)
     return digests
 
 
 def note_empty_memos(memos: Iterable[Any]) -> None:
-    """Tell `check_memos` that these helpers were empty when the latest run began."""
+    """Tell `check_memos` that these memoized functions were empty when the latest run began."""
     for memo in memos:
         _inputs_by_memo[memo] = Recent(MAX_FILES)
 
@@ -102,16 +102,16 @@ def _memos_of(call: Call) -> Iterator[tuple[Any, bytes | None]]:
 def _possible_inputs(
     settings: KeySettings, call: Call, code_digest: bytes | None
 ) -> Iterator[tuple[Hashable, bytes]]:
-    """Yield a name and the current hash for each input that a helper's cached value may depend on.
+    """Yield a name and the current hash for each input that a loaded value may depend on.
 
-    ``code_digest`` is the hash of the helper's own code and variables, if that is known.
+    ``code_digest`` is the hash of the loader's own code and variables, if that is known.
     """
     if code_digest is None:
-        # Any change of the cached function's code may then be a change of the helper.
+        # Any change of the cached function's code may then be a change of the loader.
         function_code = call.reaches[0]
         yield settings.prefix, function_code.digest
     else:
-        # The helper's hash depends on these options, so compare it only under the same options.
+        # The loader's hash depends on these options, so compare it only under the same options.
         options = (settings.tracking.untracked, *settings.tracking.hash_by)
         yield options, code_digest
 

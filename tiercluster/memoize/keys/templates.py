@@ -216,8 +216,8 @@ def _split_at_fields(template: str) -> list[str]:
 
 def _from_numpy_scalar(value: Any) -> Any:
     """Convert a numpy number, bool or string to the Python value. Return anything else as it is."""
-    kind = type(value)
-    if module_of(kind) != "numpy" or not _NUMPY_SCALAR.fullmatch(kind.__name__):
+    cls = type(value)
+    if module_of(cls) != "numpy" or not _NUMPY_SCALAR.fullmatch(cls.__name__):
         return value
     if isinstance(value, str):
         return "".join(value)  # ``item()`` would drop trailing NUL characters

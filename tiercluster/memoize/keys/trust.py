@@ -94,8 +94,8 @@ class Trust:
         # the first time that these are checked.
         self._verified_versions: tuple[Input, ...] = ()
 
-        # For a call, the generators in whose other states it has a result.
-        self._other_states = Recent[bytes, list[str]](MAX_REMEMBERED_CALLS)
+        # For each call whose stored result needs other random states, the names of the generators.
+        self._generators_by_call = Recent[bytes, list[str]](MAX_REMEMBERED_CALLS)
         self.libraries = LibraryVersions(keys.scheme.input_checker)
         # By the key of the call, without its variant. Empty once another variant has been accepted.
         self._changes_to_announce = Recent[bytes, Sequence[Input]](MAX_REMEMBERED_CALLS)
@@ -136,15 +136,17 @@ class Trust:
     def find_expired(self, traces: Mapping[bytes, bytes]) -> Procedure[set[bytes]]:
         """Return the keys of the results that are older than the function's present TTL.
 
-        Only a result that was stored with a longer TTL can be. Its age is that TTL minus what
-        remains of it, which takes another request, but no synchronized clocks.
+        That happens after the user has shortened the TTL. A result's age is the TTL that it was
+        stored with, minus the time that it has left. Asking for the latter takes another request,
+        but needs no synchronized clocks.
         """
         if self._ttl_s is None:
             return set()
 
+        has_custom_key = not self._keys.scheme.has_variants
         stored_ttls = {}
         for encoded_key, data in traces.items():
-            if not data and not self._keys.scheme.has_variants:
+            if has_custom_key and not data:
                 continue  # the user may have set this value under the custom key
             trace = unpack_trace(data[:-SIGNATURE_BYTES]) if data else Trace()
             if trace is not None and (trace.ttl_s is None or trace.ttl_s > self._ttl_s):
@@ -161,7 +163,7 @@ class Trust:
         }
 
     def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
-        """Return whether a cached result is still valid, given the list of its inputs in ``data``.
+        """Return whether a cached result is still valid, given its signed trace in ``data``.
 
         If so, report its inputs to the cached functions that are running around this call.
         """
@@ -175,7 +177,7 @@ class Trust:
                 self._note_refusal(encoded_key, changed)
                 return False
 
-        if self._changes_to_announce:
+        if self._changes_to_announce:  # The call will not run, so cancel any warning that it will.
             self._changes_to_announce.put(without_variant(encoded_key), ())
         if trace.generator_changes:
             _prepare_generator_changes(trace)
@@ -208,7 +210,8 @@ class Trust:
         else:
             changes = find_changes()
 
-        # An input of the kind PICKLED is the version of a library that the pickle needs.
+        # Most pickles list the same library versions and nothing else. Remember those, so that the
+        # next hit need not verify a signature.
         lists_only_versions = all(recorded.kind is Kind.PICKLED for recorded in trace.inputs)
         if lists_only_versions and not changes.inputs:
             self._verified_versions = trace.inputs
@@ -240,18 +243,26 @@ class Trust:
         self._keys.caveats.log()
 
     def with_generator_states(self, call: Call) -> Call | None:
-        """Return a call that has missed with the generators' states in its key, if they are why.
+        """Give a call a new key if its stored result was computed from another random seed.
 
-        A loop over seeds needs more results than a call has variants.
+        A call can keep only a few results under one key, too few for a loop over seeds. So the new
+        key also covers the current states of the random generators.
+
+        Returns:
+            A copy of the call with that key. None if the call has missed for another reason, or
+            if its key already covers those states.
         """
         scheme = self._keys.scheme
-        if not (self._other_states and isinstance(scheme, DefaultKeys)):
+        if not (self._generators_by_call and isinstance(scheme, DefaultKeys)):
             return None
-        names = self._other_states.get(without_variant(encode_key(call.key))) or ()
+
+        names = self._generators_by_call.get(without_variant(encode_key(call.key))) or ()
         states = {
             Symbol(SymbolKind.GENERATOR, name): generators.current_digest(name) for name in names
         }
-        return None if states.keys() <= call.inputs.keys() else scheme.with_inputs(call, states)
+        if states.keys() <= call.inputs.keys():
+            return None
+        return scheme.with_inputs(call, states)
 
     def find_objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
         """Return why a cached result cannot be used: the inputs that are changed or uncheckable.
@@ -260,8 +271,8 @@ class Trust:
 
         Args:
             call: The reader's call.
-            data: The list of the result's inputs as it is stored, with its signature.
-            trace: The same list, parsed.
+            data: The result's trace as it is stored, with its signature.
+            trace: The same trace, parsed.
         """
         changes = self._find_changes(call, data, trace)
         if changes.are_forbidden:
@@ -286,9 +297,11 @@ class Trust:
         changed = self._keys.scheme.input_checker_for(call).find_changed(trace.inputs)
         call.add_file_time(cpu_time() - started_at)
 
+        # If the result came from another seed, `with_generator_states` will try another key.
         if any(recorded.kind is Kind.GENERATOR for recorded in changed):
             names = [os.fsdecode(each.name) for each in trace.inputs if each.kind is Kind.GENERATOR]
-            self._other_states.put(without_variant(encode_key(call.key)), names)
+            self._generators_by_call.put(without_variant(encode_key(call.key)), names)
+
         return _Changes([*changed, *self.libraries.find_changed_for(trace.libraries, call)])
 
     def _find_forbidden_input(self, call: Call, inputs: Sequence[Input]) -> Input | None:
@@ -304,11 +317,11 @@ class Trust:
         # Move directory listings to the front, because allowing one also allows the files in it.
         sensitive.sort(key=lambda recorded: recorded.kind is not Kind.LISTING)
 
-        key_deriver = self._keys.scheme
-        if not isinstance(key_deriver, DefaultKeys):
+        scheme = self._keys.scheme
+        if not isinstance(scheme, DefaultKeys):
             return sensitive[0]  # with a custom key, we do not know what the call refers to
 
-        allowlist = InputAllowlist(key_deriver, call, sensitive)
+        allowlist = InputAllowlist(scheme, call, sensitive)
         for recorded in sensitive:
             if not allowlist.allows(recorded):
                 return recorded
@@ -316,8 +329,8 @@ class Trust:
 
     def _find_call(self, encoded_key: bytes) -> Call | None:
         """Return the call in progress that has this key, if any."""
-        key_deriver = self._keys.scheme
-        if not isinstance(key_deriver, DefaultKeys):
+        scheme = self._keys.scheme
+        if not isinstance(scheme, DefaultKeys):
             # With a custom key, only the key itself matters, so a call without arguments will do.
             key = encoded_key.removeprefix(self._api.space.prefix)
             return Call(args=(), kwargs={}, key=key)
@@ -330,7 +343,7 @@ class Trust:
 
         # Index all calls in progress at once, since the other items of a batch will be next.
         calls_by_key = {}
-        for weak_reference in key_deriver.calls.copy():
+        for weak_reference in scheme.calls.copy():
             call = weak_reference()
             if call is not None and call.key:
                 calls_by_key[without_variant(self._api.space.encode_key(call.key))] = call
