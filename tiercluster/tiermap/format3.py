@@ -126,6 +126,7 @@ def _upgrade_tier(record: Any) -> Any:
 
 
 def _upgrade_event(event: Any) -> Any:
+    """Append to an event the reason code that its wording and its states imply."""
     match event:
         case [_version, _time, str(ref), from_state, to_state, _by, str(reason), _evidence]:
             is_about_tier = "/" in ref

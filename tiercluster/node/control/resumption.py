@@ -179,7 +179,7 @@ class Resumption:
     def _assess_cluster(
         self, tier_map: TierMap, incarnation: str, saved_incarnation: str | None
     ) -> StopVerdict:
-        """Judge whether the cluster may have stopped, although the map shows it as running.
+        """Work out whether the cluster may have stopped, although the map shows it as running.
 
         The map and this node's disk may raise that suspicion. Once it has been cleared, for example
         by pings from other members, it is not raised again.
@@ -210,7 +210,7 @@ class Resumption:
     def _assess_from_map(
         self, tier_map: TierMap, incarnation: str, saved_incarnation: str | None
     ) -> StopVerdict:
-        """Judge from the map and this node's disk alone whether the cluster may have stopped."""
+        """Work out from the map and this node's disk alone whether the cluster may have stopped."""
         self._look_for_signs_of_stop(tier_map, saved_incarnation)
         if self._suspects_stop:
             return StopVerdict.SUSPECTED

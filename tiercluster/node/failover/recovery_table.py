@@ -1,4 +1,4 @@
-"""Chooses the strategy for each kind of tier failure, and judges whether a failover has worked.
+"""Chooses the strategy for each kind of tier failure, and checks whether a failover has worked.
 
 A failover marks a tier as DOWN in the tier map. An attempt succeeds only when its effect is seen.
 
@@ -150,7 +150,7 @@ class FailoverAttempt:
 def check_failover(
     attempt: FailoverAttempt, tier_map: TierMap, outcome: OutcomeCode | None, now: float
 ) -> AttemptResult | None:
-    """Judge whether a failover has succeeded or failed.
+    """Check whether a failover has succeeded or failed.
 
     Args:
         attempt: The failover.

@@ -260,7 +260,7 @@ class TierFailover:
         self._finished_drains.update(dict.fromkeys(report.tiers, facts))
 
     def record_outcome(self, command: Command, outcome: Outcome) -> None:
-        """Record the outcome of a `TierFailed`, by which the failover is judged later."""
+        """Record the outcome of a `TierFailed`, which shows whether the failover has worked."""
         if isinstance(command, TierFailed):
             self._failure_outcomes[command.ref.tier] = outcome.code
 

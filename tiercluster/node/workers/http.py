@@ -247,6 +247,7 @@ def make_handler(
             return metrics_text(node_view, counters, with_member_states)
 
     def respond(path: str, query: str) -> Response:
+        """Answer a GET of this path."""
         match path:
             case "/metrics":
                 return Response(200, render_metrics(query), METRICS)

@@ -50,6 +50,7 @@ def machine_handler(
     locks = {path: threading.Lock() for path in ("/metrics", "/healthz", "/readyz")}
 
     def respond(path: str, query: str) -> Response:
+        """Combine all nodes' answers for metrics and health checks, and forward any other GET."""
         machine = view()
         if path not in locks:
             target = quote(f"{path}?{query}", safe="/?=", errors="replace")

@@ -243,6 +243,7 @@ class ZmqWire:
         keys = self._keys
 
         def open_dialer(way: Way) -> zmq.Socket[bytes]:
+            """Open a socket that only sends, and start to connect it to the peer."""
             dialer = self._new_socket(zmq.DEALER, keys)
             dialer.rcvhwm = 1  # answers arrive at the listener
             dialer.maxmsgsize = MAX_UNREAD_BYTES

@@ -1,4 +1,4 @@
-"""The owner's side of replication: sends changes to replicas, and holds answers until confirmed.
+"""Sends an owner's changes to its replicas, and holds answers until the replicas confirm them.
 
 A stream (`stream`) is a reliable queue over links that may lose messages. The receiver applies
 message n + 1 only after n, so at any time it has exactly what this node had at some earlier time.
