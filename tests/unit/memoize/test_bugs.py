@@ -117,7 +117,7 @@ def test_a_trace_that_cannot_be_checked_is_no_hit(
 ) -> None:
     function = getattr(cache, decorator)(doubled)
     function([1])
-    plant("memoize.inputs.traces.InputChecker.find_changed")
+    plant("memoize.inputs.input_checks.InputChecker.find_changed")
     assert function([1]) == [2]
     assert capsys.readouterr().out == "1 1 "
 

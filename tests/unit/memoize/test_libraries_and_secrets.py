@@ -15,15 +15,8 @@ from tiercluster.common import codec
 from tiercluster.memoize.code import libraries
 from tiercluster.memoize.hashing import secrets
 from tiercluster.memoize.inputs import secret_hashes
-from tiercluster.memoize.inputs.traces import (
-    DEFAULT_CHECKER,
-    Input,
-    Kind,
-    Libraries,
-    Root,
-    Trace,
-    unpack_trace,
-)
+from tiercluster.memoize.inputs.input_checks import DEFAULT_CHECKER
+from tiercluster.memoize.inputs.traces import Input, Kind, Libraries, Root, Trace, unpack_trace
 from tiercluster.memoize.reach import packages
 from tiercluster.operations.operations import GetOp
 

@@ -81,7 +81,7 @@ class DrawDetector:
             is_batch: Whether the result is stored by item.
         """
         draws = Draws(inputs=[], changes=[], hidden_inputs=[])
-        seeded_first = call.reaches[0].seeded_generators
+        seeded_first = call.reachable_code[0].seeded_generators
         used_without_change = {*used_by_hits, *_generators_used_without_change(call)}
 
         for name, after in self._after.items():
@@ -119,11 +119,11 @@ def _has_moved(before: Snapshot | None, after: Snapshot) -> bool:
 
 def _generators_used_without_change(call: Call) -> set[str]:
     """Return the generators that the code may use although their snapshots stay equal."""
-    names = {read.generator for code in call.reaches for read in code.random_use.state_reads}
+    names = {read.generator for code in call.reachable_code for read in code.random_use.state_reads}
 
     for library in OPAQUE_GENERATORS.keys() & call.library_packages:
         samplers = OPAQUE_GENERATORS[library].samplers
-        if any(not code.names.read.isdisjoint(samplers) for code in call.reaches):
+        if any(not code.names.read.isdisjoint(samplers) for code in call.reachable_code):
             names.add(library)
     return names
 
@@ -134,7 +134,7 @@ def _is_only_jitter(call: Call, generator: str, used_network: bool) -> bool:
     if _has_own_draws(call, generator) or not packages.isdisjoint(_SAMPLERS.get(generator, ())):
         return False
 
-    may_pause = any(generator in code.random_use.pausing_generators for code in call.reaches)
+    may_pause = any(generator in code.random_use.pausing_generators for code in call.reachable_code)
     if generator != "random":
         return may_pause
 
@@ -168,12 +168,14 @@ def _is_random(value: object) -> bool:
 def _has_own_draws(call: Call, generator: str) -> bool:
     """Return whether the user's code draws from a generator, other than for a pause."""
     # The key covers all methods of a class, but a method that is never mentioned does not run.
-    mentioned_names = {name for code in call.reaches for name in code.names.possible_attributes}
-    mentioned_names.add(getattr(call.reaches[0].origin.root, "__name__", ""))
+    mentioned_names = {
+        name for code in call.reachable_code for name in code.names.possible_attributes
+    }
+    mentioned_names.add(getattr(call.reachable_code[0].origin.root, "__name__", ""))
 
     return any(
         draw.generator == generator and may_run(draw.code, mentioned_names)
-        for code in call.reaches
+        for code in call.reachable_code
         for draw in code.random_use.draws
     )
 

@@ -27,7 +27,7 @@ from tiercluster.errors import TierclusterError
 from tiercluster.memoize.catalog.call_tags import CallTags
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs.watching import Watch, innermost_watch, record_cached_call
-from tiercluster.memoize.keys.loaders import Estate, Share
+from tiercluster.memoize.keys.loaders import Inherited, InheritedByFunction
 from tiercluster.operations.operations import GetOp
 from tiercluster.operations.steps import Just, Procedure, with_one_timeout
 from tiercluster.values.keys import Key, fallback_tag_id
@@ -108,7 +108,7 @@ class Heir:
         self._all_sources: dict[str, None] = {}  # the names of those that gave tokens, in order
         self._tagged_sources: dict[str, None] = {}  # those that gave tokens of the user's tags
         self._called: set[str] = set()
-        self._shares: list[Share] = []  # of the loaders that the run has inherited from
+        self._from_loaders: list[Inherited] = []  # of the loaders that the run has inherited from
         self._expires_at = inf
         self._first_to_expire = ""
 
@@ -190,19 +190,19 @@ class Heir:
             self.add_hidden_input(HiddenInput(reason, _REMEDY, f"expiry:{source.name}"))
         yield from self.read_tokens(source, tags=(), calls=None)
 
-    def add_to_estate(self, estate: Estate) -> None:
+    def pass_on_to_loader(self, inherited_by_function: InheritedByFunction) -> None:
         """Add what this run has inherited to what a loader passes on to later runs."""
-        share = estate.setdefault(self._source, Share())
-        share.tokens = self._tokens | share.tokens
-        share.is_complete &= self.is_complete
-        share.expires_at = min(share.expires_at, self._expires_at)
+        inherited = inherited_by_function.setdefault(self._source, Inherited())
+        inherited.tokens = self._tokens | inherited.tokens
+        inherited.is_complete &= self.is_complete
+        inherited.expires_at = min(inherited.expires_at, self._expires_at)
 
-    def inherit(self, estate: Estate) -> None:
+    def inherit(self, inherited_by_function: InheritedByFunction) -> None:
         """Make the run's result depend on the cached results that a loader has used earlier."""
-        for source, share in list(estate.items()):
-            self._shares.append(share)
-            self.add_tokens(source, share.tokens.items(), share.is_complete)
-            self.add_expiry(source, share.expires_at - monotonic())
+        for source, inherited in list(inherited_by_function.items()):
+            self._from_loaders.append(inherited)
+            self.add_tokens(source, inherited.tokens.items(), inherited.is_complete)
+            self.add_expiry(source, inherited.expires_at - monotonic())
 
     def add_hidden_input(self, hidden: HiddenInput) -> None:
         is_declared = hidden.name is not None and self._is_declared(hidden.name)
@@ -304,9 +304,11 @@ class Heir:
 
         # Otherwise each later run that uses these loaders would check all the old tokens again.
         if self.is_complete:
-            for share in self._shares:
-                kept_ids = share.tokens.keys() - old_tokens.keys()
-                share.tokens = dict(new_tokens) | {each: share.tokens[each] for each in kept_ids}
+            for inherited in self._from_loaders:
+                kept_ids = inherited.tokens.keys() - old_tokens.keys()
+                inherited.tokens = dict(new_tokens) | {
+                    each: inherited.tokens[each] for each in kept_ids
+                }
 
 
 def current_heir() -> Heir | None:

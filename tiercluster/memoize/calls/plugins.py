@@ -275,7 +275,7 @@ class PluginInputs:
         if _plugins_of_earlier_runs.is_empty:
             return plugins
 
-        for reachable_code in call.reaches:
+        for reachable_code in call.reachable_code:
             functions = reachable_code.definitions.functions
             possible_libraries = reachable_code.names.read | reachable_code.names.identifiers
             plugins |= _plugins_of_earlier_runs.recall(functions, possible_libraries)
@@ -355,7 +355,7 @@ class PluginInputs:
         note_empty_memos(helpers - self.helpers_filled_before)
 
         extended_call = copy(call)
-        extended_call.reaches = [*call.reaches, mentioned_code]
+        extended_call.reachable_code = [*call.reachable_code, mentioned_code]
         return extended_call
 
     def _record_inputs_of_modules(self, call: Call, plugin_code: Reach) -> None:
@@ -417,7 +417,7 @@ class PluginInputs:
         that the run may have changed, so such a global is a hidden input unless it is in the key.
         """
 
-        code_in_key = call.reaches
+        code_in_key = call.reachable_code
         all_code = [*code_in_key, plugin_code]
         for variable in _globals_read_by(plugin_code):
             may_have_changed = any(

@@ -22,13 +22,9 @@ from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.records import Record
 from tiercluster.memoize.caveats import Caveat
-from tiercluster.memoize.inputs.traces import (
-    Input,
-    contains_path,
-    double_inputs,
-    repack_with_ttl,
-    unpack_trace,
-)
+from tiercluster.memoize.inputs.input_checks import double_inputs
+from tiercluster.memoize.inputs.result_paths import contains_path
+from tiercluster.memoize.inputs.traces import Input, repack_with_ttl, unpack_trace
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.errors import ChangedArgument, HasHiddenInputs, NoKey
 from tiercluster.memoize.keys.function_keys import FunctionKeys

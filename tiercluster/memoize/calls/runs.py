@@ -27,12 +27,12 @@ from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import environment, patches
 from tiercluster.memoize.inputs.earlier_runs import CONNECTIONS, SERVICE_VARIABLES
+from tiercluster.memoize.inputs.input_checks import InputChecker
 from tiercluster.memoize.inputs.job_wrappers import OLDER_PROCESSES, OLDER_THREADS
 from tiercluster.memoize.inputs.recording import Recording
 from tiercluster.memoize.inputs.traces import (
     MAX_CACHED_TRACES,
     Input,
-    InputChecker,
     InputId,
     Kind,
     Root,
@@ -233,7 +233,7 @@ class DefaultKeyRun:
 
         self._check_no_hidden_imports(call_after)
         if self._watch.has_workers:
-            code_digests = [code.digest for code in call_after.reaches]
+            code_digests = [code.digest for code in call_after.reachable_code]
             self._workers.remember_new_workers(self._watch.began_ns, code_digests)
         return call_after
 
@@ -248,7 +248,7 @@ class DefaultKeyRun:
         The key covers only loaded modules. A module also runs if its import fails halfway, or if a
         worker process imports it.
         """
-        for reachable_code in call.reaches:
+        for reachable_code in call.reachable_code:
             imports_in_code = reachable_code.imports
             attempted_imports = imports_in_code.modules & self._watch.imports
 
@@ -396,12 +396,18 @@ class DefaultKeyRun:
         if not workers:
             return
 
-        functions = [function for code in call.reaches for function in code.definitions.functions]
+        functions = [
+            function for code in call.reachable_code for function in code.definitions.functions
+        ]
         paths = {function.__code__.co_filename for function in functions}
-        if any(code.memo_digests for code in call.reaches):  # A worker may have loaded data, too.
+        if any(
+            code.memo_digests for code in call.reachable_code
+        ):  # A worker may have loaded data, too.
             paths.update(call.files, (each.name for each in inputs if each.kind is Kind.FILE))
 
-        if self._workers.may_be_outdated(workers, [code.digest for code in call.reaches], paths):
+        if self._workers.may_be_outdated(
+            workers, [code.digest for code in call.reachable_code], paths
+        ):
             yield HiddenInput(
                 "it sends work to processes that were already running, and that may have older "
                 "code or variables",
@@ -419,7 +425,7 @@ class DefaultKeyRun:
 
         # Such variables are remembered both by function and by library. Any name that the code uses
         # may be that of a library.
-        for reachable_code in call.reaches:
+        for reachable_code in call.reachable_code:
             functions = reachable_code.definitions.functions
             possible_libraries = reachable_code.names.read | reachable_code.names.identifiers
             for name in SERVICE_VARIABLES.recall(functions, possible_libraries):
@@ -438,7 +444,9 @@ class DefaultKeyRun:
 
     def _inherit_from_workers(self, call: Call) -> Procedure[None]:
         """Account for the cached functions that the run may have called in other processes."""
-        callees = [each for code in call.reaches for each in code.definitions.cached_functions]
+        callees = [
+            each for code in call.reachable_code for each in code.definitions.cached_functions
+        ]
         heir = current_heir()
         if not callees or heir is None:
             return
@@ -456,7 +464,7 @@ class DefaultKeyRun:
         if self._watch.used_network or call.has_client:
             return True
 
-        for code in call.reaches:
+        for code in call.reachable_code:
             if code.has_client or not _NATIVE_CLIENTS.isdisjoint(code.names.identifiers):
                 return True
             if not CONNECTIONS.is_empty and CONNECTIONS.recall(code.definitions.functions, ()):

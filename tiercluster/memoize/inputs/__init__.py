@@ -24,7 +24,7 @@ After the run:
 
     value_strings  finds the strings in its arguments and variables
     named_files    finds the files that those strings name, which native code may read unseen
-    handed_paths   tells which paths below a named folder the run has really used
+    passed_paths   tells which paths below a named folder the run has really used
     databases      finds the files behind an engine, a connection or a view
     folders        lists the files below a named folder
     file_rules     decides which of all those files the result depends on
@@ -35,12 +35,14 @@ After the run:
     environment    decides which environment variables matter
     doubles        lists the mocks and patches that tests have put in place
     outputs        finds the written files that a pickled result names
+    result_paths   finds the paths in a result that are private to this checkout
     recording      turns all of these into inputs, with their states
     relocation     decides where another checkout has to look for each file
 
 At a hit:
 
-    traces         stores the inputs with the result, and checks them
+    traces         defines the stored list of a result's inputs
+    input_checks   compares those inputs with their current states
     files          reads the state of a path, by way of `file_hashes`
     secret_hashes  hashes tokens and passwords, so that no reader can guess them
     generators     reads and restores the states of the global random generators

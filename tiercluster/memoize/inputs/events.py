@@ -344,7 +344,7 @@ def _record_path_text(frame: FrameType | None, text: str) -> None:
     else:
         # This thread was started earlier. It may be working for any of the running functions.
         for watch in list(watching.RUNNING):
-            watch.record_stray_path_text(text)
+            watch.record_path_text_of_other_thread(text)
 
 
 # --- programs, servers and threads ----------------------------------------------------------------

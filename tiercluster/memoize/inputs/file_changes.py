@@ -74,7 +74,9 @@ class FileChanges:
     @lazy_property
     def added_or_removed(self) -> set[str]:
         """The paths that appeared in or vanished from a `Path` argument during the run."""
-        names = [name for old in self._watch.snapshots for name in old.find_added_or_removed()]
+        names = [
+            name for old in self._watch.folders_before_run for name in old.find_added_or_removed()
+        ]
         return {self.real_paths[name] for name in names}
 
     def is_in_new_directory(self, path: str) -> bool:

@@ -39,7 +39,7 @@ class FileChoices:
         listings: The directory listings that the run made.
         files_in_key: The names of the files that the call's key already covers.
         named: The names of the existing files that the call gives in full.
-        handed: The paths that the run has passed to other code; see `handed_paths`.
+        passed: The paths that the run has passed to other code; see `passed_paths`.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class FileChoices:
         listings: Mapping[Listing, ListingResult],
         files_in_key: Iterable[str],
         named: Sequence[str],
-        handed: Iterable[str],
+        passed: Iterable[str],
     ) -> None:
         self._watch = watch
         self._strings = strings
@@ -59,7 +59,7 @@ class FileChoices:
         self._listings = listings
         self._files_in_key = files_in_key
         self._named = named
-        self._handed = handed
+        self._passed = passed
 
     def chosen_in(self, folder_path: str) -> Mapping[str, list[str]]:
         """Return the files that the run chose in or below a folder, by type, opened ones first."""
@@ -72,7 +72,7 @@ class FileChoices:
         """
         # The best evidence is that the run has opened, written or passed on some of the matches.
         used_files = [*self._opened_choices, *self._written_names]
-        used_files += [name for name in self._handed if self._is_existing_choice(name)]
+        used_files += [name for name in self._passed if self._is_existing_choice(name)]
         used_matches = self._without_hard_coded(template.matches_among(used_files))
         if used_matches:
             return used_matches

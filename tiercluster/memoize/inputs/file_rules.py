@@ -6,7 +6,7 @@
 4. The files that it *writes*, which must stay as it has left them.
 
 There are two exceptions. A folder whose name has only served to build longer paths is not an input
-itself (`handed_paths`). And if the run has *chosen* some files of a type from a folder, it does not
+itself (`passed_paths`). And if the run has *chosen* some files of a type from a folder, it does not
 depend on the other files of that type (`file_choices`).
 
 See docs/design/inputs.md#which-files-count.
@@ -32,8 +32,8 @@ from .file_changes import FileChanges
 from .file_choices import SOURCE_TYPES, FileChoices
 from .files import ABSENT, EMPTY, Listing, path_and_parents
 from .folders import NO_SUFFIX, FileShape, Folder, file_type_of
-from .handed_paths import MAX_MISSING_PATHS, HandedPaths
 from .named_files import CallStrings, is_specific_path
+from .passed_paths import MAX_MISSING_PATHS, PassedPaths
 from .private_names import SecretFilter, has_common_suffix, is_clearly_path
 from .traces import Kind
 from .value_strings import FileSearch, strings_in
@@ -121,7 +121,7 @@ class FileRules:
 
     def apply(self, result: Any) -> None:
         """Fill in the attributes. ``result`` is what the function returned."""
-        self._handed = HandedPaths(self._watch, self._strings, result)
+        self._passed = PassedPaths(self._watch, self._strings, result)
         self._add_opened_files()
         self._add_named_files()
         self._add_listed_files()
@@ -191,7 +191,7 @@ class FileRules:
             listings=self._seen_listings,
             files_in_key=self._files_in_key.values(),
             named=self.named,
-            handed=self._handed.choices,
+            passed=self._passed.choices,
         )
 
     # --- rule 1: what the run opens or looks for ------------------------------------------------
@@ -406,7 +406,7 @@ class FileRules:
         self._add_files_named_in_full(command_words)
         self._add_files_named_by_patterns(command_words)
         self._add_named_folders(command_words)
-        self._add_handed_paths()
+        self._add_passed_paths()
 
         # A larger value, such as a table, may have a whole column of file names.
         for value in (*self._strings.argument_values, *self._strings.variable_values):
@@ -443,7 +443,7 @@ class FileRules:
     def _add_named_folders(self, command_words: Iterable[str]) -> None:
         """Add the folders that the call names or passes to a program, or that inner calls use."""
         folders = self._strings.find_folders()
-        folders = [name for name in folders if not self._handed.can_replace(name)]
+        folders = [name for name in folders if not self._passed.can_replace(name)]
 
         for word in command_words:
             if os_path.isdir(word) and is_specific_path(word):
@@ -454,9 +454,9 @@ class FileRules:
         for name, file_types in sorted(self._watch.folders):
             self._add_check_for_new_files(name, file_types)
 
-    def _add_handed_paths(self) -> None:
+    def _add_passed_paths(self) -> None:
         """Add the files, folders and globs that the run has passed to code which may read them."""
-        names = [*self._handed.in_named_folders, *filter(self._may_be_data, self._handed.elsewhere)]
+        names = [*self._passed.in_named_folders, *filter(self._may_be_data, self._passed.elsewhere)]
         self._add_possibly_read_files(list(filter(os_path.isfile, names)))
 
         missing = []

@@ -43,11 +43,11 @@ from .folders import NO_SUFFIX, file_type_of, names_that_may_exist
 from .reader_calls import Operand, find_reader_operands
 from .value_strings import (
     MAX_SEARCHED,
-    HeldString,
-    held_strings,
+    VariableString,
     is_plain_record,
     plain_strings_in,
     text_of,
+    variable_strings_in,
 )
 
 MAX_DIRECTORIES: Final = 100  # in which a missing file, or each cell of a table, is looked up
@@ -118,7 +118,7 @@ class CallStrings:
     has_unknown_objects: bool
     code_strings: set[str]
     function_code: CodeType | None
-    variable_strings: Collection[HeldString]
+    variable_strings: Collection[VariableString]
     arguments: Mapping[str, Any]
     argument_values: Sequence[Any]
     variable_values: Sequence[Any]
@@ -616,7 +616,7 @@ class CallStrings:
         return dict(uses)
 
     def _strings_with_sources(self) -> set[tuple[StringLiteral | str | None, str, bool]]:
-        """Return each `HeldString` of the call, and a tuple like that for each literal."""
+        """Return each `VariableString` of the call, and a tuple like that for each literal."""
         strings: set[tuple[StringLiteral | str | None, str, bool]] = set()
         for code in self.codes:
             strings.update((StringLiteral(text), text, False) for text in analyze(code).strings)
@@ -633,10 +633,10 @@ class CallStrings:
                     yield parameter
 
     @lazy_property
-    def _strings_in_arguments(self) -> set[HeldString]:
-        strings = set[HeldString]()
+    def _strings_in_arguments(self) -> set[VariableString]:
+        strings = set[VariableString]()
         for parameter, value in self.arguments.items():
-            strings |= held_strings(parameter, value)
+            strings |= variable_strings_in(parameter, value)
         return strings
 
     @lazy_property

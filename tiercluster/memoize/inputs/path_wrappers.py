@@ -1,4 +1,4 @@
-"""The wrappers that show which paths a run passes on; see `handed_paths`.
+"""The wrappers that show which paths a run passes on; see `passed_paths`.
 
 The wrapped functions may themselves raise events, as `os.path.expanduser` does by reading ``HOME``.
 So `callers` looks past the frames of this file, as it does past those of the standard library.

@@ -28,9 +28,10 @@ from tiercluster.platforms.portable import system
 from . import databases, environment, files, secret_hashes
 from .file_rules import FileInput, FileRules
 from .files import ABSENT, path_and_parents
+from .input_checks import InputChecker
 from .named_files import CallStrings, is_specific_path
 from .relocation import Relocator
-from .traces import HASHED, STATE_BYTES, Input, InputChecker, InputId, Kind, Root, secret_input
+from .traces import HASHED, STATE_BYTES, Input, InputId, Kind, Root, secret_input
 from .value_strings import MAX_SEARCHED, strings_in
 from .watching import Caller, VariableRead, Watch
 
@@ -142,7 +143,7 @@ class Recording:
                 continue
             file_id = InputId(file.kind, path, file.pattern)
             state = self._file_states.get(self._watch.absolute(file.name), ABSENT)
-            was_opened = path in self._watch.read and path not in self._watch.recalled
+            was_opened = path in self._watch.read and path not in self._watch.read_by_loaders
             if was_opened and file.kind is Kind.FILE:
                 seen[file_id] = state
             else:

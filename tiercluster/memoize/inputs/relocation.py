@@ -15,8 +15,9 @@ from tiercluster.common.lazy import lazy_property
 from tiercluster.memoize.code.projects import user_home_prefixes
 from tiercluster.platforms.paths import HOME_VARIABLE, os_path
 
+from .input_checks import InputChecker
 from .named_files import ABSOLUTE_PATH_FUNCTIONS, CallStrings
-from .traces import InputChecker, Root
+from .traces import Root
 from .watching import Watch
 
 

@@ -35,7 +35,7 @@ _NAMESPACE_CLASSES = ("Namespace", "SimpleNamespace")
 _CONTAINERS: tuple[Any, ...] = (list, tuple, set, frozenset, deque)
 
 
-class HeldString(NamedTuple):
+class VariableString(NamedTuple):
     """A string or path in the value of a variable.
 
     Attributes:
@@ -83,7 +83,7 @@ def _is_standard_path(value: Any) -> bool:
     return str(type(value).__module__).startswith("pathlib")
 
 
-def held_strings(name: str | None, value: Any) -> set[HeldString]:
+def variable_strings_in(name: str | None, value: Any) -> set[VariableString]:
     """Return the strings in the variable ``name``, each with the name that directly holds it.
 
     For ``args = Namespace(out="a", inputs=["b"])``, the holder of "a" is ``out``. "b" is an item of
@@ -98,14 +98,14 @@ def held_strings(name: str | None, value: Any) -> set[HeldString]:
     for holder, item in values_by_holder.items():
         text = text_of(item)
         if text:
-            direct_strings.add(HeldString(holder or None, text, _is_standard_path(item)))
+            direct_strings.add(VariableString(holder or None, text, _is_standard_path(item)))
 
     if type(value) is int:  # A number may be a part of a file's name.
-        return {HeldString(None, text) for text in strings_in(value)}
+        return {VariableString(None, text) for text in strings_in(value)}
 
     direct_texts = {(string.text, string.is_path) for string in direct_strings}
     nested_texts = set(_texts_in(value)) - direct_texts
-    return direct_strings | {HeldString(None, text, is_path) for text, is_path in nested_texts}
+    return direct_strings | {VariableString(None, text, is_path) for text, is_path in nested_texts}
 
 
 def plain_strings_in(value: Any) -> list[str]:

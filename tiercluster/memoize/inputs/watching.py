@@ -120,7 +120,7 @@ class Watch:
         written: The files that the run wrote without reading their earlier contents, by path.
         appended: The paths in ``written`` that were not truncated first.
         reread: The paths in ``written`` that were read afterwards.
-        recalled: The paths in ``read`` that not this run has read, but a loader before it.
+        read_by_loaders: The paths in ``read`` that not this run has read, but a loader before it.
         reads_by_code: The names of the files that were read during each function of the user's.
         cached_callers: The user's functions during which a cached function was called.
         rewritten: The paths in ``read`` that were written afterwards.
@@ -129,13 +129,13 @@ class Watch:
         resolved_links: The names of the symbolic links that the user's code resolved.
         examined: The names of the files whose status was requested for any other purpose.
         path_texts: The paths that were turned into text or joined, with `Caller.LIBRARY` for those
-            that a library has got; see `handed_paths`.
+            that a library has got; see `passed_paths`.
         path_texts_by_code: Those that arose during each function of the user's.
-        stray_path_texts: Those that arose in a thread which may not work for this run.
+        path_texts_of_other_threads: Those that arose in a thread which may not work for this run.
         has_all_path_texts: False if there were too many to record.
         folders: The name of each folder that an inner cached call depends on, with the file types
             in it that matter.
-        snapshots: The folders that were passed as a `Path`, as they were before the run.
+        folders_before_run: The folders that were passed as a `Path`, as they were before the run.
         created_directories: The paths of the directories that the run created.
         listings: The directory listings and globs, with their results.
         variables: The value of each environment variable when it was first read.
@@ -173,7 +173,7 @@ class Watch:
         self.written: dict[str, FileWrite] = {}
         self.appended: set[str] = set()
         self.reread: set[str] = set()
-        self.recalled: set[str] = set()
+        self.read_by_loaders: set[str] = set()
         self.reads_by_code: dict[CodeType, dict[str, Caller]] = {}
         self.cached_callers: set[CodeType] = set()
         self.rewritten: set[str] = set()
@@ -183,11 +183,11 @@ class Watch:
         self.examined: set[str] = set()
         self.path_texts: dict[str, Caller] = {}
         self.path_texts_by_code: dict[CodeType, set[str]] = {}
-        self.stray_path_texts: set[str] = set()
+        self.path_texts_of_other_threads: set[str] = set()
         self.has_all_path_texts = True
 
         self.folders: set[tuple[str, tuple[str, ...]]] = set()
-        self.snapshots: list[Folder] = []
+        self.folders_before_run: list[Folder] = []
         self.created_directories: set[str] = set()
         self.listings: dict[Listing, ListingResult] = {}
 
@@ -257,7 +257,7 @@ class Watch:
         """Record a file that a loader has read before this run, which has used the loaded value."""
         path = os_path.realpath(name)
         if path not in self.read and path not in self.written:
-            self.recalled.add(path)
+            self.read_by_loaders.add(path)
             self.record_read(name, caller)
 
     def record_write(self, name: str, caller: Caller, *, is_append: bool = False) -> None:
@@ -304,9 +304,9 @@ class Watch:
         for code in codes:
             self.path_texts_by_code.setdefault(code, set()).add(self.absolute(name))
 
-    def record_stray_path_text(self, text: str) -> None:
-        if len(self.stray_path_texts) < MAX_WATCHED:
-            self.stray_path_texts.add(self._normalize(text))
+    def record_path_text_of_other_thread(self, text: str) -> None:
+        if len(self.path_texts_of_other_threads) < MAX_WATCHED:
+            self.path_texts_of_other_threads.add(self._normalize(text))
         else:
             self.has_all_path_texts = False
 
@@ -315,7 +315,7 @@ class Watch:
         # If nothing is there yet, native code may create the directory without our noticing.
         self.record_new_directory(name)
         if os_path.isdir(name):
-            self.snapshots.append(Folder(name, self.exclusions.excludes_path))
+            self.folders_before_run.append(Folder(name, self.exclusions.excludes_path))
 
     def record_folder(self, name: str, file_types: Iterable[str]) -> None:
         """Record that a nested cached call depends on the files of these types in a folder."""

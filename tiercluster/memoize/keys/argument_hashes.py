@@ -81,7 +81,7 @@ class ArgumentHasher:
             NoKey: An argument cannot be hashed exactly.
         """
         call.arguments = self._settings.parameters.arguments(call.args, call.kwargs)
-        hasher = self.new_description()  # collects the code, paths and tensors in the values
+        hasher = self.new_hasher()  # collects the code, paths and tensors in the values
         digests: dict[Symbol, bytes] = {}
         mutable_arguments = []
         prefix_parts = []
@@ -101,7 +101,7 @@ class ArgumentHasher:
                 prefix_parts.append((argument.slot, fingerprint.digest_without_caches))
 
         call.group = self.key_prefix(prefix_parts)
-        call.hashed = [mutable_arguments]  # to detect later if the function mutates them
+        call.hashed_arguments = [mutable_arguments]  # to detect later if the function mutates them
 
         # Pass on what the hasher has found inside the arguments.
         call.paths = hasher.paths
@@ -116,7 +116,7 @@ class ArgumentHasher:
         """Return the function's name and a hash of ``parts``, as in "shop.price:{3f...}"."""
         return f"{self._settings.prefix}{{{digest_of(parts).hex()}}}"
 
-    def new_description(self) -> Hasher:
+    def new_hasher(self) -> Hasher:
         """Return a new object that hashes values by this function's options."""
         settings = self._settings
         hasher = Hasher(Labels(), settings.tracking.hash_by, settings.checkout)
@@ -174,7 +174,7 @@ class ArgumentHasher:
             return False
 
         try:
-            default_fingerprint = self.new_description().fingerprint_argument(argument.default)
+            default_fingerprint = self.new_hasher().fingerprint_argument(argument.default)
         except TypeError:
             return False
         return default_fingerprint.digest_without_caches == fingerprint.digest_without_caches
@@ -232,7 +232,7 @@ class ArgumentHasher:
             ChangedArgument: An argument is no longer as the key describes it.
         """
         arguments: list[_RehashedArgument] = []
-        for hashed_together in call.hashed:
+        for hashed_together in call.hashed_arguments:
             arguments += self._rehash(call, hashed_together)
         if not arguments:
             return
@@ -259,7 +259,7 @@ class ArgumentHasher:
         Default values are skipped, because they are checked with the function's code and globals.
         Afterwards, add the modules that define the arguments' objects to ``call.modules``.
         """
-        hasher = self.new_description()
+        hasher = self.new_hasher()
         for argument, before in hashed:
             try:
                 after = self.fingerprint(argument, hasher)

@@ -35,19 +35,19 @@ class Call:
             files or environment variables (`calls/variants.py`).
         inputs: The hashes of the arguments and of the external inputs.
         arguments: The arguments that the key covers.
-        hashed: The mutable arguments with their fingerprints, to compare after the run.
+        hashed_arguments: The mutable arguments with their fingerprints, to compare after the run.
             In a batch, each item has a list of its own.
         paths: The file paths found in the arguments.
         has_tensors: Whether the arguments hold PyTorch tensors.
         item_classes: For the shared part of a batch, the classes of the items.
         libraries: What the arguments and the code use of libraries.
         has_client: Whether the arguments hold an API client. Set after the run.
-        reaches: The code and variables in the key: first the function's, then the parts of
+        reachable_code: The code and variables in the key: first the function's, then the parts of
             variables that arguments select, then those of classes and functions in the arguments.
         files: The hash of each file in the key, by path.
-        absent: The paths in the key that do not exist.
+        missing_paths: The paths in the key that do not exist.
         is_watched: Whether a run records the files and environment variables that it uses.
-        reaches_after: The function's code and variables, if the run changed them.
+        reachable_code_after: The function's code and variables, if the run changed them.
         modules: The modules that define the objects in the arguments.
         loads: What the run has loaded on first use into the arguments.
         run_times: If the function has run, the ``cost_s`` and ``busy_s`` for its record.
@@ -63,19 +63,19 @@ class Call:
     inputs: Mapping[Symbol, bytes] = MappingProxyType({})
 
     arguments: Sequence[Argument] = ()
-    hashed: Sequence[HashedArguments] = ()
+    hashed_arguments: Sequence[HashedArguments] = ()
     paths: Sequence[str] = ()
     has_tensors = False
     item_classes: Collection[type] = ()
     libraries: tuple[LibraryUse, ...] = ()
     has_client = False
 
-    reaches: Sequence[Reach] = ()
+    reachable_code: Sequence[Reach] = ()
     files: Mapping[str, bytes] = MappingProxyType({})
-    absent: Sequence[str] = ()
+    missing_paths: Sequence[str] = ()
     is_watched = True
 
-    reaches_after: Sequence[Reach] = ()
+    reachable_code_after: Sequence[Reach] = ()
     modules: AbstractSet[str] = frozenset()
     loads: Sequence[Fill] = ()
     run_times: tuple[float, float | None] | None = None
@@ -90,23 +90,23 @@ class Call:
         self.key = key
 
     @property
-    def own_reaches(self) -> list[Reach]:
+    def own_reachable_code(self) -> list[Reach]:
         """The code and variables that the function refers to, without code passed in arguments."""
-        return [code for code in self.reaches if not code.origin.is_argument]
+        return [code for code in self.reachable_code if not code.origin.is_argument]
 
     @property
     def keyed_paths(self) -> tuple[str, ...]:
         """The paths in the key, whether or not there is a file."""
-        return (*self.files, *self.absent)
+        return (*self.files, *self.missing_paths)
 
     @property
     def secrets(self) -> dict[str, str]:
         """The credentials in the variables and arguments that the key leaves out, by name."""
         secrets: dict[str, str] = {}
-        for hashed_arguments in self.hashed:
+        for hashed_arguments in self.hashed_arguments:
             for _, fingerprint in hashed_arguments:
                 secrets.update(fingerprint.secrets)
-        for code in self.reaches:
+        for code in self.reachable_code:
             secrets.update(code.secrets)
         return secrets
 
@@ -116,20 +116,20 @@ class Call:
 
         The set is empty if importing them before the function runs would be unsafe.
         """
-        modules = {module for code in self.reaches for module in code.imports.modules}
-        if modules and any(code.may_affect_imports for code in self.reaches):
+        modules = {module for code in self.reachable_code for module in code.imports.modules}
+        if modules and any(code.may_affect_imports for code in self.reachable_code):
             return set()
         return modules
 
     @property
     def computed_imports(self) -> list[HiddenInput]:
         """Each place where the code imports a module by a computed name."""
-        return [place for code in self.reaches for place in code.unhashed.computed_imports]
+        return [place for code in self.reachable_code for place in code.unhashed.computed_imports]
 
     @property
     def library_modules(self) -> frozenset[str]:
         """The modules, other than the user's, that the arguments and the code refer to."""
-        return frozenset(self.modules).union(*(code.labels.modules for code in self.reaches))
+        return frozenset(self.modules).union(*(code.labels.modules for code in self.reachable_code))
 
     @property
     def library_packages(self) -> set[str]:
@@ -139,7 +139,7 @@ class Call:
     @property
     def uses_tensors(self) -> bool:
         """Whether the arguments, or the variables that the code reads, hold PyTorch tensors."""
-        for code in self.reaches:  # hot path: a generator would slow each hit down
+        for code in self.reachable_code:  # hot path: a generator would slow each hit down
             if code.has_tensors:
                 return True
         return self.has_tensors
@@ -147,7 +147,7 @@ class Call:
     @property
     def has_external_inputs(self) -> bool:
         """Whether the key depends on files, or on anything in ``depends_on``."""
-        for code in self.reaches:  # hot path: a generator would slow each hit down
+        for code in self.reachable_code:  # hot path: a generator would slow each hit down
             if code.files.paths or code.dependencies:
                 return True
         return bool(self.paths)
@@ -155,7 +155,7 @@ class Call:
     def has_source_of(self, package: str) -> bool:
         """Return whether the key covers all files of a package, as it does for a large one."""
         symbol = Symbol(SymbolKind.PACKAGE_SOURCE, package)
-        return any(symbol in code.symbols for code in self.reaches)
+        return any(symbol in code.symbols for code in self.reachable_code)
 
     def add_file_time(self, seconds: float) -> None:
         self.check_s += seconds
@@ -174,15 +174,15 @@ class Call:
         # The arguments, and the hashes by which a mutation of them is detected.
         item_arguments = [argument for item in items for argument in item.arguments[:1]]
         combined.arguments = [*self.arguments, *item_arguments]
-        combined.hashed = [hashes for call in calls for hashes in call.hashed]
+        combined.hashed_arguments = [hashes for call in calls for hashes in call.hashed_arguments]
 
         # The code and variables, without duplicates.
-        all_code = [code for call in calls for code in call.reaches]
-        combined.reaches = list(dict.fromkeys(all_code))
+        all_code = [code for call in calls for code in call.reachable_code]
+        combined.reachable_code = list(dict.fromkeys(all_code))
 
         # The file paths, those that do not exist, and the earliest hash of each file.
         combined.paths = [path for call in calls for path in call.paths]
-        combined.absent = [path for call in calls for path in call.absent]
+        combined.missing_paths = [path for call in calls for path in call.missing_paths]
         combined.files = {
             path: digest for call in reversed(calls) for path, digest in call.files.items()
         }

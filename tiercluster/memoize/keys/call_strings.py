@@ -23,7 +23,7 @@ def collect_call_strings(
         call: The call.
         extra_values: Further values to search, such as the items of a batch.
     """
-    all_code = call.reaches
+    all_code = call.reachable_code
     code_strings = {text for code in all_code for text in code.files.strings}
 
     # A string may name a package that has data files, as in `importlib.resources.files("shop")`.
@@ -32,7 +32,7 @@ def collect_call_strings(
         directories.update(directories_of(package))
 
     # A path such as "~/data/*.csv" does not exist, but the code that reads it will expand it.
-    patterns = {path for path in call.absent if "*" in path or path.startswith("~")}
+    patterns = {path for path in call.missing_paths if "*" in path or path.startswith("~")}
     passed_values = (*extra_values, *(argument.value for argument in call.arguments))
 
     return CallStrings(

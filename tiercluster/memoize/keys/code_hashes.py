@@ -123,7 +123,7 @@ class CodeHasher:
         except UnhashableVariable as error:
             raise self._no_key_error(error) from error
 
-        for part in selected.reaches:
+        for part in selected.reachable_code:
             self.check_fully_hashed(part)
         return selected
 
@@ -260,7 +260,7 @@ class CodeHasher:
         """Verify after a run that the code and variables in the cache key have not changed.
 
         Values that the function has loaded on first use are accepted. In that case, the new state
-        of its code and variables is saved in ``call.reaches_after``.
+        of its code and variables is saved in ``call.reachable_code_after``.
 
         Raises:
             HasHiddenInputs: The function has changed a variable that it also reads.
@@ -268,7 +268,7 @@ class CodeHasher:
             SerializationError: Something other than the function has changed code or variables.
         """
         release_unused()  # free the declared constants that the program has dropped
-        outdated_code = [code for code in call.reaches if not code.is_current()]
+        outdated_code = [code for code in call.reachable_code if not code.is_current()]
         if not outdated_code:
             return
 
@@ -281,9 +281,9 @@ class CodeHasher:
         # Hashing the function again shows which values it has loaded.
         function_code = self.current_version().reach
         if function_code.indexed_variables:  # it reads items such as ``RATES[country]``
-            call.reaches_after = self.hash_selected_parts(call, function_code).reaches
+            call.reachable_code_after = self.hash_selected_parts(call, function_code).reachable_code
         else:
-            call.reaches_after = [function_code]
+            call.reachable_code_after = [function_code]
 
     def find_code_outside_key(
         self, call: Call, definitions: Iterable[tuple[str, ...]]
@@ -309,7 +309,8 @@ class CodeHasher:
             as_class = Symbol(SymbolKind.CLASS, f"{defining_module}.{name}")
             as_function = Symbol(SymbolKind.FUNCTION, full_name)
             is_in_key = any(
-                as_class in code.symbols or as_function in code.symbols for code in call.reaches
+                as_class in code.symbols or as_function in code.symbols
+                for code in call.reachable_code
             )
             if not is_in_key and not self._settings.tracking.is_untracked(name, full_name):
                 yield HiddenInput(
@@ -340,7 +341,7 @@ def _accept_harmless_changes(outdated_code: Sequence[Reach]) -> Changes:
 
 def _changed_during_run(call: Call, changed: Sequence[Symbol]) -> SerializationError:
     """Return the error for code or variables that have changed during a call's run."""
-    pending_modules = {module for reach in call.reaches for module in reach.imports.modules}
+    pending_modules = {module for reach in call.reachable_code for module in reach.imports.modules}
     imported_modules = [module for module in pending_modules if is_loaded(module)]
     if imported_modules:
         return ImportedLate(imported_modules, changed)

@@ -31,7 +31,7 @@ from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import Hasher
 from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.memoize.inputs import environment, files
-from tiercluster.memoize.inputs.traces import InputChecker
+from tiercluster.memoize.inputs.input_checks import InputChecker
 from tiercluster.memoize.inputs.watching import is_watched
 from tiercluster.memoize.reach.findings import LibraryUse
 from tiercluster.memoize.reach.imports import load
@@ -124,7 +124,7 @@ class DefaultKeys:
 
         function_code, call.version = self.code.current_version()
         self.code.check_fully_hashed(function_code)
-        call.reaches = [function_code]  # all code and variables that the key covers
+        call.reachable_code = [function_code]  # all code and variables that the key covers
 
         # Arguments may lead to more code or data: a callback, a dict's item, or a table in a query.
         digests, passed_code = self.arguments.hash_arguments(call, function_code)
@@ -136,7 +136,7 @@ class DefaultKeys:
             modules = frozenset(map(package_of, item_classes))
             call.libraries += (LibraryUse(modules, frozenset(item_classes)),)
         digests |= self.libraries.hash_inputs(call)
-        for code in call.reaches:
+        for code in call.reachable_code:
             if call.paths or code.location_use.names_any_folder:
                 digests |= self._hash_locations(call, code.location_use)
 
@@ -152,7 +152,7 @@ class DefaultKeys:
 
         # Tell the unpickler which classes a result may contain. The function's own code comes
         # last, so that its classes replace any others of the same name.
-        for code in reversed(call.reaches):
+        for code in reversed(call.reachable_code):
             if code.definitions.classes and (scope := current_scope.get()) is not None:
                 scope.call_classes.update(code.classes_by_name)
 
@@ -171,10 +171,11 @@ class DefaultKeys:
         """Return the hashes of the code and variables that a call's arguments lead to.
 
         Args:
-            call: The call. Its list of the code in the key, ``reaches``, is extended with those.
+            call: The call. Its list of the code in the key, ``reachable_code``, is extended with
+                those.
             passed_code: The classes and functions in the arguments.
         """
-        all_code = call.reaches  # the cached function's own code comes first
+        all_code = call.reachable_code  # the cached function's own code comes first
         digests: dict[Symbol, bytes] = {}
 
         # An argument may select an item of a variable, as in ``rates[country]``.
@@ -196,7 +197,7 @@ class DefaultKeys:
                 if type(argument.value) is str:
                     digests.update(function_code.hash_globals_in_query(argument.value))
 
-        call.reaches = all_code
+        call.reachable_code = all_code
         return digests
 
     def _hash_locations(self, call: Call, use: LocationUse) -> dict[Symbol, bytes]:
@@ -226,8 +227,8 @@ class DefaultKeys:
         """Assemble the key of a call whose inputs have all been hashed."""
         # Hot path: `map` and `zip` turn the symbols into plain strings without a Python loop.
         inputs = sorted(zip(map(str, call.inputs), call.inputs.values(), strict=True))
-        if call.reaches:  # the first of these is the function's own code
-            digest = digest_of([call.reaches[0].digest, inputs])
+        if call.reachable_code:  # the first of these is the function's own code
+            digest = digest_of([call.reachable_code[0].digest, inputs])
         else:  # an item of a batch, whose code is hashed separately
             digest = digest_of([inputs])
 
@@ -268,7 +269,7 @@ class DefaultKeys:
     def symbols(self, call: Call) -> dict[str, bytes]:
         """Return the hash of each function, global and option in a call's version, by label."""
         digests = dict(self.settings.option_digests)
-        digests.update(call.reaches[0].symbols.items())
+        digests.update(call.reachable_code[0].symbols.items())
         return digests
 
     def group(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
@@ -289,14 +290,14 @@ class DefaultKeys:
         seconds_by_input = {CODE: 0.0, FILES: call.files_s}
 
         # A variable costs the time of the checks ("guards") that detect whether it has changed.
-        for code in call.reaches:
+        for code in call.reachable_code:
             for variable, check_positions in code.guard_ranges.items():
                 checks = code.guards.subset(check_positions)
                 seconds_by_input[f"the {variable}"] = _cpu_time_of(checks.all_pass)
 
         # An argument costs the time of hashing it.
         for argument in call.arguments:
-            hasher = self.arguments.new_description()
+            hasher = self.arguments.new_hasher()
             hash_argument = partial(self.arguments.fingerprint, argument, hasher)
             with suppress(NoKey):
                 seconds_by_input[f"the argument {argument.name}"] = _cpu_time_of(hash_argument)
@@ -320,7 +321,7 @@ class DefaultKeys:
             item: The item.
         """
         argument = Argument(parameter, parameter, item)
-        fingerprint = self.arguments.fingerprint(argument, self.arguments.new_description())
+        fingerprint = self.arguments.fingerprint(argument, self.arguments.new_hasher())
         return self.arguments.key_prefix([shared_group, fingerprint.digest_without_caches])
 
     def complete_items(
@@ -347,12 +348,12 @@ class DefaultKeys:
         code_cache: dict[int, Reach] = {}
         # A hasher collects the code and paths in a value. Strings and numbers can share one.
         primitive_types = self._primitive_types()
-        primitive_hasher = argument_hasher.new_description()
+        primitive_hasher = argument_hasher.new_hasher()
         forget_call = self.calls.discard
 
         for call, item in items:
             is_primitive = type(item) in primitive_types
-            hasher = primitive_hasher if is_primitive else argument_hasher.new_description()
+            hasher = primitive_hasher if is_primitive else argument_hasher.new_hasher()
             argument = Argument(name, name, item)
             fingerprint = argument_hasher.fingerprint(argument, hasher)
             if fingerprint.hashing_error:
@@ -365,11 +366,13 @@ class DefaultKeys:
             call.key = call.group + key_suffix
 
             call.version = shared.version
-            call.reaches = shared.reaches
+            call.reachable_code = shared.reachable_code
             call.modules = shared.modules
             call.arguments = (argument, *other_arguments)
             if type(item) not in PRIMITIVES:
-                call.hashed = [[(argument, fingerprint)]]  # to detect if the function mutates it
+                call.hashed_arguments = [
+                    [(argument, fingerprint)]
+                ]  # to detect if the function mutates it
                 call.modules = shared.modules | hasher.modules
 
             # If the item holds code, file paths or tensors, its key has to cover those too.
@@ -405,7 +408,7 @@ class DefaultKeys:
             self.complete(shared)
 
         # Each item's key is the shared key, with a prefix that also depends on the item's hash.
-        fingerprint = self.arguments.new_description().fingerprint_argument
+        fingerprint = self.arguments.new_hasher().fingerprint_argument
         digests = [fingerprint(item).digest_without_caches for item in items]
         plain_items = PlainItems(shared, name, items, digests, arguments_of)
         key_suffix = str(shared.key).removeprefix(shared.group)
@@ -425,7 +428,9 @@ class DefaultKeys:
         That is so if the shared inputs are unchanged, and the items are strings or numbers, which
         can neither change nor refer to anything.
         """
-        is_shared_unchanged = shared.key == old_shared.key and shared.reaches == old_shared.reaches
+        is_shared_unchanged = (
+            shared.key == old_shared.key and shared.reachable_code == old_shared.reachable_code
+        )
         return is_shared_unchanged and self._primitive_types().issuperset(map(type, items))
 
     def _primitive_types(self) -> frozenset[type]:
@@ -437,20 +442,21 @@ class DefaultKeys:
         """Extend the cache key of one item of a batch to the code, files and tensors in the item.
 
         Args:
-            call: The item's call, which is updated. ``call.reaches`` lists the code in its key.
+            call: The item's call, which is updated. ``call.reachable_code`` lists the code in its
+                key.
             contents: The code, paths and tensors that were found when the item was hashed.
             code_cache: The code that earlier items have already hashed.
             torch_state: The caller's gradient and autocast settings, from `torch_mode`.
         """
         shared_key_suffix = str(call.key).removeprefix(call.group)
-        shared_code = call.reaches
+        shared_code = call.reachable_code
         all_code, code_digests = self.code.hash_definitions(
             contents.definitions, shared_code, code_cache
         )
         digests = {**call.inputs, **code_digests}
 
         # Derive a key from the item alone, so that the shared code's files are not read again.
-        call.reaches = all_code[len(shared_code) :]
+        call.reachable_code = all_code[len(shared_code) :]
         call.paths = contents.paths
         call.has_tensors = contents.has_tensors
         if call.uses_tensors:
@@ -460,7 +466,7 @@ class DefaultKeys:
 
         # Then combine it with what all items share.
         call.key = _format_key(call, digest_of([shared_key_suffix, item_key]))
-        call.reaches = all_code
+        call.reachable_code = all_code
 
     # --- imports that only some calls carry out (see `reach.imports`) ---------------------------
 
@@ -473,7 +479,7 @@ class DefaultKeys:
         Args:
             calls: A single call, or the items of a batch.
         """
-        all_code = [code for call in calls for code in call.reaches]
+        all_code = [code for call in calls for code in call.reachable_code]
         source_paths = [path for code in all_code for path in code.imports.source_files]
         module_files = {self.external.file_symbol(path) for path in source_paths}
 
@@ -523,7 +529,9 @@ class DefaultKeys:
         new_call.modules = call.modules
 
         # Only the functions that contain the import statements may have new hashes.
-        importing_functions = {name for code in call.reaches for name in code.imports.importers}
+        importing_functions = {
+            name for code in call.reachable_code for name in code.imports.importers
+        }
         if not error.changed.issubset(importing_functions):
             raise error
 
@@ -534,8 +542,8 @@ class DefaultKeys:
 
         # The new modules may add only constants: the run could have changed any other variable.
         old_namespace_ids = {id(globals_in(module)) for module in earlier_modules.values()}
-        for new_code in new_call.reaches:
-            if not new_code.adds_only_constants(call.reaches, old_namespace_ids):
+        for new_code in new_call.reachable_code:
+            if not new_code.adds_only_constants(call.reachable_code, old_namespace_ids):
                 raise error
         return new_call
 
@@ -558,8 +566,8 @@ class DefaultKeys:
 
     def _environment_variables_named_by(self, call: Call) -> dict[str, str]:
         """Return the tracked environment variables whose names occur in a call's code."""
-        function_code = call.reaches[0]
-        strings = {text for code in call.own_reaches for text in code.files.strings}
+        function_code = call.reachable_code[0]
+        strings = {text for code in call.own_reachable_code for text in code.files.strings}
         variables = environment.named_settings(function_code.names.read, strings)
         return {
             name: value

@@ -90,7 +90,7 @@ class ExternalInputs:
         """Hash the contents of a call's files and the versions of its URLs. This blocks.
 
         The hashes are added to ``call.inputs``. The call also gets the hash of each single file
-        (``files``), and the list of the paths that do not exist (``absent``).
+        (``files``), and the list of the paths that do not exist (``missing_paths``).
 
         Raises:
             UncheckableInput: A URL cannot be checked for changes.
@@ -113,7 +113,7 @@ class ExternalInputs:
 
         call.inputs = inputs
         call.files = file_digests
-        call.absent = [
+        call.missing_paths = [
             path for path in paths if path not in file_digests and not os_path.isdir(path)
         ]
 
@@ -125,7 +125,7 @@ class ExternalInputs:
         """
         paths = {}
         # The paths in variables. A `DataPath` is one from a library's object, such as a data set.
-        for code in call.reaches:
+        for code in call.reachable_code:
             for path in code.files.paths:
                 paths[path] = type(path) is DataPath
 
@@ -202,7 +202,7 @@ def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
 
     # The path is new, but we did not see it being written. Native code writes unobserved, so assume
     # that the function has created it if the call was given this path, or a parent that was absent.
-    if any(f"{path}/".startswith(f"{absent}/") for absent in before.absent):
+    if any(f"{path}/".startswith(f"{absent}/") for absent in before.missing_paths):
         return True
 
     # A new directory was probably made for the files that the run has written. A new file in an
@@ -213,7 +213,7 @@ def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
 
 def _depends_on_options(call: Call) -> list[DependsOn]:
     """Return the ``depends_on`` of the function, and of the cached functions that it calls."""
-    options = [option for code in call.reaches for option in code.dependencies]
+    options = [option for code in call.reachable_code for option in code.dependencies]
     return list(dict.fromkeys(options))  # without duplicates
 
 

@@ -23,7 +23,7 @@ from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
-from tiercluster.memoize.inputs.traces import DEFAULT_CHECKER, InputChecker
+from tiercluster.memoize.inputs.input_checks import DEFAULT_CHECKER, InputChecker
 from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.operations.selectors import KeyPattern
 from tiercluster.platforms.paths import os_path

@@ -116,7 +116,7 @@ class LibraryInputs:
             NoKey: A setting, or a variable of a patch, cannot be hashed.
         """
         digests: dict[Symbol, bytes] = {}
-        for code in call.reaches:  # hot path: a generator would slow each hit down
+        for code in call.reachable_code:  # hot path: a generator would slow each hit down
             call.libraries += (code.library_use,)
         plan = self._plan_for(call)
 
@@ -126,15 +126,17 @@ class LibraryInputs:
         while len(plan.patch_code) > hashed_count:
             hashed_count = len(plan.patch_code)
             definitions = {_PATCH_CODE: plan.patch_code}
-            call.reaches, digests = self._code.hash_definitions(definitions, call.reaches, {})
-            call.libraries += (call.reaches[-1].library_use,)
+            call.reachable_code, digests = self._code.hash_definitions(
+                definitions, call.reachable_code, {}
+            )
+            call.libraries += (call.reachable_code[-1].library_use,)
             plan = self._plan_for(call)
 
         changed_settings = global_settings.read_changed(plan.setting_groups)
         if changed_settings:
             digests |= self._hash_settings(changed_settings)
 
-        if plan.has_docstring_reader and (docstrings := _docstrings_in(call.reaches)):
+        if plan.has_docstring_reader and (docstrings := _docstrings_in(call.reachable_code)):
             digests[_DOCSTRINGS] = digest_of(docstrings)
         return digests
 
@@ -196,12 +198,12 @@ class LibraryInputs:
 def _is_in_key(patch: MonkeyPatch, call: Call) -> bool:
     """Return whether a call's key covers a patch, which its own code may have made."""
     # `hash_inputs` adds the patches to a key as one list of labels and contents.
-    for code in call.reaches:
+    for code in call.reachable_code:
         root = code.origin.root
         if type(root) is list and any(label == patch.label for label, _ in root):
             return True
 
-    definitions = [code.definitions for code in call.reaches]
+    definitions = [code.definitions for code in call.reachable_code]
     covered = [each for found in definitions for each in (*found.functions, *found.classes)]
     return all(_is_within(definition, covered) for definition in patch.definitions)
 

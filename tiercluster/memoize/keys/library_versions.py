@@ -16,10 +16,10 @@ from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import is_library, required_versions
+from tiercluster.memoize.inputs.input_checks import InputChecker
 from tiercluster.memoize.inputs.traces import (
     MAX_LIBRARIES,
     Input,
-    InputChecker,
     Kind,
     Libraries,
     Root,

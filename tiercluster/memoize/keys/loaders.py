@@ -28,7 +28,7 @@ from .call import Call
 
 
 @dataclass
-class Share:
+class Inherited:
     """The tags and the expiry of the cached results that a loader has used.
 
     Attributes:
@@ -42,7 +42,7 @@ class Share:
 
 
 # By the `inheritance.Source` of each function that has run the loader.
-Estate = dict[Any, Share]
+InheritedByFunction = dict[Any, Inherited]
 
 
 @dataclass
@@ -52,14 +52,14 @@ class _History:
     Attributes:
         files: The files that it has read, and whose code opened each.
         path_texts: The paths that it has turned into text, and so may have passed to native code.
-        estate: The expiry and tags of the cached results that it has used.
+        inherited_by_function: The expiry and tags of the cached results that it has used.
         seen_misses: For a memoized function, how often it had run when the last cached call ended.
         has_unseen_values: Whether a memoized function has also run outside of cached calls.
     """
 
     files: dict[str, Caller] = field(default_factory=dict)
     path_texts: set[str] = field(default_factory=set)
-    estate: Estate = field(default_factory=dict)
+    inherited_by_function: InheritedByFunction = field(default_factory=dict)
     seen_misses: int = 0
     has_unseen_values: bool = False
 
@@ -70,10 +70,10 @@ _histories = WeakKeyDictionary[Any, _History]()
 class Inheriting(Protocol):
     """The part of a run's `inheritance.Heir` that loaders need."""
 
-    def add_to_estate(self, estate: Estate) -> None:
+    def pass_on_to_loader(self, inherited_by_function: InheritedByFunction) -> None:
         """Add what the run has inherited to what a loader passes on."""
 
-    def inherit(self, estate: Estate) -> None:
+    def inherit(self, inherited_by_function: InheritedByFunction) -> None:
         """Make the run's result depend on what a loader passes on."""
 
 
@@ -125,7 +125,7 @@ class Loaders:
 
     def _record_lazy_variables(self, call: Call, arguments: Sequence[Any]) -> None:
         """Handle the variables that are loaded on first use, as in ``if model is None: ...``."""
-        cached_function = innermost(call.reaches[0].origin.root)
+        cached_function = innermost(call.reachable_code[0].origin.root)
 
         for variable, all_loaders in _lazy_loads_of(call):
             loaders = list(all_loaders)
@@ -187,7 +187,7 @@ class Loaders:
 
         has_called_cached_function = not watch.cached_callers.isdisjoint(codes)
         if has_called_cached_function and self._heir is not None:
-            self._heir.add_to_estate(history.estate)
+            self._heir.pass_on_to_loader(history.inherited_by_function)
 
         if opened_files:
             self._remember_files(history, opened_files, arguments)
@@ -210,7 +210,7 @@ class Loaders:
         for name in list(history.path_texts):
             self._watch.record_path_text(name, Caller.LIBRARY)
         if self._heir is not None:
-            self._heir.inherit(history.estate)
+            self._heir.inherit(history.inherited_by_function)
 
     def _record_values(
         self, memoized: Any, values: memo_values.MemoValues, history: _History
@@ -241,15 +241,19 @@ class Loaders:
 
 
 def _memoized_functions_of(call: Call) -> list[Any]:
-    return [memoized for code in call.reaches for memoized in code.definitions.memoized_helpers]
+    return [
+        memoized for code in call.reachable_code for memoized in code.definitions.memoized_helpers
+    ]
 
 
 def _lazy_loads_of(call: Call) -> Iterator[tuple[Any, Iterable[FunctionType]]]:
     """Yield what a call's code and arguments have loaded on first use, with the loaders."""
-    for code in (*call.reaches, *call.reaches_after):
+    for code in (*call.reachable_code, *call.reachable_code_after):
         for load in code.writes.loads:
             yield load, load.loaders
 
-    functions = [function for code in call.reaches for function in code.definitions.functions]
+    functions = [
+        function for code in call.reachable_code for function in code.definitions.functions
+    ]
     for attribute in call.loads:
         yield attribute, [each for each in functions if may_load_attribute(each, attribute.name)]

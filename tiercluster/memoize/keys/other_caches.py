@@ -40,7 +40,7 @@ def find_other_caches(call: Call, read_paths: Iterable[str]) -> Iterator[HiddenI
         call: The call, after its run.
         read_paths: The files that the run has opened.
     """
-    for reach in call.reaches:
+    for reach in call.reachable_code:
         if reach not in _found_by_reach:
             _found_by_reach[reach] = list(_find_cached_functions(reach))
         yield from _found_by_reach[reach]

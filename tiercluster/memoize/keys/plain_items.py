@@ -45,7 +45,7 @@ class PlainItemCall(Call):
 
         shared = items.shared
         self.version = shared.version
-        self.reaches = shared.reaches
+        self.reachable_code = shared.reachable_code
         self.modules = shared.modules
 
     @cached_property

@@ -85,12 +85,12 @@ def note_empty_memos(memos: Iterable[Any]) -> None:
 def _memos_of(call: Call) -> Iterator[tuple[Any, bytes | None]]:
     """Yield each in-memory cache that a call may use, with the hash of the code that fills it."""
     # The caches that the code refers to, including variables that this run has loaded on first use.
-    code_with_new_loads = [code for code in call.reaches_after if code.writes.loads]
-    for code in [*call.reaches, *code_with_new_loads]:
+    code_with_new_loads = [code for code in call.reachable_code_after if code.writes.loads]
+    for code in [*call.reachable_code, *code_with_new_loads]:
         yield from code.memo_digests.items()
 
     # The attributes of arguments that are loaded on first use, by methods of their classes.
-    argument_classes = [code for code in call.reaches if code.origin.is_argument]
+    argument_classes = [code for code in call.reachable_code if code.origin.is_argument]
     for attribute in call.loads:
         method_digests: set[bytes] = set()
         for class_code in argument_classes:
@@ -108,7 +108,7 @@ def _possible_inputs(
     """
     if code_digest is None:
         # Any change of the cached function's code may then be a change of the loader.
-        function_code = call.reaches[0]
+        function_code = call.reachable_code[0]
         yield settings.prefix, function_code.digest
     else:
         # The loader's hash depends on these options, so compare it only under the same options.

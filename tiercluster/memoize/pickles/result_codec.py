@@ -27,8 +27,9 @@ from tiercluster.memoize.code.file_names import may_name_file
 from tiercluster.memoize.code.libraries import PYTHON, is_library
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.inputs.files import status_of
+from tiercluster.memoize.inputs.input_checks import DEFAULT_CHECKER
 from tiercluster.memoize.inputs.outputs import named_outputs
-from tiercluster.memoize.inputs.traces import DEFAULT_CHECKER, Input, Kind, Root, version_input
+from tiercluster.memoize.inputs.traces import Input, Kind, Root, version_input
 from tiercluster.platforms.paths import SEPARATORS, is_remote, os_path
 from tiercluster.values import signed
 from tiercluster.values.classes import WouldBeLost, current_scope, module_of

@@ -14,7 +14,7 @@ from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs.depends_on import DependsOn
-from tiercluster.memoize.inputs.value_strings import HeldString
+from tiercluster.memoize.inputs.value_strings import VariableString
 from tiercluster.memoize.symbols import Symbol
 
 from .guards import GuardRange, Guards
@@ -257,14 +257,15 @@ class FileHints:
         paths: The paths in the variables. The contents of these files are part of the key.
         module_directories: The directories of the modules whose ``__file__`` the code reads.
         strings: The strings in the code and the variables.
-        variable_strings: The ``strings`` that are in variables, as `held_strings` returns them.
+        variable_strings: The ``strings`` that are in variables, as `variable_strings_in` returns
+            them.
         getters: For each variable, a function that returns the part that the code reads.
     """
 
     paths: set[str] = field(default_factory=set)
     module_directories: set[str] = field(default_factory=set)
     strings: set[str] = field(default_factory=set)
-    variable_strings: set[HeldString] = field(default_factory=set)
+    variable_strings: set[VariableString] = field(default_factory=set)
     getters: list[Callable[[], Any]] = field(default_factory=list)
 
 

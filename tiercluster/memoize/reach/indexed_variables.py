@@ -37,11 +37,12 @@ class SelectedInputs(NamedTuple):
     """What one call's arguments select in the function's variables.
 
     Attributes:
-        reaches: The function's reach, extended if necessary, followed by the reach of each part.
+        reachable_code: The function's reach, extended if necessary, followed by the reach of each
+            part.
         digests: The hashes that the parts add to the call's key.
     """
 
-    reaches: list[Reach]
+    reachable_code: list[Reach]
     digests: Mapping[Symbol, bytes]
 
 

@@ -9,7 +9,7 @@ from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.folder_names import Variable, name_in_calls, reads_folder_name
 from tiercluster.memoize.code.origins import file_of, portable_path
-from tiercluster.memoize.inputs.value_strings import held_strings
+from tiercluster.memoize.inputs.value_strings import variable_strings_in
 
 from .findings import Findings
 
@@ -87,7 +87,7 @@ def _paths_in_arguments(
 ) -> Iterator[tuple[Variable, str]]:
     """Yield each string in a call's arguments, with the parameter or attribute that holds it."""
     for parameter, value in arguments:
-        for holder, text, _ in held_strings(parameter, value):
+        for holder, text, _ in variable_strings_in(parameter, value):
             if holder is None:  # an item of a container
                 yield Variable(parameter, function_name, is_container=True), text
             elif holder == parameter:

@@ -25,7 +25,7 @@ from tiercluster.memoize.code.instructions import parameters_of
 from tiercluster.memoize.code.origins import checkout_of, module_name, portable_path
 from tiercluster.memoize.hashing.fingerprints import Hasher
 from tiercluster.memoize.hashing.labels import Labels, MergingLabels
-from tiercluster.memoize.inputs.value_strings import HeldString, strings_in
+from tiercluster.memoize.inputs.value_strings import VariableString, strings_in
 from tiercluster.memoize.reach.findings import HashedVariable
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.values.classes import named_classes
@@ -459,7 +459,9 @@ def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | No
     if texts:
         # The strings may name files that the function reads.
         result.files.strings = set(strings_in(texts))
-        result.files.variable_strings = {HeldString(None, text) for text in result.files.strings}
+        result.files.variable_strings = {
+            VariableString(None, text) for text in result.files.strings
+        }
     return result
 
 

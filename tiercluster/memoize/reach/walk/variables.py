@@ -10,7 +10,7 @@ from tiercluster.memoize.code.variable_uses import LookupChain
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import Scope
-from tiercluster.memoize.inputs.value_strings import held_strings
+from tiercluster.memoize.inputs.value_strings import variable_strings_in
 from tiercluster.memoize.reach.findings import HashedVariable, VariableId, VariableRef
 from tiercluster.memoize.reach.guards import GuardRange
 from tiercluster.memoize.reach.lazy_loads import take_snapshots
@@ -236,11 +236,11 @@ class VariableCollector:
         hints = self._findings.files
         selection = hashed.selection  # the part that the code reads, or None for the whole variable
         if selection is None:
-            strings = held_strings(name, hashed.value)
+            strings = variable_strings_in(name, hashed.value)
         else:
             strings = set()
             for attribute, value in zip(selection.holders, selection.values, strict=True):
-                strings.update(held_strings(attribute, value))
+                strings.update(variable_strings_in(attribute, value))
         hints.variable_strings.update(strings)
         hints.strings.update(string.text for string in strings)
 

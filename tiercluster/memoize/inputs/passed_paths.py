@@ -40,7 +40,7 @@ _STANDARD_MODULES_THAT_READ_UNSEEN = frozenset(
 _SHORTENERS = frozenset(("dirname", "parts", "rpartition", "rsplit"))
 
 
-class HandedPaths:
+class PassedPaths:
     """The paths that one finished run has passed to other code.
 
     Args:
@@ -156,7 +156,7 @@ class HandedPaths:
                 if caller is Caller.LIBRARY or name in returned
             }
 
-        names = [*list(self._watch.stray_path_texts), *callers_by_name]
+        names = [*list(self._watch.path_texts_of_other_threads), *callers_by_name]
         return {self._watch.absolute(name): name for name in names}
 
     @lazy_property
