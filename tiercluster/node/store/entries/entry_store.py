@@ -399,6 +399,23 @@ class EntryStore(Job):
             for at in positions
         ]
 
+    def has_none_of(self, keys: Keys) -> bool:
+        """Return True if `find` is sure to give None for each key, because no index lists any."""
+        if self.ledger_index.unloaded:
+            return False
+
+        # Hot path: this runs twice for each new result of a batch.
+        positions = self.hot_index.positions
+        may_be_missing_entries = self.completeness.may_be_missing_entries
+        indexes = [index for index in (self.packed.index, self.ledger_index.index) if index.count]
+        for key, slot in keys:
+            if key in positions[slot] or may_be_missing_entries(slot):
+                return False
+            for index in indexes:
+                if index.find(key, slot):
+                    return False
+        return True
+
     def _find_in_tiers(
         self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool
     ) -> LookupResult:
@@ -791,8 +808,8 @@ class EntryStore(Job):
             if ledger.is_used and not is_promotion:
                 ledger.forget(key, slot)
             if flags[index] >= PERSISTENT:
-                record = Record(key, versions[index], flags[index], values[index])
-                ledger.persist(record, slot, expiries[index], is_in_hot=True)
+                record = _new(Record, (key, versions[index], flags[index], values[index]))
+                ledger.persist(record, slot, expiries[index], True, is_promotion)  # noqa: FBT003
             elif flags[index] & COST and not is_promotion:
                 hot.policy.hit(position)  # count a costly value as read, so a full disk admits it
 

@@ -131,11 +131,13 @@ class Lookup(Job):
             The result of ``act``, or None if the query must wait. Its answer is then sent later.
         """
         store = self.store
-        # Hot path: the results of a batch replace its claims, which are all in the hot tier.
+        # Hot path: the keys of a batch are all absent at first, and then all hold claims.
         if len(query.keys) > 1 and not query.waits:
             in_hot = store.find_all_in_hot(query.keys, now)
             if in_hot is not None:
                 return query.act([*in_hot], now)
+            if not query.asks_replicas_if_absent and store.has_none_of(query.keys):
+                return query.act([None] * len(query.keys), now)
 
         fetched = query.fetched
         find = store.find

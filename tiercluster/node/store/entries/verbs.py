@@ -96,7 +96,10 @@ COUNTER_FLAGS = 0  # used by integers only (values/serialization.py)
 
 _new = tuple.__new__  # half the time of a named tuple's own constructor
 _LEASES = namespaced_key(UPLOADS, b"")  # they are never persistent
+# Hot path: looking up a member of an enum is slow.
 _SET = int(Mode.SET)
+_ADD = int(Mode.ADD)
+_REPLACE = int(Mode.REPLACE)
 _INTEGER = re.compile(rb"-?[0-9]{1,19}")
 _NO_ENTRY = Found(0, 0, NEVER, b"", HOT)
 _UNREADABLE = Found(0, 0, 0.0, b"", GONE)  # the entry exists, but its content is unknown
@@ -372,9 +375,9 @@ class Verbs:
                 return NOT_NOW
 
             entries = [outcome if isinstance(outcome, Found) else _NO_ENTRY for outcome in outcomes]
-            versions = tuple(entry.version for entry in entries)
-            flags = bytes(entry.flags for entry in entries)
-            ttls = tuple(seconds_left(entry.expires, now) for entry in entries)
+            versions = tuple([entry.version for entry in entries])
+            flags = bytes([entry.flags for entry in entries])
+            ttls = tuple([seconds_left(entry.expires, now) for entry in entries])
 
             # An entry's head is its leading metadata, such as its tags.
             heads: tuple[bytes, ...] = ()
@@ -1122,10 +1125,8 @@ def _stored(versions: Sequence[int]) -> Answer:
 
 def _is_allowed(args: Store, index: int, found: Found | None) -> bool:
     """Return whether an ADD, REPLACE or CAS may write a key whose current entry is ``found``."""
-    match args.mode:
-        case Mode.ADD:
-            return found is None
-        case Mode.REPLACE:
-            return found is not None
-        case _:
-            return found is not None and found.version == args.versions[index]
+    if args.mode == _ADD:
+        return found is None
+    if args.mode == _REPLACE:
+        return found is not None
+    return found is not None and found.version == args.versions[index]

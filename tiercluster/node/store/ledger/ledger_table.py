@@ -496,11 +496,14 @@ class LedgerTable:
 
     # --- new entries ------------------------------------------------------------------------------
 
-    def persist(self, record: Record, slot: int, expires: float, is_in_hot: bool) -> bool:
+    def persist(
+        self, record: Record, slot: int, expires: float, is_in_hot: bool, may_have_row: bool = True
+    ) -> bool:
         """Queue a persistent entry for writing to the ledger, unless it is already there.
 
         If the ledger cannot take the entry now, its key is remembered for a later attempt.
-        ``is_in_hot`` says that the hot tier has a copy of the entry.
+        ``is_in_hot`` says that the hot tier has a copy of the entry. ``may_have_row`` is False if
+        the caller has just called `forget`, which saves a search.
 
         Returns:
             Whether the entry can be read from the ledger. If not, a tier must hold it.
@@ -512,7 +515,8 @@ class LedgerTable:
                 self.too_large[record.key] = slot
             return False
 
-        row_id, row_expiry = self.find(record.key, slot) or (None, UNCHECKED)
+        row = self.find(record.key, slot) if may_have_row else None
+        row_id, row_expiry = row or (None, UNCHECKED)
         if row_expiry == UNCHECKED:  # the key has no row, or only a hidden, outdated one
             accepts_rows = self.is_open and slot not in self.unloaded
             has_room = self.pending_bytes < MAX_PENDING_BYTES

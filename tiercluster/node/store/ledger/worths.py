@@ -67,6 +67,7 @@ def hits_of_worth(worth: int) -> int:
     return worth & MAX_HITS
 
 
+@cache
 def bytes_of_worth(worth: int) -> int:
     return round(BYTES_BY_SIZE_CLASS[worth >> _SIZE_SHIFT])
 
@@ -87,6 +88,7 @@ def gain_of_worth(worth: int, key_hash: int) -> float:
     return gain_of(_cost_in(worth), hits_of_worth(worth), (key_hash & _DRAW_MASK) / _DRAW_MASK)
 
 
+@cache
 def _cost_in(worth: int) -> float:
     """Return the row's computing cost in seconds per byte."""
     return _seconds_in(worth) / bytes_of_worth(worth)
