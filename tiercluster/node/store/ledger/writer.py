@@ -661,7 +661,8 @@ class LedgerWriter(Job):
             len(table.pending) > table.max_rows
             or len(table.expiries) > PORTION_ENTRIES
             or table.has_enough_deletes
-            or table.pending_bytes > min(MAX_LAG_BYTES, self._max_put_bytes)
+            # Begin before writers have to wait, so that they can go on during the commit.
+            or table.pending_bytes > min(MAX_LAG_BYTES // 2, self._max_put_bytes)
         )
         needs_new_header = self._map_version != self.view.version and self.store.holds_slots
         must_retry = self._failure_count > 0
