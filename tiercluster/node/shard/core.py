@@ -101,7 +101,7 @@ FULL_TICK_S = 0.1
 
 # Hot path: a module's constant is faster to look up than an enum's member.
 _GET = Kind.GET
-_STORE = Kind.STORE
+_SIMPLE_WRITES = (Kind.STORE, Kind.INCR)
 # Members send these requests as part of their background work, so they do not count as client load.
 _BACKGROUND_KINDS = Kind.INSPECT, Kind.PEEK, Kind.RETIRE
 
@@ -402,9 +402,9 @@ class ShardCore:
         else:
             self._serve_non_data_request(origin, request, now)
 
-        # A GET, or a SET without replicas, usually leads to nothing but its answer. The work at the
-        # end of the turn can then be skipped.
-        is_simple = kind is _GET or (kind is _STORE and not self._sender.has_replicas)
+        # A GET, or a SET or INCR without replicas, usually leads to nothing but its answer. The
+        # work at the end of the turn can then be skipped.
+        is_simple = kind is _GET or (kind in _SIMPLE_WRITES and not self._sender.has_replicas)
         outbox = self._outbox
         has_only_answered = is_simple and len(outbox) == 1 and type(outbox[0]) is ToClient
         may_have_claims_to_send = origin.claims and self._sender.is_busy
