@@ -1,4 +1,4 @@
-"""Reads and writes parts (the files of large values) in threads, so that other I/O never waits.
+"""Reads and writes the files of large values in threads, so that other I/O never waits.
 
     one thread           creates, unlinks and lists files, in the order of the commands
     one                  syncs the files that the ledger is to record as durable, and checks sizes
@@ -142,8 +142,9 @@ class PartWorkers:
 
     def take_idle(self, name: bytes) -> Channel:
         """Return the idle channel of this name; `NotOpened` if it has been closed."""
-        # A client may get its last byte and ask again before the previous transfer's thread has
-        # returned the channel to the pool. Wait for that thread.
+        # Wait for the channel's previous transfer to end. Otherwise:
+        # 1. A client gets its last byte, and at once asks for another transfer.
+        # 2. The previous transfer's thread has not yet returned the channel to the pool.
         for transfer in self._transfers:
             if transfer.secret == name:
                 transfer.has_ended.wait(IDLE_S)
@@ -254,7 +255,7 @@ class PartWorkers:
             os.unlink(os.path.join(self.directory, name))
 
     def _run_watchdog(self) -> None:
-        """Check the running transfers every WATCH_S, for ever.
+        """Check the running transfers every WATCH_S, forever.
 
         The watchdog counts its own checks, not the time, so a pause of the process fails nothing.
         """
@@ -377,7 +378,7 @@ class _Transfer:
             is_disk_working: Whether the disk has recently shown a sign of life.
         """
         # Only a patient caller is asked to wait for a queue that stands still. Any other caller
-        # can turn to another member.
+        # can turn to another node.
         is_worth_waiting = has_queue_moved or (self._command.is_patient and is_disk_working)
 
         with self._lock:  # so that the transfer's own thread stays away from the channel
@@ -463,7 +464,7 @@ class _Transfer:
                 self._close()
 
     def _carry_out(self, cleanup: ExitStack) -> None:
-        """Move a part's bytes between its file and a channel (a TCP connection), or verify them.
+        """Move a part's bytes between its file and a channel, or verify them.
 
         The channel is kept for reuse afterwards. The file is closed through ``cleanup``.
         """
@@ -482,10 +483,9 @@ class _Transfer:
         self._keep_channel()
 
     def _open_channel(self) -> None:
-        """Perform the handshake of the transfer's channel, which is a dedicated TCP connection.
+        """Perform the handshake of the transfer's channel, with the secret from its ticket.
 
-        The command's ticket has the secret for that handshake. Without a ticket there is no
-        channel, and the bytes travel in the command or in its answer.
+        Without a ticket there is no channel, and the bytes travel in the command or in its answer.
         """
         command = self._command
         if not command.ticket:

@@ -1,7 +1,7 @@
-"""Stores this node's cache entries in its three tiers (hot, warm, cold), and looks up keys in them.
+"""Stores this node's cache entries in its hot, warm and cold tiers, and looks up keys in them.
 
-The hot tier keeps plain entries in arrays, at a *position*. The other tiers keep them in compressed
-blocks, at an *address*. Persistent entries are also rows of the *ledger*, a database on the disk.
+The hot tier keeps plain entries in arrays, at a *position*. The other tiers keep them at an
+address.
 
 A key is in the hot tier (`HotIndex`), or packed into a block (`packed`), or in neither, and a
 lookup finds its newest value or none. A persistent entry is also in the ledger, which a lookup
@@ -112,8 +112,7 @@ ReplicaEntries = dict[bytes, Found | Unknown | None]  # what the replicas said, 
 class EntryStore(Job):
     """The entries of all tiers of this node, and the rules for which of them may be read.
 
-    An entry outside the hot tier has an *address*. It is positive in ``packed`` (compressed
-    blocks), and negative in ``ledger_index``.
+    An entry's address is positive in ``packed``, and negative in ``ledger_index``.
 
     Attributes:
         budget: The room on the disk, which ``log``, ``ledger_index`` and ``parts`` share.
@@ -131,7 +130,7 @@ class EntryStore(Job):
     """
 
     def __init__(self, settings: NodeSettings, tier_health: TierHealth) -> None:
-        """Create the empty tiers and indexes. The class docstring describes the attributes."""
+        """Create the empty tiers and indexes."""
         self.tier_health = tier_health
         self._hot_breaker = tier_health.tiers[HOT].breaker
         self.memory = settings.memory
@@ -198,9 +197,9 @@ class EntryStore(Job):
         for key, slot in zip(keys, slots):  # noqa: B905 - the keyword costs as much as a lookup
             position = positions_by_slot[slot].get(key, 0)
             stored_epoch, stored_generation = stamps[position]
-            # The epoch check prevents stale reads (invariant I3). While this node was out of the
-            # cluster, another owner may have overwritten the key without telling it. The old entry
-            # has not expired, so only its epoch shows that it may be outdated.
+            # The epoch check prevents this stale read (invariant I3):
+            # 1. This node is out of the cluster, and another owner overwrites the key.
+            # 2. This node returns. Its old entry has not expired, and looks valid.
             if (
                 stored_epoch >= min_epochs[slot]
                 and stored_generation == generation
@@ -319,7 +318,7 @@ class EntryStore(Job):
 
     @property
     def is_loading(self) -> bool:
-        """Whether the index of persistent entries is still being loaded or restored from disk."""
+        """Whether the ledger's index is still being loaded, or its rows are being restored."""
         return (
             bool(self.ledger_index.unloaded or self.ledger_index.restoring)
             and self.tier_health.live[COLD] != NOT_LIVE
@@ -658,8 +657,7 @@ class EntryStore(Job):
     def set_min_epochs(self, min_epochs: Sequence[int], epoch: int) -> None:
         """Hide the entries that were stored in an epoch before their slot's minimum.
 
-        An epoch is a counter that rises whenever this node may have missed writes, so such entries
-        may be outdated.
+        This node may have missed writes since then, so such entries may be outdated.
 
         Args:
             min_epochs: By slot. EPOCH_NOT_KEPT for a slot that this node does not keep.
@@ -700,16 +698,16 @@ class EntryStore(Job):
     def suspend(
         self, baselines: Mapping[int, Baseline], unsettled: Mapping[int, ChangedKeys]
     ) -> None:
-        """Hide these slots' persistent entries, so that unchanged ones can be restored later.
+        """Hide these slots' ledger rows, so that the unchanged ones can be restored later.
 
-        Call this before `hide_until_checked`. By slot, ``baselines`` says up to when the entries
-        are current, and ``unsettled`` names keys that must not be restored.
+        Call this before `hide_until_checked`. By slot, ``baselines`` says up to when the rows are
+        current, and ``unsettled`` names keys that must not be restored.
         """
         for slot, baseline in baselines.items():
             changed_keys = ChangedKeys()
             if slot in unsettled:
                 changed_keys.update(unsettled[slot])
-            for tombstone in self.tombstones:  # the purge does not see hidden rows
+            for tombstone in self.tombstones:  # the background purge does not see hidden rows
                 if tombstone.slots[slot]:
                     changed_keys.add_prefix(tombstone.selector, tombstone.version)
             self.ledger_index.suspend(slot, baseline, changed_keys)
@@ -717,9 +715,9 @@ class EntryStore(Job):
         self.unchecked |= self.ledger_index.suspended.keys() & baselines
 
     def note_cleared(self, selector: bytes, slots: Sequence[int], version: int) -> None:
-        """Record a prefix delete, so that hidden persistent entries under it are never restored.
+        """Record a prefix delete, so that the suspended rows under it are never restored.
 
-        This covers the entries on this node, and those on members that are away.
+        This covers the rows on this node, and those on nodes that are away.
         """
         self.change_log.note_prefix(selector, slots, version)
         for slot in self.ledger_index.suspended.keys() & slots:
@@ -807,7 +805,7 @@ class EntryStore(Job):
 
             if ledger.is_used and not is_promotion:
                 ledger.forget(key, slot)
-            if flags[index] >= PERSISTENT:
+            if flags[index] >= PERSISTENT:  # that is the highest bit
                 record = _new(Record, (key, versions[index], flags[index], values[index]))
                 ledger.persist(record, slot, expiries[index], True, is_promotion)  # noqa: FBT003
             elif flags[index] & COST and not is_promotion:
@@ -838,8 +836,8 @@ class EntryStore(Job):
         if index_entry is None:
             return
 
-        # The special expiry UNCHECKED hides an entry that may have been overwritten while this node
-        # was away. Replacing it with a real expiry would make the outdated value visible again.
+        # The expiry UNCHECKED hides an entry that may have been overwritten while this node was
+        # away. Replacing it with a real expiry would make the outdated value visible again.
         address, old_expiry = index_entry
         if old_expiry != UNCHECKED:
             self.packed.index.put(key, slot, address, expires)

@@ -260,18 +260,19 @@ class Lookup(Job):
                 self.outbox.answer(origin, refusal)
                 return
 
-        # Look the keys up again, instead of using the fetched entries directly. A key may have been
-        # overwritten during the wait. Its old value would then be promoted to the hot tier, and be
-        # served in place of the new one.
+        # Look the keys up again, instead of using the fetched entries directly. Otherwise:
+        # 1. A key is overwritten while its old value is being read.
+        # 2. The old value is promoted to the hot tier, and is served in place of the new one.
         answer = self.run(query, now)
         if answer and origin:
             self.outbox.answer(origin, answer)
 
     def _refusal_after_wait(self, query: Query, origin: Origin, now: float) -> Answer | None:
         """Return the refusal for a request that is no longer safe to run, or None if it is safe."""
-        # Check ownership again, because a slot may have moved to another node during the wait. A
-        # write applied here would then change only a replica. For example, this node and the new
-        # owner could both accept a CAS on the same version.
+        # Check the ownership again. Otherwise:
+        # 1. A slot moves to another node during the wait.
+        # 2. A CAS is applied here, which now changes only a replica.
+        # 3. The new owner accepts another CAS on the same version.
         owned = self.store.owned
         if origin.client and not all(owned[slot] for _, slot in query.keys):
             return _NOT_OWNED

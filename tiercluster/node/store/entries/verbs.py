@@ -1,7 +1,5 @@
 """Executes the data requests of clients (GET, STORE, DELETE and so on) on this node's entries.
 
-The entry of a large value is only a *manifest*, which lists the value's parts.
-
 The handlers are called verbs. A verb returns its answer, or None if it must wait for a disk or a
 replica; then it puts the answer into the outbox later. Its caller (`shard/requests.py`) has checked
 lease, ownership, deadline and retries, and holds the answer back until the replicas have the
@@ -96,7 +94,7 @@ COUNTER_FLAGS = 0  # used by integers only (values/serialization.py)
 
 _new = tuple.__new__  # half the time of a named tuple's own constructor
 _LEASES = namespaced_key(UPLOADS, b"")  # they are never persistent
-# Hot path: looking up a member of an enum is slow.
+# Hot path: looking up a node of an enum is slow.
 _SET = int(Mode.SET)
 _ADD = int(Mode.ADD)
 _REPLACE = int(Mode.REPLACE)
@@ -282,7 +280,7 @@ class Verbs:
                     partial_answer.fill(index, outcome)
                 self._note_read(key, slot, outcome, max_promoted, now)
 
-            # A large value is stored as a manifest, which lists its files. If the client wants such
+            # If the client wants large
             # values inside the answer, choose the manifests to replace, and allow a larger answer
             # so that they are not left out.
             if args.inline_bytes:
@@ -305,9 +303,8 @@ class Verbs:
     def _count_evicted_files(self, partial_answer: PartialAnswer, args: Get) -> None:
         """Turn hits on large values that this disk has evicted into misses.
 
-        The entry of a large value is only a manifest, which lists its parts. The first part belongs
-        on this disk. If that part is gone, the client asks again for the manifest alone, and that
-        second request is not counted.
+        The first part of a large value belongs on this disk. If that part is gone, the client asks
+        again for the manifest alone, and that second request is not counted.
         """
         for index, manifest in enumerate(
             map(manifest_in, partial_answer.values, partial_answer.flags)
@@ -346,12 +343,12 @@ class Verbs:
             self.tiering.promote(key, slot, outcome, now)
 
     def claim(self, key: bytes, slot: int, token: int, now: float) -> int:
-        """Store a placeholder under a missed key, to show that a client is computing its value.
+        """Store a claim under a missed key, to show that a client is computing its value.
 
-        The placeholder contains ``token``, which identifies this claim.
+        The claim contains ``token``, which identifies it.
 
         Returns:
-            The placeholder's version, or NOT_STORED if it cannot be written now. Also NOT_STORED if
+            The claim's version, or NOT_STORED if it cannot be written now. Also NOT_STORED if
             the key has an entry that is only unreadable for now, or if the same function call has
             an entry under an alternative key (`variant_keys`), which the caller should read.
         """
@@ -379,7 +376,7 @@ class Verbs:
             flags = bytes([entry.flags for entry in entries])
             ttls = tuple([seconds_left(entry.expires, now) for entry in entries])
 
-            # An entry's head is its leading metadata, such as its tags.
+            # The head of a value is the metadata at its start, such as its tags.
             heads: tuple[bytes, ...] = ()
             if args.with_heads:
                 heads = tuple(head_of(entry.value, entry.flags) for entry in entries)
@@ -475,7 +472,7 @@ class Verbs:
         if args.attached_keys and slots_of(args.attached_keys) != list(slots):
             return _MISPLACED
 
-        # A claim is a placeholder, which shows that a client is computing the key's value.
+        # A claim shows that a client is computing the key's value.
         is_claim_request = args.mode == Mode.ADD and bool(slots) and is_claim(body, args.flags[0])
         # Only a single entry is promoted, because the values of a batch might not fit in memory.
         may_promote = is_claim_request and len(slots) == 1
@@ -492,9 +489,9 @@ class Verbs:
             return self._store_conditionally(args, batch, old_entries, origin, now)
 
         keys = list(zip(args.keys, slots, strict=True))
-        # A fill (a recomputed value) is declined at once if its old entry is on an unresponsive
-        # disk. Retries would end in a timeout, after which the client's cached functions would not
-        # even use the results in memory.
+        # A recomputed value is declined at once if its old entry is on a disk that does not answer.
+        # Otherwise the retries would end in a timeout, after which the client's cached functions
+        # would not even use the results in memory.
         needs_only_existence = args.is_fill and self.tiering.is_disk_silent
         return self._change(
             keys,
@@ -553,13 +550,13 @@ class Verbs:
         for index, old_entry in enumerate(old_entries):
             key = batch.keys[index]
             slot = batch.slots[index]
-            # A token is the entry that holds a tag's version. Do not create one while the old token
-            # may be on an unavailable node or tier, as that would invalidate all tagged values.
+            # Do not create a tag's token while the old one may be on an unavailable node or tier.
+            # That would invalidate all values with the tag.
             is_missing_token = old_entry is None and has_fallback_token(key)
             if is_missing_token and self._is_token_away(key, slot, now):
                 continue
 
-            # A fill (a recomputed value) must not replace an entry that is on a failing disk.
+            # A recomputed value must not replace an entry that is on a failing disk.
             if args.is_fill and (old_entry is _UNREADABLE or self.declines_fill(key, slot)):
                 versions_by_key[index] = UNSTORED
             elif _is_allowed(args, index, old_entry):
@@ -584,11 +581,7 @@ class Verbs:
         return self._write(batch, answer, origin, now)
 
     def _is_token_away(self, key: bytes, slot: int, now: float) -> bool:
-        """Return whether a tag's missing token may exist on an unavailable member or tier.
-
-        The token is the entry that holds the tag's current version. Creating a new one would
-        invalidate all values with that tag, also those on healthy disks.
-        """
+        """Return whether a tag's missing token may exist on an unavailable node or tier."""
         is_any_away = self._change_log.is_awaited or self.store.has_entries_out
         return is_any_away and self._may_return(key, slot, now)
 
@@ -777,8 +770,8 @@ class Verbs:
         a retry of the same delete.
         """
         # A key that seems absent may still be on a replica, or in a tier that is out of service.
-        # Unless it is removed there too, the deleted value would reappear when that replica becomes
-        # the owner, or that tier returns.
+        # Unless it is removed there too, the deleted value reappears when that replica becomes the
+        # owner, or that tier returns.
         self.store.forget(key, slot)
         if self._change_log.slots:
             self._change_log.note_keys((key,), (slot,))

@@ -141,7 +141,10 @@ class Walk:
         self._reads.start(reading, now)
 
     def _learn_stems(self, listing: Listing) -> None:
-        """Tell the indexes the stems of the entries that were read only because they lack them."""
+        """Record in the indexes the stems of the entries that were read but are not wanted.
+
+        A stem is the leading part of a key. Once it is known, later walks skip the entry unread.
+        """
         if listing.stem_filter() is None:
             return
 
@@ -283,7 +286,10 @@ class Walk:
         return hot_positions
 
     def _slots_to_sort(self, listing: Listing) -> Container[int]:
-        """Return the slots in which a page may need more or less than its prefix's hot keys."""
+        """Return the slots whose keys must be sorted by hash to decide which are on the page.
+
+        In any other slot, the page can simply take all keys of the hot tier that have the prefix.
+        """
         has_other_limits = listing.skips or listing.skipped_stems or listing.until != END
         if has_other_limits or not listing.metadata_only:
             return range(SLOTS)
@@ -332,9 +338,10 @@ class Walk:
             then: Called with the keys and the page's end, or with None if they cannot be known now.
             now: The monotonic time.
         """
-        # Note now which slots are incomplete. A backfill may complete one during the disk read, but
-        # the page was chosen before that and lacks the new keys, so the replicas must still be
-        # asked.
+        # Note now which slots are incomplete, not after the read. Otherwise:
+        # 1. The page is chosen, and its entries are read from the disk.
+        # 2. Meanwhile a backfill brings new keys, and completes a slot.
+        # 3. The page lacks those keys, and the replicas are not asked for them.
         completeness = self._store.completeness
         incomplete_slots = set(completeness.incomplete)
         loss_number_at_start = completeness.loss_number
@@ -360,9 +367,10 @@ class Walk:
                     slot for slot in listing.hidden if not self._replicas.has_complete_replica(slot)
                 )
 
-            # List the page again if this node's backfill has ended since the page was chosen. The
-            # keys that arrived meanwhile are not on this node's list. They may not be on the
-            # replica's either, since a draining replica drops them once this node is complete.
+            # List the page again if this node's backfill has ended since the page was chosen:
+            # 1. Keys arrive by the backfill, too late for this node's list.
+            # 2. This node is now complete, so a draining replica drops those keys.
+            # 3. The replica makes its list, and the keys are on neither.
             has_become_complete = incomplete_slots and not completeness.incomplete
             if page is None or not has_become_complete:
                 then(page, now)

@@ -166,7 +166,7 @@ class PackedIndex:
         return self.count * INDEX_ENTRY_BYTES + len(self.leaves) * LEAF_BYTES
 
     def address(self, location: int) -> int:
-        """Expand the truncated address in an index record to the entry's full address.
+        """Expand the truncated address in an index entry to the entry's full address.
 
         The missing high bits are inferred from the number of the newest block.
         """
@@ -471,7 +471,7 @@ class PackedIndex:
         first_address = existing_blocks.start * MAX_ENTRIES
         address_count = len(existing_blocks) * MAX_ENTRIES
 
-        doomed_positions = []
+        dead_positions = []
         for position, (location, expires) in enumerate(
             zip(leaf.locations, leaf.expiries, strict=True)
         ):
@@ -480,10 +480,10 @@ class PackedIndex:
             # mask drops the check, and turns an address below the range into a very large offset.
             may_be_dead = ((location - first_address) & _ADDRESS_MASK) >= address_count
             if is_expired or (may_be_dead and is_dead(self.address(location))):
-                doomed_positions.append(position)
+                dead_positions.append(position)
 
-        addresses = [self.address(leaf.locations[position]) for position in doomed_positions]
-        for position in reversed(doomed_positions):
+        addresses = [self.address(leaf.locations[position]) for position in dead_positions]
+        for position in reversed(dead_positions):
             del (
                 leaf.key_hashes[position],
                 leaf.locations[position],
@@ -491,7 +491,7 @@ class PackedIndex:
                 leaf.sizes[position],
                 leaf.stems[position],
             )
-        self.count -= len(doomed_positions)
+        self.count -= len(dead_positions)
         leaf.earliest = min(leaf.expiries, default=math.inf)
 
         # An empty leaf is removed, except for the slot's first one, which begins at hash 0.
