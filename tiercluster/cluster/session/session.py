@@ -228,9 +228,9 @@ class Session:
         unsent = subsets[len(unanswered) :]
 
         if operation.may_return_early and not unsent and all(map(_has_left, unanswered)):
-            operation.in_flight = InFlight(self, os.getpid(), router, unanswered, now)
+            operation.in_flight = InFlight(self, os.getpid(), unanswered, now)
             return None
-        return self._read_fast_replies(operation, router, unanswered, unsent, now, deadline, clock)
+        return self._read_fast_replies(operation, unanswered, unsent, now, deadline, clock)
 
     def _continue_fast_path(self, operation: Operation, now: float) -> Attempt | None:
         """Read the replies to an operation that has returned early; see `try_fast_path`."""
@@ -238,13 +238,12 @@ class Session:
         operation.in_flight = None
         operation.until += now - in_flight.sent_at  # The caller's own work is not a delay.
         return self._read_fast_replies(
-            operation, in_flight.router, in_flight.requests, (), now, operation.until, monotonic
+            operation, in_flight.requests, (), now, operation.until, monotonic
         )
 
     def _read_fast_replies(
         self,
         operation: Operation,
-        router: Router,
         unanswered: list[_FastRequest],
         unsent: Sequence[tuple[str, Link, KeyIndices]],
         now: float,
@@ -273,7 +272,7 @@ class Session:
             subsets_to_send.insert(0, exit_reason.omitted_keys)
             del unanswered[0]
         attempt = self._new_attempt(operation, now, deadline, subsets_to_send)
-        self._leave_fast_path(attempt, router, unanswered, exit_reason, clock())
+        self._leave_fast_path(attempt, unanswered, exit_reason, clock())
         return attempt
 
     def _encode_first_request(
@@ -339,7 +338,6 @@ class Session:
     def _leave_fast_path(
         self,
         attempt: Attempt,
-        router: Router,
         unanswered: list[_FastRequest],
         exit_reason: _FastPathExit,
         now: float,
@@ -348,6 +346,8 @@ class Session:
 
         ``exit_reason`` says what went wrong while waiting for the reply to the first request.
         """
+        router = self.feed.router  # The fast path applies no map, so this has routed the requests.
+        assert router is not None
         for request in unanswered:
             link = request.link
             member = router.tier_map.member(link.node)
@@ -1123,7 +1123,6 @@ class InFlight(NamedTuple):
 
     session: Session
     pid: int
-    router: Router
     requests: list[_FastRequest]
     sent_at: float
 
