@@ -35,6 +35,7 @@ from tiercluster.values.serialization import (
 
 from . import value_files
 from .database import Database
+from .directory import BASE_RESERVE_BYTES
 from .entries import decode_body, is_internal_key, is_tag_token_key, read_headers
 from .rows import CorruptionError, EntryHeader, new_header
 
@@ -77,6 +78,7 @@ class Transaction:
         self._removed_by_position: dict[int, EntryHeader] = {}
         self._removed_ranks: list[tuple[int]] = []
         self._new_entry_rows: list[tuple[object, ...]] = []
+        self._new_row_bytes = 0  # roughly what those rows take in the database
         self._new_claims: dict[bytes, EntryHeader] = {}
         self._new_rank_rows: list[tuple[object, ...]] = []
         self._uncompressed_streak = 0  # how many values in a row were stored uncompressed
@@ -254,7 +256,9 @@ class Transaction:
         file_bytes = value_files.total_size(self.database.folders, manifest) if manifest else 0
         state.file_bytes += file_bytes
         body = self._compress_if_worthwhile(value)
-        disk_bytes = _estimate_row_bytes(key, body) + file_bytes
+        row_bytes = _estimate_row_bytes(key, body)
+        self._new_row_bytes += row_bytes
+        disk_bytes = row_bytes + file_bytes
 
         header = new_header(
             (
@@ -285,7 +289,9 @@ class Transaction:
         state.last_version += 1
         if expires_at > self.now:
             position = state.written_bytes + 1
-            state.written_bytes += _estimate_row_bytes(key, placeholder)
+            row_bytes = _estimate_row_bytes(key, placeholder)
+            state.written_bytes += row_bytes
+            self._new_row_bytes += row_bytes
             header = new_header(
                 (
                     position,
@@ -339,7 +345,9 @@ class Transaction:
         self._new_entry_rows.append(
             _build_entry_row(header, attachment.value, manifest=None, is_placeholder=False)
         )
-        self.state.written_bytes += _estimate_row_bytes(attachment.key, attachment.value)
+        row_bytes = _estimate_row_bytes(attachment.key, attachment.value)
+        self.state.written_bytes += row_bytes
+        self._new_row_bytes += row_bytes
 
     def _compress_if_worthwhile(self, value: bytes) -> bytes:
         """Return the value compressed, or unchanged if compression would save too little."""
@@ -461,9 +469,8 @@ class Transaction:
     def _write_collected_changes(self) -> None:
         """Run the SQL statements for the removals and insertions that were collected."""
         database = self.database
-        if self._new_entry_rows and database.is_disk_nearly_full:
-            # New entries must not take the last free space, which an eviction would need.
-            database.folders.require_free_space(0)
+        if self._new_entry_rows:
+            self._require_space_for_new_rows()
 
         if self._removed_by_position:
             self._delete_removed_rows()
@@ -476,6 +483,22 @@ class Transaction:
                 " VALUES (?, ?, ?, ?, ?)",
                 self._new_rank_rows,
             )
+
+    def _require_space_for_new_rows(self) -> None:
+        """Raise OSError if the new rows would take the last free space, which an eviction needs.
+
+        A successful commit would not prove that they fit:
+
+        1. Another program fills the disk.
+        2. The rows fit into the write-ahead log, whose file is reused.
+        3. The next checkpoint must grow the database by them, and fails. So does any eviction.
+
+        The reserve file covers that growth for a small transaction, which is therefore checked only
+        if the disk is known to be nearly full.
+        """
+        is_large = self._new_row_bytes > BASE_RESERVE_BYTES // 2
+        if is_large or self.database.is_disk_nearly_full:
+            self.database.folders.require_free_space(self._new_row_bytes if is_large else 0)
 
     def _delete_removed_rows(self) -> None:
         """Delete the rows of the removed entries from both tables."""
