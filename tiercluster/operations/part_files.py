@@ -40,6 +40,10 @@ CHECKSUM_BYTES = 8
 LENGTH_BYTES = 2
 # Linux may cache a write of 2 MiB as one huge page, which is mapped in a tenth of the time.
 PIECES_PER_WRITE = 2
+# But a virtual machine may have given its free huge pages back to its host, and a write into those
+# takes 15 times as long. A small file is quickly mapped anyway, so it gets shorter writes.
+MAX_SMALL_FILE_BYTES = 8 * 2**20
+SMALL_FILE_WRITE_BYTES = 2**18
 MAX_BUFFERS_PER_WRITE = 1024  # the limit of pwritev
 READ_BYTES = 2**20
 MIN_TWO_THREADS_BYTES = 8 * 2**20  # a smaller file is verified before a new thread is of use
@@ -103,9 +107,17 @@ class PartFile:
             ]
             views = [view for piece in batch for view in piece]
 
-            _write_views(self.descriptor, views, start)
+            self._write_content(views, start)
             write_all(self.descriptor, b"".join(checksums), self._checksum_offset(start))
             start += len(batch) * piece_bytes
+
+    def _write_content(self, views: list[memoryview], start: int) -> None:
+        if self._part.size_bytes > MAX_SMALL_FILE_BYTES:
+            _write_views(self.descriptor, views, start)
+            return
+
+        for number, portion in enumerate(regroup_buffers(views, SMALL_FILE_WRITE_BYTES)):
+            _write_views(self.descriptor, portion, start + number * SMALL_FILE_WRITE_BYTES)
 
     def end_early(self, start: int, last_piece: memoryview) -> Part:
         """Turn a file that is written up to ``start`` into the complete file of a shorter part.
