@@ -154,7 +154,7 @@ def _hash_arguments(arguments: dict[str, Any]) -> str:
     hasher.hash(arguments, return_digest=False)
 
     def compute_md5() -> bytes:
-        md5 = hashlib.md5(usedforsecurity=False)
+        md5 = hashlib.new("md5", usedforsecurity=False)
         for buffer in buffers:
             md5.update(buffer)
         return md5.digest()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import io
 import os
 import pickle
@@ -397,7 +396,7 @@ def test_a_large_argument_is_hashed_again_only_after_a_change(
     assert total(table) == 100_000
 
     with monkeypatch.context() as patch:
-        patch.delattr(hashlib, "md5")
+        patch.delattr(adapter, "hashlib")
         assert total(table.copy()) == 100_000
 
     table[-1] = 2
