@@ -18,6 +18,7 @@ from tests.unit.node.shard_world import (
     settings,
 )
 from tiercluster.cluster.protocol.messages import (
+    MAX_SCAN_PAGE,
     Count,
     DeletePrefix,
     Page,
@@ -47,6 +48,17 @@ def all_pages(world: ShardUnderTest, prefix: bytes, limit: int) -> list[Page]:
         pages.append(page)
         cursor = page.cursor
     return pages
+
+
+def test_a_page_is_cut_short_however_many_keys_are_asked_for() -> None:
+    world = ShardUnderTest()
+    key_count = MAX_SCAN_PAGE + 500
+    for number in range(key_count):
+        world.store(number, b"v")
+
+    first, second = all_pages(world, b"\0", limit=10 * key_count)
+    assert len(first.keys) == MAX_SCAN_PAGE
+    assert len(first.keys) + len(second.keys) == key_count
 
 
 def test_a_scan_gives_each_key_of_its_prefix_once() -> None:
