@@ -7,11 +7,11 @@
 map.
 
 The index of a clean stop (`shutdown.py`) covers the slots that the node held when its store was
-sealed: just before a map took the slots away, or when the node stopped serving.
+frozen: just before a map took the slots away, or when the node stopped serving.
 
-The map says whether a disk is still valid (`Member.saved_incarnation`). If no map between the seal
-and the cluster stop took slots from the node, the disk is valid for all its slots, and replication
-continues where it ended. Otherwise the disk is valid only for the slots that the node owned.
+The map says whether a disk is still valid (`Member.saved_incarnation`). If no map between the
+freeze and the cluster stop took slots from the node, the disk is valid for all its slots, and
+replication continues where it ended. Otherwise it is valid only for the slots that the node owned.
 
 After a crash there is no marker, but there may be a ledger. Its header is an index without any
 blocks, and is adopted in the same way. It is valid only for the slots that the node owned. The last
@@ -25,7 +25,7 @@ the ledgers of replicas make up for an owner's disk that has not survived the cr
 A stop also saves the ledger's missed changes elsewhere (`missed_changes.py`). If the next process
 finds no marker of that stop, it starts from them as after a crash, with or without the disk.
 
-A running process that was declared stopped (`AwaitDisks`) also seals its store, and later resumes
+A running process that was declared stopped (`AwaitDisks`) also freezes its store, and later resumes
 in the same way, from memory.
 """
 
@@ -101,7 +101,7 @@ _EMPTY_DISK = ColdOpened(OPEN_REQUEST_ID, marker=None, index=b"", oldest=0, size
 _NOTHING_TO_KEEP = ColdReady(keepable=False, incarnation="", generation=0, failure=None)
 
 
-class Sealed(NamedTuple):
+class FrozenState(NamedTuple):
     """The slots and the unreplicated changes that a running process had when its store froze."""
 
     snapshot: SlotSnapshot
@@ -216,7 +216,7 @@ class Startup(Job):
         self.saved_entry_count = 0
         # The saved index, if it was decoded ahead of the join.
         self._decoded_index: DecodedIndex | None = None
-        self.in_memory: Sealed | None = None
+        self.in_memory: FrozenState | None = None
 
     @property
     def is_undecided(self) -> bool:
@@ -528,15 +528,15 @@ class Startup(Job):
 
         Nothing happens unless the new tier map says that those entries are still valid.
         """
-        sealed = self.in_memory
+        frozen = self.in_memory
         self.in_memory = None
         me = self.view.me
-        if sealed is None or me is None or not me.saved_incarnation:
+        if frozen is None or me is None or not me.saved_incarnation:
             return
 
-        is_trusted = me.saved_incarnation == sealed.snapshot.incarnation
-        if is_trusted and self._is_snapshot_valid(sealed.snapshot):
-            self._resume_replication(sealed.snapshot, sealed.unreplicated, self.store.min_epochs)
+        is_trusted = me.saved_incarnation == frozen.snapshot.incarnation
+        if is_trusted and self._is_snapshot_valid(frozen.snapshot):
+            self._resume_replication(frozen.snapshot, frozen.unreplicated, self.store.min_epochs)
 
     def _decide_on_disk(self, me: Member, disk: _OpenedDisk, now: float) -> None:
         """Reuse or discard what the previous process has left on the disk.

@@ -40,7 +40,7 @@ from tiercluster.tiermap import TierMap
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
 from .ledger_headers import LedgerHeaders
 from .missed_changes import MissedChanges
-from .restart import Sealed, Startup
+from .restart import FrozenState, Startup
 from .saved_index import (
     Header,
     SlotSnapshot,
@@ -127,7 +127,7 @@ class Shutdown(Job):
             owned=frozenset(),
             incomplete=frozenset(),
         )
-        self._removed_before_seal = 0  # the number of entries that had left the store
+        self._removed_before_freeze = 0  # the number of entries that had left the store
         self._unreplicated: Unreplicated = []
         self._changes_in_flight: Mapping[int, ChangedKeys] = {}
         self._change_logs: list[SlotHistory] = []
@@ -178,7 +178,7 @@ class Shutdown(Job):
         self._change_logs = [change_logs[slot].history(slot) for slot in logged_slots]
         self._unreplicated = unreplicated
         self._changes_in_flight = changes_in_flight
-        self._removed_before_seal = store.removed_counts.total()
+        self._removed_before_freeze = store.removed_counts.total()
 
         store.freeze()
 
@@ -193,7 +193,7 @@ class Shutdown(Job):
         `Startup` then resumes from the entries in memory.
         """
         self.store.unfreeze()
-        self.startup.in_memory = Sealed(self.snapshot, self._unreplicated)
+        self.startup.in_memory = FrozenState(self.snapshot, self._unreplicated)
 
     def begin(self, now: float, grace_s: float) -> None:
         """Start saving; call `freeze` first. Saving ends after ``grace_s`` without progress."""
@@ -344,8 +344,8 @@ class Shutdown(Job):
 
     def _count_entries_to_save(self) -> int:
         """Return how many entries a stop without any loss would save."""
-        removed_since_seal = self.store.removed_counts.total() - self._removed_before_seal
-        return self.store.entry_count + removed_since_seal + self.startup.saved_entry_count
+        removed_since_freeze = self.store.removed_counts.total() - self._removed_before_freeze
+        return self.store.entry_count + removed_since_freeze + self.startup.saved_entry_count
 
     def _report_closed(
         self,
