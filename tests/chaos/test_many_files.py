@@ -22,7 +22,7 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.process import NodeProcess
 from tiercluster.client.setup import runner_of
 from tiercluster.cluster.protocol.messages import MAX_REQUEST_KEYS, Mode
-from tiercluster.node.cold.directory import LEDGER
+from tiercluster.node.cold.directory import LEDGER_FILE
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.parts.part_table import PartTable
 from tiercluster.node.store.tiers.cold import DiskBudget
@@ -75,7 +75,7 @@ def store_manifests(parts: list[Part]) -> Procedure[None]:
 
 def plant_files(directory: Path, parts: list[Part]) -> None:
     table = PartTable(DiskBudget(0))
-    with closing(sqlite3.connect(directory / LEDGER)) as ledger, ledger:
+    with closing(sqlite3.connect(directory / LEDGER_FILE)) as ledger, ledger:
         for part in parts:
             with open(directory / part.name, "wb", 0) as opened:
                 file = PartFile(part, opened.fileno())

@@ -215,7 +215,7 @@ def key_file(data: bytes) -> None:
 
 def cold_marker(data: bytes) -> None:
     """The cold store's clean marker, as given and with a correct checksum."""
-    head, rest = marker.HEAD, data[marker.HEAD.size :]
+    head, rest = marker.HEADER_FORMAT, data[marker.HEADER_FORMAT.size :]
     split = int.from_bytes(data[16:18], "little") % (len(rest) + 1)
     total = marker.checksum(rest[:split], rest[split:])
     with tempfile.TemporaryDirectory(dir=_directory()) as directory:

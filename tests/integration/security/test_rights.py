@@ -34,7 +34,7 @@ from tiercluster.cluster.protocol.codec import decode_reply, encode_reply, encod
 from tiercluster.cluster.protocol.messages import KINDS, Reply, Request, Status
 from tiercluster.errors import AccessDenied
 from tiercluster.memoize.catalog.listings import Listing
-from tiercluster.node.cold.parts import PIECE_S
+from tiercluster.node.cold.parts import PIECE_TIMEOUT_S
 from tiercluster.node.store.tables.key_hashes import KeyHashes
 from tiercluster.node.workers.saved_map import examine
 from tiercluster.tiermap import LimitNamespace, decode_map
@@ -312,7 +312,9 @@ def test_revocation_ends_a_channel(tmp_path: Path) -> None:
         with closing(connect(*asked.call_args.args[:2], Timeouts(WAIT_TIMEOUT_S))) as channel:
             shutil.rmtree(cluster.keys / "clients" / "ci")
             cluster.reload()
-            wait_until(partial(is_cut, channel), "the channel is cut", timeout_s=PIECE_S / 2)
+            wait_until(
+                partial(is_cut, channel), "the channel is cut", timeout_s=PIECE_TIMEOUT_S / 2
+            )
 
 
 @pytest.mark.slow

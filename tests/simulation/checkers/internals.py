@@ -17,7 +17,7 @@ from tiercluster.node.control.replica_health import QUIET_PERIOD_S
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries import change_log
 from tiercluster.node.store.entries.entry_store import EntryStore, Found
-from tiercluster.node.store.ledger.ledger_table import address_of, row_id_at
+from tiercluster.node.store.ledger.ledger_table import address_of_row, row_id_at
 from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES
 from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.operations.parts import Part
@@ -94,7 +94,7 @@ def not_persisted(node: SimNode) -> int:
 
 def clearing(node: SimNode) -> tuple[bytes, ...]:
     """Return the selectors of the deletes that the node's ledger has yet to record."""
-    return tuple(_engine(node).store.ledger_index.cleared)
+    return tuple(_engine(node).store.ledger_index.cleared_selectors)
 
 
 def ledger_work(node: SimNode) -> list[str]:
@@ -106,14 +106,14 @@ def ledger_work(node: SimNode) -> list[str]:
     if not table.is_used:
         return []
     names = (
-        "pending displaced dirty cleared expiries gaps deferred unloaded discarded_rows"
-        " pending_bytes"
+        "pending_rows unpersisted_keys dirty_keys cleared_selectors pending_expiries slots_to_hide"
+        " deferred_changes unloaded_slots discarded_rows pending_bytes"
     )
     work = {name: getattr(table, name) for name in names.split()}
     rows = (
         row
         for slot in table.index.leaves
-        for row in table.rows(slot, ALL_KEY_HASHES, with_copied=True)
+        for row in table.rows(slot, ALL_KEY_HASHES, include_hot_copies=True)
     )
     on_disk = {put.id for put in ledger.rows()} if ledger else set()
     work["other rows"] = on_disk ^ {row_id_at(address) for _, address, _ in rows}
@@ -172,12 +172,12 @@ def visible(node: SimNode, key: bytes) -> Found | None:
     if row and (found := _visible_at(node, key, *row)):
         return found
     row = store.ledger_index.find(key, slot) if store.ledger_index.is_used else None
-    return _visible_at(node, key, address_of(row[0]), row[1]) if row else None
+    return _visible_at(node, key, address_of_row(row[0]), row[1]) if row else None
 
 
 def is_loading(node: SimNode) -> bool:
     """Return whether some of its ledger's index has yet to be read back."""
-    return node.core is not None and bool(_engine(node).store.ledger_index.unloaded)
+    return node.core is not None and bool(_engine(node).store.ledger_index.unloaded_slots)
 
 
 def _visible_at(node: SimNode, key: bytes, address: int, expires: float) -> Found | None:
@@ -261,7 +261,7 @@ def watch_ledger(
         if (
             is_held
             and origin.keys
-            and not unseen & store.ledger_index.dirty.keys() & {*origin.keys}
+            and not unseen & store.ledger_index.dirty_keys.keys() & {*origin.keys}
         ):
             waits(origin.keys)
         return is_held

@@ -30,7 +30,7 @@ from tiercluster.node.common.cold_messages import ColdCommand, ColdRead, ColdWri
 from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.common.tier_index import REMOTE
 from tiercluster.node.peers.membership.slots import SlotState
-from tiercluster.node.shard.requests import DATA
+from tiercluster.node.shard.requests import DATA_KINDS
 from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT
 from tiercluster.operations.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
 from tiercluster.tiermap import (
@@ -351,7 +351,7 @@ class Checkers:
         if isinstance(fields, Replicate) and fields.kept:
             self.reached.add("entries kept")
             self.copies.checked(node)
-        if request.kind in DATA:
+        if request.kind in DATA_KINDS:
             client = _client_of(identity)
             self._loop.note(node.name, f"takes {request.kind.name} {client}/{request.rid}")
             self.excuses.taken(node, request)
@@ -362,7 +362,7 @@ class Checkers:
                 self._is_moment("taken", node.name)
 
     def replied(self, node: SimNode, identity: bytes, reply: Reply) -> None:
-        if reply.kind not in DATA or reply.status is Status.WAITING:
+        if reply.kind not in DATA_KINDS or reply.status is Status.WAITING:
             return
         client = _client_of(identity)
         if reply.status in (Status.MOVED, Status.UNKNOWN_OUTCOME):

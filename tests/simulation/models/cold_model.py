@@ -18,7 +18,7 @@ import cbor2
 
 from tests.simulation.checkers.internals import keys_in
 from tiercluster.node.cold.activity import REPORT_S
-from tiercluster.node.cold.process import CHECK_S
+from tiercluster.node.cold.process import DIRECTORY_CHECK_INTERVAL_S
 from tiercluster.node.common.blocks import Packer
 from tiercluster.node.common.cold_messages import (
     ColdActivity,
@@ -128,10 +128,10 @@ class Disk:
         """Return the length of all work that the disk has done."""
         return self.worked_s - max(self.free_at - now, 0.0)
 
-    def block(self, number: int, heads: bool = False) -> bytes | None:
+    def block(self, number: int, metadata_only: bool = False) -> bytes | None:
         """Return a block of the log, or of the ledger if the number is negative."""
         if number < 0 and self.ledger:
-            return self.ledger.block(-number, heads)
+            return self.ledger.block(-number, metadata_only)
         return self.blocks.get(number)
 
     def heal(self) -> None:
@@ -378,14 +378,14 @@ class ColdModel:
             self._tell(ColdSpace(int(min(self._measured, 2**60))))
         if self._measured < math.inf and not self._is_polling:
             self._is_polling = True
-            self._loop.after(CHECK_S, self._poll)
+            self._loop.after(DIRECTORY_CHECK_INTERVAL_S, self._poll)
 
     def _poll(self) -> None:
         if self._host.is_running and not self._is_dead:
             self._measure()
         self._is_polling = self._measured < math.inf and not self._is_dead
         if self._is_polling:
-            self._loop.after(CHECK_S, self._poll)
+            self._loop.after(DIRECTORY_CHECK_INTERVAL_S, self._poll)
 
     # --- operations -----------------------------------------------------------------------------
 
@@ -481,11 +481,11 @@ class ColdModel:
         return ColdWritten(write.request_id, min(blocks, default=0), self.disk.size_bytes, took_s)
 
     def _read(self, read: ColdRead, took_s: float) -> ColdAnswer:
-        blocks = tuple(self.disk.block(number, read.heads) for number in read.numbers)
+        blocks = tuple(self.disk.block(number, read.metadata_only) for number in read.numbers)
         failure = self._closed() or self.failure(writes=False, reads=any(blocks))
         if failure is None:
             return ColdBlocks(
-                read.request_id, _PACKER.cut(blocks, read.ordinals, read.heads), took_s
+                read.request_id, _PACKER.cut(blocks, read.ordinals, read.metadata_only), took_s
             )
         if failure.kind is FailureKind.CORRUPT:
             return ColdBlocks(read.request_id, (None,) * len(blocks), took_s, failure)

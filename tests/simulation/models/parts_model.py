@@ -17,9 +17,9 @@ import cbor2
 
 from tiercluster.cluster.large.channels import NotOpened, Timeouts
 from tiercluster.cluster.large.tickets import MAGIC, IdleChannels, read_ticket
-from tiercluster.node.cold.parts import WATCH_S
+from tiercluster.node.cold.parts import WATCHDOG_INTERVAL_S
 from tiercluster.node.common.cold_messages import (
-    SILENT_S,
+    MAX_DISK_SILENCE_S,
     ColdAnswer,
     ColdCheckParts,
     ColdCutChannels,
@@ -287,9 +287,9 @@ class PartsModel:
         for wait_s in waits:
             until = loop.now + wait_s
             while (left_s := until - loop.now) > 1e-9:
-                yield min(left_s, WATCH_S)
+                yield min(left_s, WATCHDOG_INTERVAL_S)
                 end = self.sockets.get(order.request_id)
-                is_working = loop.now < self._cold.reported_at + SILENT_S
+                is_working = loop.now < self._cold.reported_at + MAX_DISK_SILENCE_S
                 may_wait = loop.now < self._disk.free_at or (order.is_patient and is_working)
                 if end and may_wait and not order.to:
                     end.notify()

@@ -13,7 +13,7 @@ from tiercluster.node.control.actions import ProposeFrame, TellShard
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.shard.core import ShardCore
-from tiercluster.node.shard.requests import PASS, RequestGate
+from tiercluster.node.shard.requests import ADMITTED, RequestGate
 from tiercluster.node.store.entries import verbs
 from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT, EntryStore
 from tiercluster.node.store.entries.verbs import PartialAnswer, Verbs
@@ -73,7 +73,7 @@ def _hasty(original: Any) -> Any:
 
 def _open_to_one_key(original: Any) -> Any:
     def check(self: RequestGate, request: Any, slots: Any, now: float) -> Any:
-        return PASS if len(slots) == 1 else original(self, request, slots, now)
+        return ADMITTED if len(slots) == 1 else original(self, request, slots, now)
 
     return check
 

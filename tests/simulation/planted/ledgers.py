@@ -17,7 +17,7 @@ from tiercluster.node.control.resumption import Resumption
 from tiercluster.node.maintenance.restart import Startup
 from tiercluster.node.peers.replication.barriers import Barriers
 from tiercluster.node.peers.replication.replica_state import ReplicaState
-from tiercluster.node.store.entries.entry_store import OUT, EntryStore
+from tiercluster.node.store.entries.entry_store import TIER_OUT_OF_SERVICE, EntryStore
 from tiercluster.node.store.entries.walk import Walk
 from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.ledger.ledger_table import LedgerTable
@@ -39,9 +39,16 @@ def _in_memory_only(original: Any) -> Any:
     """Apply a change to the index, but hide it from the disk and from the answers."""
 
     def change(self: Any, *asked: Any) -> Any:
-        before = dict(self.expiries), dict(self.dirty), dict(self.cleared), self.last_hiding_commit
+        before = (
+            dict(self.pending_expiries),
+            dict(self.dirty_keys),
+            dict(self.cleared_selectors),
+            self.last_hiding_commit,
+        )
         result = original(self, *asked)
-        self.expiries, self.dirty, self.cleared, self.last_hiding_commit = before
+        self.pending_expiries, self.dirty_keys, self.cleared_selectors, self.last_hiding_commit = (
+            before
+        )
         return result
 
     return change
@@ -52,9 +59,11 @@ def _header_first(original: Any) -> Any:
         table = self._table
         later = {}
         if self._map_version != self.view.version and not self._held_answers:
-            later, table.expiries = table.expiries, {}
+            later, table.pending_expiries = table.pending_expiries, {}
         original(self, now)
-        table.expiries |= {id: (table.commit, expires) for id, (_, expires) in later.items()}
+        table.pending_expiries |= {
+            id: (table.next_commit, expires) for id, (_, expires) in later.items()
+        }
 
     return commit
 
@@ -64,7 +73,7 @@ def _void_at_once(original: Any) -> Any:
 
 
 def _any_change(self: Any, origin: Any) -> Any:
-    return max((0, *self._table.dirty.values(), *self._table.cleared.values()))
+    return max((0, *self._table.dirty_keys.values(), *self._table.cleared_selectors.values()))
 
 
 def _only_after_a_stop(original: Any) -> Any:
@@ -83,7 +92,7 @@ def _gives_up_hidden(original: Any) -> Any:
     def own_keys(self: Any, listing: Any, *more: Any) -> Any:
         if listing.may_skip_failed_tiers and not listing.prefix:
             for slot, address in listing.lower_tiers:
-                if listing.fetched[address] is OUT:
+                if listing.fetched[address] is TIER_OUT_OF_SERVICE:
                     self._store.discard(slot, address)
         return original(self, listing, *more)
 
@@ -169,8 +178,8 @@ LEDGER_BUGS = {
     "all keys wait for the ledger": _bug(
         set_to(LedgerWriter, "_needed_commit", _any_change), 0, UNDELAYED, 1, **BUSY
     ),
-    "displaced entries never reach the ledger": _bug(
-        set_to(LedgerWriter, "_fetch_displaced", lambda self, now: None),
+    "unpersisted entries never reach the ledger": _bug(
+        set_to(LedgerWriter, "_fetch_unpersisted", lambda self, now: None),
         1,
         SETTLED,
         1,

@@ -216,6 +216,6 @@ def test_nobody_waits_for_a_void_ledger(make: Make) -> None:
     core = cluster.nodes[1].core
     assert core is not None
     table = core.engine.store.ledger_index
-    table.awaited_commit = table.commit  # as for a prefix delete that covers only evicted rows
+    table.awaited_commit = table.next_commit  # as for a prefix delete that covers only evicted rows
     cluster.wait(VOIDED_S)
     assert table.awaited_commit <= table.durable_commit

@@ -46,8 +46,13 @@ from tiercluster.node.common.effects import (
 from tiercluster.node.common.messages import ShardReport
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.node.shard.engine import ShardEngine
-from tiercluster.node.shard.requests import DATA, keys_of
-from tiercluster.node.store.entries.entry_store import LACKING, OUT, Found, NeedsFetch
+from tiercluster.node.shard.requests import DATA_KINDS, keys_of
+from tiercluster.node.store.entries.entry_store import (
+    SLOT_INCOMPLETE,
+    TIER_OUT_OF_SERVICE,
+    Found,
+    NeedsFetch,
+)
 from tiercluster.operations.parts import Part
 from tiercluster.tiermap import (
     TIERS,
@@ -103,7 +108,7 @@ def settings(hot: int = MiB, warm: int = MiB, cold: int = 4 * MiB, **more: objec
 
 def handle(shard: ShardEngine, request: Request, origin: Origin, now: float) -> Answer | None:
     """Give a request to the part that answers it, without the gate."""
-    if request.kind not in DATA:
+    if request.kind not in DATA_KINDS:
         return shard.handle(request, origin, now)
     if isinstance(request.fields, Get):
         return shard.verbs.get(request.fields, slots_of(keys_of(request)), origin, now)
@@ -319,7 +324,7 @@ class ShardUnderTest:
         sight = store.find(key(name), slot, self.now, {})
         if isinstance(sight, Found | NeedsFetch):
             return "cold" if isinstance(sight, NeedsFetch) else str(TIERS[sight.tier_index])
-        is_asked = sight in (OUT, LACKING) and not self.is_alone
+        is_asked = sight in (TIER_OUT_OF_SERVICE, SLOT_INCOMPLETE) and not self.is_alone
         return "remote" if is_asked and key(name) in self.peer.rows else None
 
     def delete(self, name: str | int) -> bool:

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tiercluster.node.cold.directory import (
-    MEMBER,
-    MOUNTED,
-    NAME,
+    IDENTITY_FILE,
+    MOUNT_RECORD_FILE,
+    NODE_ID_FILE,
     ForeignDisk,
     check_member,
     has_values,
@@ -127,7 +127,9 @@ def _may_replace(new_directory: Path, old_directory: Path) -> bool:
         return False
     if not has_values(new_directory):
         return True
-    return (new_directory / NAME).read_bytes() == (old_directory / NAME).read_bytes()
+    return (new_directory / IDENTITY_FILE).read_bytes() == (
+        old_directory / IDENTITY_FILE
+    ).read_bytes()
 
 
 def _check_not_missing(node: NodeSettings) -> None:
@@ -140,7 +142,7 @@ def _check_not_missing(node: NodeSettings) -> None:
         ForeignDisk: The directory is gone, as if it was moved, or a link to it is dangling.
     """
     directory = node.cold_directory
-    if directory.exists() or (node.data / MOUNTED).exists():
+    if directory.exists() or (node.data / MOUNT_RECORD_FILE).exists():
         return
 
     saved_map = examine(node.data).saved.map
@@ -170,7 +172,7 @@ def _check_not_swapped(node: NodeSettings, layout: Layout) -> None:
     # Each store is a directory that is named after its member.
     disk = node.cold_directory.parent
     for name in sorted(os.listdir(disk)):
-        if uses_other_disk.get(name) and (disk / name / MEMBER).exists():
+        if uses_other_disk.get(name) and (disk / name / NODE_ID_FILE).exists():
             raise ForeignDisk(
                 f"{disk} holds the values of {name}, and no longer those of {node.id}: check which "
                 f"disk is mounted there, or create the empty directory {node.cold_directory} to "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tiercluster.node.cold.directory import MEMBER
+from tiercluster.node.cold.directory import NODE_ID_FILE
 from tiercluster.node.settings import NodeSettings
 
 from .layout import BELOW_DATA, MAX_SHARDS, Record
@@ -21,7 +21,7 @@ def find_record(settings: NodeSettings) -> Record | None:
         shard_id = f"{settings.id}.{number}" if number else settings.id
         stores = {str(disk): Path(disk, shard_id) for disk in settings.cold_dirs}
         stores = stores or {BELOW_DATA: data / "cold"}
-        used_disks = [disk for disk, store in stores.items() if (store / MEMBER).exists()]
+        used_disks = [disk for disk, store in stores.items() if (store / NODE_ID_FILE).exists()]
         if len(used_disks) != 1:
             return None
         disks[number] = used_disks[0]

@@ -304,7 +304,8 @@ class UnauthenticatedConnections(Generic[C]):
 # ZeroMQ limits a connection's queues by the number of messages, whatever their size, and does not
 # say how full they are. So their bytes are counted from outside.
 
-SMALL_BYTES = 2**10  # smaller answers are not counted: a connection's queue holds 256 KiB of them
+# Smaller answers are not counted: a connection's queue holds 256 KiB of them.
+MIN_COUNTED_BYTES = 2**10
 RECEIPT_BYTES = 2**19  # of answers between two receipts
 CLOGGED_BYTES = 16 * 2**20  # of answers to one connection; above it, its reads wait
 # In place of CLIENT_TIMEOUT_S, while all reads of the client's application wait.
@@ -616,7 +617,7 @@ class UnreadRequests:
         queue.size_bytes = max(0, queue.size_bytes + arrived_bytes - read_bytes)
         queue.received = total_received
         queue.counted_at = now
-        return arrived_bytes > 0 and queue.size_bytes >= SMALL_BYTES
+        return arrived_bytes > 0 and queue.size_bytes >= MIN_COUNTED_BYTES
 
     def _drop(self, descriptor: int) -> None:
         """Close a connection, and note that the requests which it has queued must be discarded."""

@@ -276,7 +276,7 @@ def bind(sender: Credential, request: Request) -> Request:
 
     fields = request.fields
     if type(fields) is Subscribe:
-        # Only members may replay old tier maps, which reveal the names of namespaces.
+        # Only nodes may replay old tier maps, which reveal the names of namespaces.
         fields = replace(fields, replay=False)
     private_client_id = _private_client_id(sender, request.client)
 

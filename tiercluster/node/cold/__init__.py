@@ -9,6 +9,4 @@ The cold tier's *store* is one directory, which has:
   time that the store is opened (`directory.py`).
 - After a clean close, the *marker*: a file with the indexes that the next process needs in order to
   reuse the log (`marker.py`).
-
-A read of *heads* asks only for the keys and metadata of entries, and not for their values.
 """

@@ -18,7 +18,7 @@ from tiercluster.node.common.cold_messages import ColdActivity
 from tiercluster.platforms.disks import disk_traffic
 from tiercluster.platforms.files import drop_cached
 
-from .directory import NAME
+from .directory import IDENTITY_FILE
 
 REPORT_S = 0.25  # between two reports
 
@@ -28,12 +28,13 @@ class Activity(NamedTuple):
 
     Attributes:
         commands: The number of commands that are not answered yet.
-        at_network: How many of those wait for the other end of a channel, and not for the disk.
+        commands_at_network: How many of those wait for the other end of a channel, and not for the
+            disk.
         operations: Identifies each read, write or flush of bulk data that is at the disk.
     """
 
     commands: int
-    at_network: int
+    commands_at_network: int
     operations: frozenset[object]
 
 
@@ -97,7 +98,9 @@ class ActivityReporter:
 
         self._read_from_disk()  # if the disk hangs, so does this, and the reports stop
         traffic = disk_traffic(self._directory).since(traffic_before)
-        is_waiting_for_disk = bool(activity.operations) or activity.commands > activity.at_network
+        is_waiting_for_disk = (
+            bool(activity.operations) or activity.commands > activity.commands_at_network
+        )
         self.reports += 1
         report = ColdActivity(
             took_s=monotonic() - started_at,
@@ -118,6 +121,9 @@ class ActivityReporter:
             if remaining_s <= 0:
                 break
             time.sleep(min(remaining_s, REPORT_S))
-        with suppress(OSError), open(os.path.join(self._directory, NAME), "rb", 0) as identity:
+        with (
+            suppress(OSError),
+            open(os.path.join(self._directory, IDENTITY_FILE), "rb", 0) as identity,
+        ):
             drop_cached(identity.fileno())
             identity.read()

@@ -24,7 +24,7 @@ from tiercluster.node.store.tiers.injected_faults import Faults
 from tiercluster.platforms.files import drop_cached, sync_file
 
 from .directory import (
-    LEDGER,
+    LEDGER_FILE,
     ColdDirectory,
     gone,
     remove_files,
@@ -38,7 +38,7 @@ from .ledger import LedgerFile
 from .log import Block, BlockLog, Segment, check_files, stored_bytes
 from .marker import MARKER_NAME, CleanClose, read_marker, write_marker
 
-PROBE = "block.probe"
+PROBE_FILE = "block.probe"
 PROBE_BYTES = bytes(range(256)) * 16
 
 T = TypeVar("T")
@@ -120,7 +120,7 @@ class ColdStore:
         If an I/O error prevents the check this is True, because False could get files deleted.
         """
         try:
-            return os.path.getsize(os.path.join(self._path, LEDGER)) > 0
+            return os.path.getsize(os.path.join(self._path, LEDGER_FILE)) > 0
         except OSError as error:
             return not isinstance(error, FileNotFoundError | NotADirectoryError)
 
@@ -321,19 +321,19 @@ class ColdStore:
         )
 
     def read(
-        self, numbers: Sequence[int], heads: bool = False
+        self, numbers: Sequence[int], metadata_only: bool = False
     ) -> tuple[tuple[Buffer | None, ...], Failure | None] | Failure:
         """Read blocks of the log, and for negative numbers, rows of the ledger.
 
         Args:
             numbers: What to read. If empty, test the disk by reading the store's identity.
-            heads: Only keys and metadata are needed.
+            metadata_only: Only keys and metadata are needed.
 
         Returns:
             The blocks, with None for a missing or damaged one, and the first damaged one's failure.
             Only a Failure if the whole disk is unreadable.
         """
-        result = self._run_with_faults(lambda: self._read(numbers, heads), writes=False)
+        result = self._run_with_faults(lambda: self._read(numbers, metadata_only), writes=False)
         if isinstance(result, Failure):
             return result
 
@@ -341,12 +341,14 @@ class ColdStore:
         failure = None if first_damage is None else Failure(FailureKind.CORRUPT, first_damage)
         return tuple(blocks), failure
 
-    def _read(self, numbers: Sequence[int], heads: bool) -> tuple[list[Buffer | None], str | None]:
+    def _read(
+        self, numbers: Sequence[int], metadata_only: bool
+    ) -> tuple[list[Buffer | None], str | None]:
         """Read blocks from the log and rows from the ledger, by their numbers.
 
         Args:
             numbers: Block numbers, and negated row ids. If empty, only the disk is checked.
-            heads: Whether only the key and the metadata of a large entry are needed.
+            metadata_only: Whether only the key and the metadata of a large entry are needed.
 
         Returns:
             The data in the order of ``numbers``, with None for anything missing or damaged; and a
@@ -358,7 +360,7 @@ class ColdStore:
         # A bad sector loses only its block; an unreadable disk fails the command.
         block_numbers = [number for number in numbers if number >= 0]
         log = self._require_open().log
-        blocks, first_damage = log.read(block_numbers, self._check_identity, heads)
+        blocks, first_damage = log.read(block_numbers, self._check_identity, metadata_only)
         if len(block_numbers) == len(numbers):
             return blocks, first_damage
 
@@ -366,7 +368,7 @@ class ColdStore:
         by_number = dict(zip(block_numbers, blocks, strict=True))
         for number in set(numbers).difference(block_numbers):
             try:
-                by_number[number] = self._read_row(-number, heads)
+                by_number[number] = self._read_row(-number, metadata_only)
             except Damaged as error:
                 if first_damage is None:
                     first_damage = str(error)
@@ -408,13 +410,13 @@ class ColdStore:
 
         return self._catch_failures(read)
 
-    def _read_row(self, id: int, heads: bool) -> Buffer | None:
+    def _read_row(self, id: int, metadata_only: bool) -> Buffer | None:
         """Return an entry of the ledger, or None if it is absent; `Damaged` if it is corrupt."""
         if self._ledger is None:
             return None
 
-        block = _retry_once_if_damaged(partial(self._ledger.block, id, heads))
-        if block is not None and not is_intact(self._faults.after_read(block), heads):
+        block = _retry_once_if_damaged(partial(self._ledger.block, id, metadata_only))
+        if block is not None and not is_intact(self._faults.after_read(block), metadata_only):
             raise Damaged("an entry in the database of persistent entries is corrupt")
         return block
 
@@ -510,7 +512,7 @@ class ColdStore:
 
     def _write_and_read_probe(self, sync: Callable[[int], None]) -> None:
         """Write a test file, call ``sync`` on it, and raise `Damaged` if it reads back changed."""
-        path = os.path.join(self._path, PROBE)
+        path = os.path.join(self._path, PROBE_FILE)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
             self._add_to_probe_time(lambda: write_all(fd, PROBE_BYTES, 0))

@@ -31,28 +31,28 @@ from tiercluster.platforms.proc import path_in_file_system
 from .disk import Damaged
 from .marker import MARKER_NAME
 
-NAME = "store"
+IDENTITY_FILE = "store"
 MAGIC = 0x31_45_52_4F_54_53  # "STORE1"
 IDENTITY = struct.Struct("=QQQ")  # magic, store, session
 LOCK_TIMEOUT_S = 2.0  # for a killed node's cold process to exit
 LOCK_RETRY_S = 0.01
 BLOCKS_SUFFIX = ".blocks"
 LOG_SUFFIXES = (BLOCKS_SUFFIX, ".new", ".probe")
-LEDGER = "ledger.db"  # also the prefix of the database's auxiliary files
+LEDGER_FILE = "ledger.db"  # also the prefix of the database's auxiliary files
 OLD_STORE = "cold.db"  # the SQLite file of the previous store format
-ASIDE = ".corrupt-"
-MOUNTED = "cold.mounted"  # in the data directory; see `_MountedDisk`
-LABEL = "label"  # the file with a random name for the store on a disk of its own
+SET_ASIDE_INFIX = ".corrupt-"
+MOUNT_RECORD_FILE = "cold.mounted"  # in the data directory; see `_MountedDisk`
+LABEL_FILE = "label"  # the file with a random name for the store on a disk of its own
 LABEL_BYTES = 16
 EMPTY_DIR = "/kubernetes.io~empty-dir/"  # such a source ends with its pod, so waiting is no use
-MEMBER = "member"  # the file with the id of the member whose store this is
+NODE_ID_FILE = "member"  # the file with the id of the node whose store this is
 MAX_MEMBER_BYTES = 128  # the most bytes that are read from that file
 
 Inode = tuple[int, int]  # device and inode
 
 
 class ForeignDisk(OSError):
-    """The disk is another member's, so this one must not change anything on it."""
+    """The disk is another node's, so this one must not change anything on it."""
 
 
 class ColdDirectory:
@@ -76,7 +76,7 @@ class ColdDirectory:
         check_member(directory, node)
 
         os.makedirs(directory, exist_ok=True)
-        path = os.path.join(directory, NAME)
+        path = os.path.join(directory, IDENTITY_FILE)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             # The lock protects against this:
@@ -88,7 +88,7 @@ class ColdDirectory:
             record_formats(directory)
             recorded_owner = check_member(directory, node)
             if recorded_owner is None and node:  # claim the directory, if our id is known
-                replace_file(os.path.join(directory, MEMBER), f"{node}\n".encode())
+                replace_file(os.path.join(directory, NODE_ID_FILE), f"{node}\n".encode())
             if separate_disk is not None:
                 _record_disk(separate_disk, store_path, data_path)
             self._inodes = self._read_inodes()
@@ -106,7 +106,7 @@ class ColdDirectory:
 
     def _read_inodes(self) -> tuple[Inode, Inode]:
         directory = os.stat(self._directory)
-        file = os.stat(os.path.join(self._directory, NAME))
+        file = os.stat(os.path.join(self._directory, IDENTITY_FILE))
         return (directory.st_dev, directory.st_ino), (file.st_dev, file.st_ino)
 
     def read_identity(self) -> tuple[int, int]:
@@ -120,7 +120,7 @@ class ColdDirectory:
             magic, store, session = IDENTITY.unpack(data)
             if magic == MAGIC:
                 return store, session
-        raise Damaged(f"{NAME} is corrupt")
+        raise Damaged(f"{IDENTITY_FILE} is corrupt")
 
     def has_identity(self, store: int, session: int) -> bool:
         """Return whether the identity file names this store and session, and repair it if damaged.
@@ -155,7 +155,7 @@ def check_member(directory: str | Path, node: str) -> str | None:
         ForeignDisk: The owner is not ``node``.
     """
     try:
-        with open(os.path.join(directory, MEMBER), "rb") as file:
+        with open(os.path.join(directory, NODE_ID_FILE), "rb") as file:
             match = re.fullmatch(rb"(?P<id>[\w.-]+)\n", file.read(MAX_MEMBER_BYTES))
     except (FileNotFoundError, NotADirectoryError):
         return None
@@ -177,7 +177,7 @@ def has_values(directory: Path) -> bool:
         names = os.listdir(directory)
     except (FileNotFoundError, NotADirectoryError):
         return False
-    return any(name == LEDGER or name.endswith((SUFFIX, BLOCKS_SUFFIX)) for name in names)
+    return any(name == LEDGER_FILE or name.endswith((SUFFIX, BLOCKS_SUFFIX)) for name in names)
 
 
 def _lock(fd: int, path: str) -> None:
@@ -199,7 +199,7 @@ class _MountedDisk(NamedTuple):
     Attributes:
         point: The mount point.
         source: The path of that directory within its file system; "/" unless it is bound or linked.
-        label: The content of the store's file LABEL.
+        label: The content of the store's file LABEL_FILE.
 
     An empty ``source`` or ``label`` is unknown.
     """
@@ -217,7 +217,7 @@ class _MountedDisk(NamedTuple):
     def recorded_in(cls, data: Path) -> _MountedDisk | None:
         """Return the disk that is recorded in a node's data directory, or None."""
         try:
-            record = (data / MOUNTED).read_bytes()
+            record = (data / MOUNT_RECORD_FILE).read_bytes()
         except FileNotFoundError:
             return None
 
@@ -232,7 +232,9 @@ class _MountedDisk(NamedTuple):
     def record_in(self, data: Path) -> None:
         """Record this disk in a node's data directory. The default mount point is left out."""
         point = b"" if self.point == data / "cold" else os.fsencode(self.point)
-        replace_file(data / MOUNTED, b"\0".join((point, os.fsencode(self.source), self.label)))
+        replace_file(
+            data / MOUNT_RECORD_FILE, b"\0".join((point, os.fsencode(self.source), self.label))
+        )
 
 
 def _find_separate_disk(directory: Path, data: Path) -> _MountedDisk | None:
@@ -249,7 +251,9 @@ def _find_separate_disk(directory: Path, data: Path) -> _MountedDisk | None:
         problem = "is not mounted"
         if is_mounted(str(recorded.point)):
             problem += ", and another directory is in its place"
-        raise gone(f"its disk {problem}; to run without that disk, remove {data / MOUNTED}")
+        raise gone(
+            f"its disk {problem}; to run without that disk, remove {data / MOUNT_RECORD_FILE}"
+        )
 
     # Look for the nearest mount point that does not also contain the data directory.
     for path in (directory, *directory.parents):
@@ -267,7 +271,7 @@ def _is_acceptable_disk(recorded: _MountedDisk, directory: Path) -> bool:
     if not is_mounted(str(recorded.point)):
         return False
     current = _MountedDisk.at(recorded.point, directory)
-    has_values = any((directory / name).exists() for name in (LEDGER, MARKER_NAME))
+    has_values = any((directory / name).exists() for name in (LEDGER_FILE, MARKER_NAME))
 
     # If both labels are known, they tell our store from another store.
     if recorded.label and current.label:
@@ -311,14 +315,14 @@ def _record_disk(disk: _MountedDisk, directory: Path, data: Path) -> None:
     disk._replace(label=b"").record_in(data)
     label = os.urandom(LABEL_BYTES // 2).hex().encode()
     with suppress(OSError):  # a full disk must open, or nothing could be evicted from it
-        replace_file(directory / LABEL, label)
+        replace_file(directory / LABEL_FILE, label)
         disk._replace(label=label).record_in(data)
 
 
 def _read_label(directory: Path) -> bytes:
     """Return the store's label; empty if it is missing or damaged."""
     try:
-        label = (directory / LABEL).read_bytes()
+        label = (directory / LABEL_FILE).read_bytes()
     except (FileNotFoundError, NotADirectoryError):
         return b""
     return label if len(label) == LABEL_BYTES and label.isalnum() else b""
@@ -367,23 +371,23 @@ def remove_ledger(directory: str) -> None:
 
     The database goes first, and durably: without its other files it would show an older state.
     """
-    database_path = os.path.join(directory, LEDGER)
+    database_path = os.path.join(directory, LEDGER_FILE)
     if os.path.exists(database_path):
         os.unlink(database_path)
         sync_directory(directory)
-    _unlink_matching(directory, lambda name: name.startswith(LEDGER))
+    _unlink_matching(directory, lambda name: name.startswith(LEDGER_FILE))
 
 
 def set_aside(directory: str, name: str) -> str:
     """Rename a damaged file, remove the one set aside before it, and return the new name."""
-    earlier_names = [other for other in _list_names(directory) if ASIDE in other]
+    earlier_names = [other for other in _list_names(directory) if SET_ASIDE_INFIX in other]
     highest_number = 0
     for earlier_name in earlier_names:
         _, _, number = earlier_name.rpartition("-")
         if number.isdigit():
             highest_number = max(highest_number, int(number))
 
-    new_name = f"{name}{ASIDE}{highest_number + 1}"
+    new_name = f"{name}{SET_ASIDE_INFIX}{highest_number + 1}"
     os.replace(os.path.join(directory, name), os.path.join(directory, new_name))
     _unlink_matching(directory, lambda other: other in earlier_names)
     return new_name

@@ -30,7 +30,7 @@ from typing import NamedTuple
 
 from tiercluster.common.files import sync_directory, write_all
 from tiercluster.errors import SerializationError
-from tiercluster.node.common.blocks import KEY_AT, Packer, Record, preamble_for
+from tiercluster.node.common.blocks import KEY_OFFSET, Packer, Record, preamble_for
 from tiercluster.node.store.ledger.batches import (
     ROW_BITS,
     ROW_MASK,
@@ -48,7 +48,7 @@ from tiercluster.operations.parts import bytes_of, pieces, read_part
 from tiercluster.operations.ranking import LAST, TOKEN_PRIORITY, Rank
 from tiercluster.platforms.files import drop_cached, sync_file
 
-from .directory import LEDGER, NAME, remove_ledger
+from .directory import IDENTITY_FILE, LEDGER_FILE, remove_ledger
 from .disk import Damaged
 
 # Process ids to remember: this many starts in a row may crash before writing a header.
@@ -67,7 +67,7 @@ MIN_SHRINK_PAGES = 16
 SLACK_SHARE = 8
 RESERVE_BYTES = 128 * 1024  # for SQLite's shared memory file, and the first commits in its log
 
-_RESERVE = "-reserve"
+_RESERVE_SUFFIX = "-reserve"
 _WORTH_MASK = 0xFFFF  # the bits of a row's worth that the node keeps in memory
 _INDEX_TYPECODES = "qqdB"  # of the index's arrays: key hash, check and row number, expiry, size
 _PRIMARY_CODE_MASK = 0xFF  # turns an extended result code of SQLite into its primary code
@@ -90,7 +90,7 @@ CREATE TABLE parts (name PRIMARY KEY, part, cost, hits, priority, stamp, lease, 
 COMMIT;
 """
 _EMPTY_PAGES = 10  # the roots of those tables and indexes, the schema, and a pointer map
-_STATE = "SELECT last_commit, last_row, clock, written, header, processes FROM state"
+_SELECT_STATE = "SELECT last_commit, last_row, clock, written, header, processes FROM state"
 _IN_SLOT = f"id BETWEEN :slot << {ROW_BITS} AND (:slot << {ROW_BITS}) + {ROW_MASK}"
 _IS_UNCHECKED = "checked_in < (SELECT began_in FROM gaps WHERE slot = :slot)"
 _KEY_OF_ROW = f"(SELECT key FROM blocks WHERE number = id & {ROW_MASK})"
@@ -174,7 +174,7 @@ class LedgerTables:
         """
         with self._connection:
             self._run("BEGIN")
-            (state,) = self._run(_STATE)
+            (state,) = self._run(_SELECT_STATE)
             last_commit, last_row, clock, written, header, earlier_processes = state
             processes = self._record_process(process, earlier_processes.split())
             self._forget_incomplete_parts(is_complete)
@@ -230,12 +230,12 @@ class LedgerTables:
 
     # --- reading ----------------------------------------------------------------------------------
 
-    def block(self, id: int, heads: bool = False) -> bytes | None:
+    def block(self, id: int, metadata_only: bool = False) -> bytes | None:
         """Return the encoded key and value of the entry with this id, or None if it is absent.
 
-        With ``heads``, only the key and the metadata are read.
+        With ``metadata_only``, only the key and the metadata are read.
         """
-        columns = "head, key" if heads else "block"
+        columns = "head, key" if metadata_only else "block"
         query = f"SELECT {columns} FROM blocks WHERE number = ?"
         rows = self._run(query, (id & ROW_MASK,)).fetchall()
 
@@ -244,7 +244,7 @@ class LedgerTables:
             case [(bytes(block),)]:
                 return block
             case [(bytes(head), bytes(key))]:
-                return head[:KEY_AT] + key + head[KEY_AT:]
+                return head[:KEY_OFFSET] + key + head[KEY_OFFSET:]
         return None
 
     def load(self, slots: Iterable[int]) -> list[SlotRows]:
@@ -354,7 +354,7 @@ class LedgerTables:
         """Encode a new entry for the table ``blocks``."""
         record = Record(put.key, put.version, put.flags, put.value)
         preamble = preamble_for(record)
-        preamble_without_key = preamble[:KEY_AT] + preamble[KEY_AT + len(record.key) :]
+        preamble_without_key = preamble[:KEY_OFFSET] + preamble[KEY_OFFSET + len(record.key) :]
         return _Columns(preamble_without_key, record.key, self._packer.pack([record]))
 
     def _fetch_removed(self, *, is_evicted: bool) -> Removed:
@@ -490,7 +490,7 @@ class LedgerTables:
 
         # The table `gaps` lists the slots in which the node may have missed writes. Their rows are
         # hidden, unless they have been confirmed since.
-        spared_slots = set(commit.spared)
+        spared_slots = set(commit.protected_slots)
         for (slot,) in self._run("SELECT slot FROM gaps").fetchall():
             if slot in spared_slots or not self._may_remove:
                 continue
@@ -509,8 +509,9 @@ class LedgerTables:
             The new aging clock: the base priority for entries that are used from now on. It rises
             to the priority of the evicted rows, but not beyond that of the newest writes.
         """
-        if commit.yielding:  # The node wants these rows evicted first, whatever their ranks.
-            id_list = ", ".join(f"{id:d}" for id in commit.yielding)
+        if commit.rows_to_evict_first:
+            # The node wants these rows evicted first, whatever their ranks.
+            id_list = ", ".join(f"{id:d}" for id in commit.rows_to_evict_first)
             self._remove_rows(f"WHERE id IN ({id_list})", evict_bytes=self._removable_bytes)
 
         # Find the priority of the newest writes. Tag tokens have special, higher priorities.
@@ -617,13 +618,13 @@ class LedgerFile:
 
     def __init__(self, directory: str, *, is_new: bool = False) -> None:
         self._directory = directory
-        self._path = os.path.join(directory, LEDGER)
+        self._path = os.path.join(directory, LEDGER_FILE)
         if is_new:
             remove_ledger(directory)
             os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
 
         with suppress(FileNotFoundError):
-            os.unlink(self._path + _RESERVE)
+            os.unlink(self._path + _RESERVE_SUFFIX)
 
         # The stack closes what is open if a step fails. After a success it becomes `close`.
         with ExitStack() as stack:
@@ -641,7 +642,9 @@ class LedgerFile:
         """
         with suppress(OSError):
             fd = os.open(
-                os.path.join(directory, LEDGER + _RESERVE), os.O_WRONLY | os.O_CREAT, 0o600
+                os.path.join(directory, LEDGER_FILE + _RESERVE_SUFFIX),
+                os.O_WRONLY | os.O_CREAT,
+                0o600,
             )
             try:
                 write_all(fd, os.urandom(RESERVE_BYTES), 0)  # A file system may compress zeros.
@@ -724,9 +727,9 @@ class LedgerFile:
                 raise
         return True
 
-    def block(self, id: int, heads: bool = False) -> bytes | None:
+    def block(self, id: int, metadata_only: bool = False) -> bytes | None:
         with self._translate_errors():
-            return self._read_tables.block(id, heads)
+            return self._read_tables.block(id, metadata_only)
 
     def load(self, slots: Iterable[int]) -> list[SlotRows]:
         with self._translate_errors():
@@ -773,7 +776,8 @@ class LedgerFile:
     def check(self) -> None:
         """Raise `Damaged` if a database file was deleted or replaced since it was opened."""
         if self._read_inodes() != self._inodes:
-            os.stat(os.path.join(self._directory, NAME))  # raises if the whole disk is away
+            # Raises if the whole disk is away.
+            os.stat(os.path.join(self._directory, IDENTITY_FILE))
             raise Damaged("a file of the database of persistent entries was removed or replaced")
 
     def _limit_log(self, log_bytes: int) -> None:
@@ -811,13 +815,13 @@ class LedgerFile:
             sqlite_code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_OK)
             for code in (sqlite_code, sqlite_code & _PRIMARY_CODE_MASK):
                 if code in _ERRNOS:
-                    raise OSError(_ERRNOS[code], f"{LEDGER}: {error}") from error
+                    raise OSError(_ERRNOS[code], f"{LEDGER_FILE}: {error}") from error
 
             # SQLite also reports EIO as corruption. So read another file from the disk first,
             # which raises OSError if the whole disk has failed.
             drop_cached(self._counter_fd)
             os.pread(self._counter_fd, _COUNTER.size, 0)
-            raise Damaged(f"{LEDGER}: {error}") from error
+            raise Damaged(f"{LEDGER_FILE}: {error}") from error
 
 
 _ERRNOS = {

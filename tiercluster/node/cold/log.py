@@ -354,14 +354,15 @@ class BlockLog:
         self,
         numbers: Sequence[int],
         check_disk: Callable[[], object] = lambda: None,
-        heads: bool = False,
+        metadata_only: bool = False,
     ) -> tuple[list[Buffer | None], str | None]:
         """Read blocks by number.
 
         Args:
             numbers: The blocks to read.
             check_disk: Called after an I/O error. It raises if the whole disk is unreadable.
-            heads: Of a large entry's block, read only the start, which has the key and metadata.
+            metadata_only: Of a large entry's block, read only the start, which has the key and
+                metadata.
 
         Returns:
             The blocks, with None for a missing or damaged one; and a description of the first
@@ -370,7 +371,7 @@ class BlockLog:
         locations = [self.find(number) for number in numbers]
         cached_blocks: list[Buffer | None] = [None] * len(numbers)
         if len(numbers) > 1:  # this also makes the disk fetch the other blocks concurrently
-            cached_blocks = [self._read_cached(location, heads) for location in locations]
+            cached_blocks = [self._read_cached(location, metadata_only) for location in locations]
 
         blocks: list[Buffer | None] = []
         first_damage = None
@@ -378,7 +379,7 @@ class BlockLog:
             block = None
             try:
                 if location is not None:
-                    block = self._read(number, location, cached, heads)
+                    block = self._read(number, location, cached, metadata_only)
             except (Damaged, OSError) as error:
                 if isinstance(error, OSError):
                     check_disk()
@@ -403,7 +404,7 @@ class BlockLog:
                 return segment, offset, size_bytes
         return None
 
-    def _read_cached(self, location: Located | None, heads: bool) -> Buffer | None:
+    def _read_cached(self, location: Located | None, metadata_only: bool) -> Buffer | None:
         """Return a stored block if it is in the page cache, and otherwise start its readahead.
 
         This way the disk fetches all blocks of one command concurrently.
@@ -412,20 +413,24 @@ class BlockLog:
             return None
         segment, start, size = location
         try:
-            return read_cached(self._get_fd(segment), start, _bytes_to_read(size, heads))
+            return read_cached(self._get_fd(segment), start, _bytes_to_read(size, metadata_only))
         except OSError:
             return None  # the real read reports the error
 
     def _read(
-        self, number: int, location: Located, stored: Buffer | None = None, heads: bool = False
+        self,
+        number: int,
+        location: Located,
+        stored: Buffer | None = None,
+        metadata_only: bool = False,
     ) -> Buffer:
         """Read and verify one block, and return its content; `Damaged` if it is corrupt.
 
-        ``stored`` is the block's raw bytes, if the caller has already read them. With ``heads``,
-        only the start of a large entry is needed.
+        ``stored`` is the block's raw bytes, if the caller has already read them. With
+        ``metadata_only``, only the start of a large entry is needed.
         """
         segment, offset, size_bytes = location
-        read_bytes = _bytes_to_read(size_bytes, heads)
+        read_bytes = _bytes_to_read(size_bytes, metadata_only)
         if stored is None:
             try:
                 stored = os.pread(self._get_fd(segment), read_bytes, offset)
@@ -472,9 +477,9 @@ class BlockLog:
             self._close_segment(serial)
 
 
-def _bytes_to_read(size: int, heads: bool) -> int:
-    """Return how many bytes of a block to read: with ``heads``, only the start of a large one."""
-    return START_BYTES if heads and size > LARGE_BYTES else size
+def _bytes_to_read(size: int, metadata_only: bool) -> int:
+    """Return how many bytes of a block to read. A large block's metadata is at its start."""
+    return START_BYTES if metadata_only and size > LARGE_BYTES else size
 
 
 def _check_order(blocks: Sequence[Block]) -> None:

@@ -20,9 +20,9 @@ from .log import Segment
 MARKER_NAME = "clean"
 # The number is also that of the index's format (`maintenance/saved_index.py`).
 MARKER_MAGIC = 0x38_4E_41_45_4C_43  # "CLEAN8"; does not match with a different byte order
-HEAD = struct.Struct("=QQQQ")  # magic, checksum of the rest, table size, index size
+HEADER_FORMAT = struct.Struct("=QQQQ")  # magic, checksum of the rest, table size, index size
 STORE_FIELDS = struct.Struct("=QQQHI")  # store, session, generation, bytes of incarnation, segments
-SEGMENT = struct.Struct("=QQQI")  # serial, first number, end, blocks
+SEGMENT_FORMAT = struct.Struct("=QQQI")  # serial, first number, end, blocks
 COLUMN_BYTES = 4
 
 
@@ -45,7 +45,9 @@ class CleanClose:
 def write_marker(directory: str, clean: CleanClose) -> None:
     """Write the file atomically and durably. OSError if the disk fails."""
     table = _pack_table(clean)
-    head = HEAD.pack(MARKER_MAGIC, checksum(table, clean.index), len(table), len(clean.index))
+    head = HEADER_FORMAT.pack(
+        MARKER_MAGIC, checksum(table, clean.index), len(table), len(clean.index)
+    )
     replace_file(os.path.join(directory, MARKER_NAME), head, table, clean.index, mode=0o600)
 
 
@@ -61,12 +63,12 @@ def read_marker(directory: str) -> CleanClose | None:
         return None
     with file:
         file_bytes = os.fstat(file.fileno()).st_size
-        head = file.read(HEAD.size)
-        if len(head) < HEAD.size:
+        head = file.read(HEADER_FORMAT.size)
+        if len(head) < HEADER_FORMAT.size:
             raise Damaged("the marker is truncated")
 
-        magic, expected_checksum, table_bytes, index_bytes = HEAD.unpack(head)
-        if magic != MARKER_MAGIC or HEAD.size + table_bytes + index_bytes != file_bytes:
+        magic, expected_checksum, table_bytes, index_bytes = HEADER_FORMAT.unpack(head)
+        if magic != MARKER_MAGIC or HEADER_FORMAT.size + table_bytes + index_bytes != file_bytes:
             raise Damaged("the marker is malformed")
         table = _read_up_to(file.fileno(), table_bytes)
         index = _read_up_to(file.fileno(), index_bytes)
@@ -110,7 +112,7 @@ def _pack_table(clean: CleanClose) -> bytes:
     ]
     chunks.append(encoded_incarnation)
     for segment in clean.segments:
-        chunks.append(SEGMENT.pack(segment.serial, segment.first, segment.end, len(segment)))
+        chunks.append(SEGMENT_FORMAT.pack(segment.serial, segment.first, segment.end, len(segment)))
         chunks += [column.tobytes() for column in segment.columns]
     return b"".join(chunks)
 
@@ -127,8 +129,8 @@ def _unpack_table(table: bytes, index: bytes) -> CleanClose:
 def _unpack_segments(table: bytes, offset: int, count: int) -> Iterator[Segment]:
     """Decode ``count`` segments from ``offset`` on. Each has a header and two columns."""
     for _ in range(count):
-        serial, first_number, end, block_count = SEGMENT.unpack_from(table, offset)
-        offset += SEGMENT.size
+        serial, first_number, end, block_count = SEGMENT_FORMAT.unpack_from(table, offset)
+        offset += SEGMENT_FORMAT.size
 
         column_bytes = COLUMN_BYTES * block_count
         number_deltas = table[offset : offset + column_bytes]

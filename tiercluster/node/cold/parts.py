@@ -33,8 +33,8 @@ from tiercluster.common.files import sync_directory
 from tiercluster.common.interpreter import interpreter
 from tiercluster.errors import ProtocolError
 from tiercluster.node.common.cold_messages import (
+    MAX_DISK_SILENCE_S,
     MAX_TRANSFERS,
-    SILENT_S,
     ColdAnswer,
     ColdCheckParts,
     ColdCutChannels,
@@ -54,19 +54,23 @@ from tiercluster.platforms.files import drop_cached, stop_readahead, sync_file
 from tiercluster.platforms.memory import is_cached, uncleared
 from tiercluster.platforms.system_calls import allows_mincore
 
-from .directory import NAME
+from .directory import IDENTITY_FILE
 from .disk import FairSemaphore, Flusher, Operations
 
 MAX_THREADS = 2 * MAX_TRANSFERS  # includes aborted transfers that still hang in disk I/O
 MAX_IDLE_CHANNELS = 256
-WATCH_S = 0.05  # between two checks of the watchdog, and of an injected delay
+WATCHDOG_INTERVAL_S = 0.05  # between two checks of the watchdog, and of an injected delay
 IDLE_S = 10.0  # without a byte from the other side
-PIECE_S = 60.0  # for the other side to send or take one piece, and for the disk's queue to move
+PIECE_TIMEOUT_S = (
+    60.0  # for the other side to send or take one piece, and for the disk's queue to move
+)
 FLUSHED_PIECES = 4  # the pieces written between two flushes
 
 _FILE_NAME = re.compile(rf"[0-9a-f]+-[0-9]+{re.escape(SUFFIX)}")
 _SHED = Failure(FailureKind.SHED, "too many transfers")
-_HUNG = Failure(FailureKind.TIMEOUT, f"a read or write of a part has taken over {PIECE_S:g} s")
+_HUNG = Failure(
+    FailureKind.TIMEOUT, f"a read or write of a part has taken over {PIECE_TIMEOUT_S:g} s"
+)
 
 _server_context = lru_cache(1)(server_context)
 
@@ -136,7 +140,7 @@ class PartWorkers:
         return [transfer for transfer in self._transfers if not transfer.has_ended.is_set()]
 
     @property
-    def at_network(self) -> int:
+    def commands_at_network(self) -> int:
         """The number of transfers that are not waiting for the disk."""
         return sum(transfer.step is _Step.AT_NETWORK for transfer in self._running_transfers())
 
@@ -255,7 +259,7 @@ class PartWorkers:
             os.unlink(os.path.join(self.directory, name))
 
     def _run_watchdog(self) -> None:
-        """Check the running transfers every WATCH_S, forever.
+        """Check the running transfers every WATCHDOG_INTERVAL_S, forever.
 
         The watchdog counts its own checks, not the time, so a pause of the process fails nothing.
         """
@@ -269,25 +273,25 @@ class PartWorkers:
                     break
                 signs_of_life_before = self._signs_of_life()
                 counts_before = [transfer.finished_queue_items for transfer in transfers]
-                time.sleep(WATCH_S)
+                time.sleep(WATCHDOG_INTERVAL_S)
 
                 if self._signs_of_life() > signs_of_life_before:
                     disk_silent_s = 0.0
                 else:
-                    disk_silent_s += WATCH_S
+                    disk_silent_s += WATCHDOG_INTERVAL_S
 
                 for transfer, count_before in zip(transfers, counts_before, strict=True):
                     transfer.watch(
                         has_queue_moved=transfer.finished_queue_items > count_before,
-                        is_disk_working=disk_silent_s < SILENT_S,
+                        is_disk_working=disk_silent_s < MAX_DISK_SILENCE_S,
                     )
 
     def _delay(self, seconds: float) -> None:
         """Sleep for an injected delay, but wake early if the fault ends or is replaced."""
         plan = self.faults.plan
         while self.faults.plan is plan and seconds > 0:
-            time.sleep(min(seconds, WATCH_S))
-            seconds -= WATCH_S
+            time.sleep(min(seconds, WATCHDOG_INTERVAL_S))
+            seconds -= WATCHDOG_INTERVAL_S
 
     def failure_of(self, error: OSError, is_write: bool) -> Failure:
         """Classify an I/O error on a part's file.
@@ -304,7 +308,10 @@ class PartWorkers:
 
     def _is_disk_readable(self) -> bool:
         """Return whether a small file can be read from the disk itself, with no fault injected."""
-        with suppress(OSError), open(os.path.join(self.directory, NAME), "rb", 0) as identity:
+        with (
+            suppress(OSError),
+            open(os.path.join(self.directory, IDENTITY_FILE), "rb", 0) as identity,
+        ):
             drop_cached(identity.fileno())
             return bool(identity.read()) and self.faults.plan is None
         return False
@@ -371,7 +378,7 @@ class _Transfer:
     def watch(self, has_queue_moved: bool, is_disk_working: bool) -> None:
         """Tell the other end of a delayed transfer to keep waiting, or abort a stuck transfer.
 
-        The watchdog thread calls this every WATCH_S seconds.
+        The watchdog thread calls this every WATCHDOG_INTERVAL_S seconds.
 
         Args:
             has_queue_moved: Whether the disk queue has advanced since the last call.
@@ -392,9 +399,9 @@ class _Transfer:
         if step is _Step.IN_QUEUE and has_queue_moved:
             self._waited_s = 0.0
         else:
-            self._waited_s += WATCH_S
+            self._waited_s += WATCHDOG_INTERVAL_S
 
-        if self._waited_s > PIECE_S:
+        if self._waited_s > PIECE_TIMEOUT_S:
             if is_waiting_for_disk:
                 self._answer(_HUNG)
             self.interrupt()
@@ -675,7 +682,7 @@ class _Transfer:
             return
         with read_semaphore.taken() as admitted:
             with self._waiting_in(_Step.IN_QUEUE):
-                while not admitted.wait(WATCH_S):
+                while not admitted.wait(WATCHDOG_INTERVAL_S):
                     self._check_interrupted()
             yield
 

@@ -24,7 +24,7 @@ import cbor2
 from tiercluster.common.clock import monotonic
 from tiercluster.node.common.blocks import Packer
 from tiercluster.node.common.cold_messages import (
-    UNASKED,
+    NO_REQUEST_ID,
     ColdAnswer,
     ColdBlocks,
     ColdClose,
@@ -66,7 +66,7 @@ from .parts import PartWorkers
 from .space import SpaceGauge
 from .timing import BRIEF, SUSTAINED, DelayReporter, Effort, run_speed_test
 
-CHECK_S = 0.5  # between two checks of the directory
+DIRECTORY_CHECK_INTERVAL_S = 0.5  # between two checks of the directory
 FAULT_CHECK_S = 0.05  # how often an injected delay checks whether its fault has ended
 
 _LEDGER_HANGS = Failure(
@@ -137,8 +137,8 @@ class ColdWorker:
             raise
 
     def _serve_next_command(self) -> bool:
-        """Wait up to CHECK_S for a command and carry it out; return False if it says to stop."""
-        is_readable = self._wait_until_readable(self._command_socket, CHECK_S)
+        """Wait briefly for a command and carry it out. Return False if it says to stop."""
+        is_readable = self._wait_until_readable(self._command_socket, DIRECTORY_CHECK_INTERVAL_S)
         self._check_directory()
         if self._ledger_work and self._ledger_work.done():
             self._ledger_work.result()  # raises any unexpected error of the ledger's thread
@@ -155,7 +155,7 @@ class ColdWorker:
         if isinstance(command, ColdStop):
             return False
 
-        self._unanswered.add(getattr(command, "request_id", UNASKED))
+        self._unanswered.add(getattr(command, "request_id", NO_REQUEST_ID))
         self._activity_reporter.wake()
         self._carry_out(command)
         return True
@@ -163,8 +163,8 @@ class ColdWorker:
     def _current_activity(self) -> Activity:
         """Return a snapshot of the unanswered commands, and of the bulk I/O that is at the disk."""
         bulk = [operation for operation in self._operations.under_way() if operation.is_bulk]
-        at_network = self._parts.at_network if self._parts else 0
-        return Activity(len(self._unanswered), at_network, frozenset(bulk))
+        commands_at_network = self._parts.commands_at_network if self._parts else 0
+        return Activity(len(self._unanswered), commands_at_network, frozenset(bulk))
 
     def _wait_until_readable(self, source: socket, timeout_s: float) -> bool:
         """Whether this socket is readable, or becomes so in time; EOFError if the node is gone."""
@@ -371,7 +371,9 @@ class ColdWorker:
     def _read(self, command: ColdRead, started_at: float) -> None:
         """Read the requested blocks, each only once, and answer with the wanted entries of them."""
         distinct_numbers = tuple(dict.fromkeys(command.numbers))
-        result = self._directory_failure or self._store.read(distinct_numbers, command.heads)
+        result = self._directory_failure or self._store.read(
+            distinct_numbers, command.metadata_only
+        )
         took_s = monotonic() - started_at
         if isinstance(result, Failure):
             self._send(ColdFailed(command.request_id, result, took_s))
@@ -380,7 +382,7 @@ class ColdWorker:
         blocks, first_damage = result
         blocks_by_number = dict(zip(distinct_numbers, blocks, strict=True))
         requested_blocks = [blocks_by_number[number] for number in command.numbers]
-        excerpts = self._packer.cut(requested_blocks, command.ordinals, command.heads)
+        excerpts = self._packer.cut(requested_blocks, command.ordinals, command.metadata_only)
         self._send(ColdBlocks(command.request_id, excerpts, took_s, first_damage))
 
     def _probe(self, request_id: int, commits: range, started_at: float) -> None:
@@ -469,7 +471,7 @@ class ColdWorker:
 
     def _send(self, message: Message) -> None:
         """Send a message to the node, from any thread; EOFError if the node is gone."""
-        self._unanswered.discard(getattr(message, "request_id", UNASKED))
+        self._unanswered.discard(getattr(message, "request_id", NO_REQUEST_ID))
         try:
             with self._send_lock:
                 send(self._command_socket, deque(encode(message)))
@@ -479,14 +481,11 @@ class ColdWorker:
     # --- the directory --------------------------------------------------------------------------
 
     def _check_directory(self) -> None:
-        """Every CHECK_S, tell the node if the store's directory was unmounted or moved away.
-
-        Writes to such a directory would be lost. Other periodic checks run here too.
-        """
+        """Tell the node if the store's directory has been unmounted or moved away."""
         now = monotonic()
         if now < self._next_check_at:
             return
-        self._next_check_at = now + CHECK_S
+        self._next_check_at = now + DIRECTORY_CHECK_INTERVAL_S
 
         if self._parts is not None:
             self._parts.idle.expire(now)
@@ -501,7 +500,7 @@ class ColdWorker:
                 ("remedy", "check that the disk is still mounted at the cold directory"),
             )
             self._send(ColdNote("error", "cold_store_gone", fields))
-            self._send(ColdFailed(UNASKED, failure, took_s=0.0))
+            self._send(ColdFailed(NO_REQUEST_ID, failure, took_s=0.0))
 
         is_store_open = self._store.check_open() is None
         if is_store_open:
@@ -516,7 +515,7 @@ class ColdWorker:
         previous_failure = self._ledger_failure
         self._ledger_failure = self._store.check_ledger()
         if self._ledger_failure is not None and previous_failure is None:
-            self._send(ColdFailed(UNASKED, self._ledger_failure, 0.0))
+            self._send(ColdFailed(NO_REQUEST_ID, self._ledger_failure, 0.0))
 
 
 def _plan_of(fault: ColdFault) -> FaultPlan | None:

@@ -8,10 +8,10 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
-from .directory import NAME
+from .directory import IDENTITY_FILE
 
 CHANGE_SHARE = 16  # a change of the free space by 1 / CHANGE_SHARE causes a new measurement
-REST_FACTOR = 20  # times the CPU time of a measurement, before the next
+PAUSE_FACTOR = 20  # times the CPU time of a measurement, before the next
 # The pause between the measurements that failed probes cause. Each one evicts, and another program
 # may take all that is freed.
 FULL_EVERY_S = 30.0
@@ -66,7 +66,7 @@ class SpaceGauge:
     def _measure(self) -> None:
         """Add up the store's files and the free space, and report the sum. Runs in a thread."""
         # Without the identity file, the directory may be the bare mount point, on another disk.
-        identity_path = os.path.join(self._directory, NAME)
+        identity_path = os.path.join(self._directory, IDENTITY_FILE)
         was_mounted = os.path.exists(identity_path)
 
         with suppress(OSError):
@@ -80,7 +80,7 @@ class SpaceGauge:
                 self._report(used_bytes + max(free_before, free_after))
 
         # No new measurement starts while this thread lives, so the pause limits their CPU use.
-        time.sleep(REST_FACTOR * time.thread_time())
+        time.sleep(PAUSE_FACTOR * time.thread_time())
 
     def _read_free_bytes(self) -> int:
         file_system = os.statvfs(self._directory)

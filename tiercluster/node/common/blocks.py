@@ -44,9 +44,9 @@ _STORED_SEED = _STORED[0]
 _COMPRESSED_SEED = _COMPRESSED[0]
 _PREAMBLE_SEED = _PREAMBLE[0]
 _CHECK_BYTES = 8
-_PAYLOAD_AT = _CHECK_BYTES + 1
+_PAYLOAD_OFFSET = _CHECK_BYTES + 1
 _PREAMBLE_START = Struct(f"<{_CHECK_BYTES}xcBI")  # method, number of entries, size of the entry
-KEY_AT = _PREAMBLE_START.size + _HEAD_BYTES  # in a preamble
+KEY_OFFSET = _PREAMBLE_START.size + _HEAD_BYTES  # in a preamble
 _MAX_UNPACKED_BYTES = 9 * 2**20  # of an unpacked block: one value of full size, and small ones
 _new = tuple.__new__  # half the time of a named tuple's own constructor
 
@@ -95,23 +95,23 @@ class Packer:
         checksum = xxh3_64_digest(compressed, _COMPRESSED_SEED)
         return b"".join((preamble, checksum, _COMPRESSED, compressed))
 
-    def unpack(self, block: _Data, heads: bool = False) -> _Data | bytes | Failure:
+    def unpack(self, block: _Data, metadata_only: bool = False) -> _Data | bytes | Failure:
         """Verify and decompress a block of cache entries.
 
-        With ``heads``, only keys and metadata are needed, so a block's preamble is enough.
+        With ``metadata_only``, only keys and metadata are needed, so a block's preamble is enough.
 
         Returns:
             The entries, for `record_at`; or a Failure if the block is corrupt.
         """
-        if not is_intact(block, heads):
+        if not is_intact(block, metadata_only):
             return Failure(FailureKind.CORRUPT, "a block does not match its checksum")
 
         preamble_end = preamble_bytes(block)
-        if heads and preamble_end:
-            return block[_PAYLOAD_AT:preamble_end]
+        if metadata_only and preamble_end:
+            return block[_PAYLOAD_OFFSET:preamble_end]
 
-        method = block[preamble_end + _CHECK_BYTES : preamble_end + _PAYLOAD_AT]
-        payload = block[preamble_end + _PAYLOAD_AT :]
+        method = block[preamble_end + _CHECK_BYTES : preamble_end + _PAYLOAD_OFFSET]
+        payload = block[preamble_end + _PAYLOAD_OFFSET :]
         if method == _STORED:
             return payload
 
@@ -124,14 +124,14 @@ class Packer:
         return plain
 
     def cut(
-        self, blocks: Iterable[Buffer | None], ordinals: Iterable[int], heads: bool = False
+        self, blocks: Iterable[Buffer | None], ordinals: Iterable[int], metadata_only: bool = False
     ) -> tuple[Buffer | None, ...]:
         """Extract one entry from each block, without copying it.
 
         Args:
             blocks: The packed blocks.
             ordinals: The entry's position in each. Blocks beyond these are returned whole.
-            heads: Keep only the metadata of each value; see `head_of`.
+            metadata_only: Keep only the metadata of each value; see `head_of`.
 
         Returns:
             The entries, for `record_of`, with None where one is missing or its block is damaged.
@@ -148,10 +148,10 @@ class Packer:
             # Entries of one block are often read together, so unpack the block only once.
             if block is not previous_block:
                 previous_block = block
-                unpacked = self.unpack(memoryview(block), heads)
+                unpacked = self.unpack(memoryview(block), metadata_only)
 
             entry = None if isinstance(unpacked, Failure) else _entry_at(unpacked, ordinal)
-            if heads and entry:
+            if metadata_only and entry:
                 entry = _without_value(entry)
             results.append(entry)
 
@@ -166,7 +166,7 @@ def _compress_if_worthwhile(plain: bytes, compressor: zstandard.ZstdCompressor) 
 
 
 def preamble_for(record: Record) -> bytes:
-    """Encode a preamble: the entry's key, at offset KEY_AT, and its metadata."""
+    """Encode a preamble: the entry's key, at offset KEY_OFFSET, and its metadata."""
     key, version, flags, value = record
     plain = _serialize_entries([(key, version, flags, head_of(value, flags))])
     return b"".join((xxh3_64_digest(plain, _PREAMBLE_SEED), _PREAMBLE, plain))
@@ -180,13 +180,13 @@ def preamble_bytes(block: Buffer) -> int:
     return _PREAMBLE_START.size + entry_bytes if method == _PREAMBLE else 0
 
 
-def read_bytes(size_bytes: int, heads: bool) -> int:
-    """Estimate the bytes that reading a block of this size takes; ``heads`` skips large values."""
-    return min(size_bytes, LARGE_BYTES) if heads else size_bytes
+def read_bytes(size_bytes: int, metadata_only: bool) -> int:
+    """Estimate how many bytes are read from a block of this size."""
+    return min(size_bytes, LARGE_BYTES) if metadata_only else size_bytes
 
 
-def is_intact(block: Buffer, heads: bool = False) -> bool:
-    """Return whether the block matches its checksums. With ``heads``, a preamble is enough."""
+def is_intact(block: Buffer, metadata_only: bool = False) -> bool:
+    """Return whether the block matches its checksums. For metadata, its preamble is enough."""
     view = memoryview(block)
     preamble_end = preamble_bytes(block)
     if preamble_end == 0:
@@ -194,12 +194,12 @@ def is_intact(block: Buffer, heads: bool = False) -> bool:
 
     if not _matches_checksum(view[:preamble_end]):
         return False
-    return heads or _matches_checksum(view[preamble_end:])
+    return metadata_only or _matches_checksum(view[preamble_end:])
 
 
 def _matches_checksum(block: memoryview) -> bool:
-    method = int.from_bytes(block[_CHECK_BYTES:_PAYLOAD_AT])
-    return xxh3_64_digest(block[_PAYLOAD_AT:], method) == block[:_CHECK_BYTES]
+    method = int.from_bytes(block[_CHECK_BYTES:_PAYLOAD_OFFSET])
+    return xxh3_64_digest(block[_PAYLOAD_OFFSET:], method) == block[:_CHECK_BYTES]
 
 
 def _without_value(entry: memoryview) -> memoryview:

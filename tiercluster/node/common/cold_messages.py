@@ -18,9 +18,11 @@ from tiercluster.common.codec import Form
 from .blocks import Buffer
 from .failures import Failure
 
-TIMEOUT_S = 2.0  # for a reader without a deadline, of this node's disk or of a peer's
+DEFAULT_READ_TIMEOUT_S = 2.0  # for a reader without a deadline, of this node's disk or of a peer's
 MAX_TRANSFERS = 64  # the most concurrent transfers of large values' parts
-SILENT_S = 2.0  # without a `ColdActivity`; from then on, callers go around the disk if they can
+MAX_DISK_SILENCE_S = (
+    2.0  # without a `ColdActivity`; from then on, callers go around the disk if they can
+)
 
 # Bytes arrive as views of their frame (`cold/frames.py`).
 _Copied = Annotated[bytes, Form(bytes)]
@@ -72,12 +74,12 @@ class ColdRead(_Numbered):
         numbers: The blocks. A negative number is minus the id of a row in the ledger. Without
             numbers, the command only tests that the disk can be read.
         ordinals: The position of the wanted entry in each block (`Packer.cut`).
-        heads: Only the metadata of each value is needed; see `head_of`.
+        metadata_only: Only the metadata of each value is needed; see `head_of`.
     """
 
     numbers: tuple[int, ...]
     ordinals: tuple[int, ...] = ()
-    heads: bool = False
+    metadata_only: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -442,15 +444,15 @@ class ColdLedgerDone(_Numbered):
     data: _Copied = field(repr=False)
 
 
-UNASKED = -1
+NO_REQUEST_ID = -1
 
 
 @dataclass(frozen=True, slots=True)
 class ColdFailed(_Numbered):
     """The cold process's answer that a command has failed.
 
-    The request id UNASKED means that the store's directory or the ledger was found missing between
-    commands.
+    The request id NO_REQUEST_ID means that the store's directory or the ledger was found missing
+    between commands.
     """
 
     failure: Failure

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tiercluster.cluster.protocol.messages import Recipient
 from tiercluster.tiermap import MapState, Member, NodeState, are_different_clusters, encode_map
 
-SPREAD_S = 3.0  # how long members that are short of CPU time may take to apply a new map
+MAP_PROPAGATION_S = 3.0  # how long nodes that are short of CPU time may take to apply a new map
 
 
 class MapView:
@@ -37,7 +37,7 @@ class MapView:
         self.incarnation = ""  # of this process, while it is UP; empty otherwise, as on the wire
         self.predecessor: str | None = None  # the id of this node's previous process
 
-        # What it says about the other members.
+        # What it says about the other nodes.
         self.members: dict[str, Member] = {}
         self.others_up: list[str] = []
         self.grantors: tuple[str, ...] = ()
@@ -86,15 +86,15 @@ class MapView:
             self.incarnation = self.me.incarnation
 
     def is_someone_else(self, recipient: Recipient) -> bool:
-        """Return whether a request names another member, or a namesake in another cluster."""
+        """Return whether a request names another node, or a namesake in another cluster."""
         if not recipient:
             return False
         node, cluster_id = recipient
         return node != self.node or are_different_clusters(cluster_id, self.map.cluster_id)
 
     def is_spreading(self, now: float) -> bool:
-        """Return whether this map is so new that healthy members may not have applied it yet."""
-        return now < self.applied_at + SPREAD_S
+        """Return whether this map is so new that healthy nodes may not have applied it yet."""
+        return now < self.applied_at + MAP_PROPAGATION_S
 
     @property
     def is_of_predecessor(self) -> bool:
@@ -113,7 +113,7 @@ class MapView:
 
     @property
     def encoded_in_full(self) -> bytes:
-        """The map as members get it, with its quotas and its secret; encoded at most once."""
+        """The map as nodes get it, with its quotas and its secret; encoded at most once."""
         if self._encoded_in_full is None:
             self._encoded_in_full = encode_map(self.map)
         return self._encoded_in_full

@@ -28,7 +28,7 @@ class _Pending:
 
 
 class PeerRequests(Job):
-    """Tracks this node's outstanding requests to cluster members, with limits and deadlines.
+    """Tracks this node's outstanding requests to cluster nodes, with limits and deadlines.
 
     Args:
         node: This node's id. It can be asked for keys like any other node.

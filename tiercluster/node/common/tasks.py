@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from tiercluster.cluster.protocol.messages import Fields, Kind
 
-from .cold_messages import TIMEOUT_S
+from .cold_messages import DEFAULT_READ_TIMEOUT_S
 from .peer_requests import PeerRequests
 
 T = TypeVar("T")
@@ -27,7 +27,7 @@ Steps = Generator[Sequence[Call], list[Any], T]
 
 def ask(peers: PeerRequests, node: str, kind: Kind, fields: Fields, body: bytes = b"") -> Call:
     """Return a `Call` that sends a request to a node. Its result is the `Reply`, or None."""
-    return partial(peers.send, node, kind, fields, body, min_timeout_s=TIMEOUT_S)
+    return partial(peers.send, node, kind, fields, body, min_timeout_s=DEFAULT_READ_TIMEOUT_S)
 
 
 class Task:

@@ -787,7 +787,7 @@ class Coordinator:
         return proposals
 
     def _may_join(self, now: float) -> bool:
-        """Return whether all checks that precede a join have passed."""
+        """Return whether all checks that prepend_saved a join have passed."""
         return (
             self._identity.allows_join(self._state.map, now)
             and not self._resumption.must_delay_join

@@ -1,6 +1,6 @@
 """Tells a busy disk from a hung one, from the reports of the process that does the disk's I/O.
 
-    WORKING --no sign of life for SILENT_S--> SILENT --none for MAX_SILENCE_S--> HUNG
+    WORKING --no sign of life for MAX_DISK_SILENCE_S--> SILENT --none for MAX_SILENCE_S--> HUNG
        ^--------------a sign of life------------'                          ^
        '--------------one operation has taken MAX_OPERATION_S--------------------'
 
@@ -13,7 +13,7 @@ The answer to a command is not a sign of life, since it may come from the page c
 
 from __future__ import annotations
 
-from tiercluster.node.common.cold_messages import SILENT_S, ColdActivity
+from tiercluster.node.common.cold_messages import MAX_DISK_SILENCE_S, ColdActivity
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.rates import RecentRate
@@ -114,7 +114,7 @@ class DiskActivity:
 
     def is_idle(self, now: float) -> bool:
         """Return whether the disk has lately done so little that no queue can explain a delay."""
-        return now >= self._last_busy_at + SILENT_S
+        return now >= self._last_busy_at + MAX_DISK_SILENCE_S
 
     def stuck_s(self, oldest_s: float, now: float) -> float:
         """Return for how long an operation has waited for an idle disk, as on a frozen filesystem.
@@ -122,7 +122,7 @@ class DiskActivity:
         ``oldest_s`` is the age of the oldest read or write of blocks.
         """
         oldest_s = max(oldest_s, self._reported_longest_s)
-        return oldest_s if oldest_s >= SILENT_S and self.is_idle(now) else 0.0
+        return oldest_s if oldest_s >= MAX_DISK_SILENCE_S and self.is_idle(now) else 0.0
 
     def _is_saturated(self, now: float) -> bool:
         """Return whether the disk is heavily loaded, and work waits for it most of the time."""

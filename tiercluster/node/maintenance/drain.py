@@ -360,7 +360,7 @@ class Drains(Job):
             return False
 
         could_be_accepted_later = self._has_replicas and bool(self.view.others_up)
-        return not (self.part_replicator.stranded and could_be_accepted_later)
+        return not (self.part_replicator.stranded_count and could_be_accepted_later)
 
     def _close_if_ready(self, drain: _Drain, now: float) -> None:
         """Finish a drain by closing its tier, once the entries are safe or waiting is pointless.

@@ -76,15 +76,17 @@ class MissedChanges(NamedTuple):
                 ledger_index.release(tombstone.ledger_cut.pop(), now)
 
         slots = ledger_index.unload()
-        expiries = {row_id: expires for row_id, (_, expires) in ledger_index.expiries.items()}
+        expiries = {
+            row_id: expires for row_id, (_, expires) in ledger_index.pending_expiries.items()
+        }
         deferred = _collect_deferred_changes(store)
 
         return cls(
             ledger=_summarize_ledger(store, header, process),
-            next_commit=ledger_index.commit,
+            next_commit=ledger_index.next_commit,
             slots=slots,
             expiries=expiries,
-            gaps=list(ledger_index.gaps),
+            gaps=list(ledger_index.slots_to_hide),
             deferred=deferred,
             unrecorded=[part.pack() for part in store.parts.parts_with_unsettled_records()],
             unsaved=unsaved_count,
@@ -143,9 +145,9 @@ def _count_unsaved(store: EntryStore, owned_slots: Container[int], now: float) -
     """Count the users' persistent values that exist only in memory, and are lost by the stop."""
     ledger_index = store.ledger_index
     unwritten_keys = {
-        key for key in ledger_index.displaced if not ledger_index.find(key, slot_of(key))
+        key for key in ledger_index.unpersisted_keys if not ledger_index.find(key, slot_of(key))
     }
-    unwritten_keys.update(put.key for put in ledger_index.pending.values())
+    unwritten_keys.update(put.key for put in ledger_index.pending_rows.values())
 
     count = 0
     for key in unwritten_keys:
@@ -162,7 +164,7 @@ def _collect_deferred_changes(store: EntryStore) -> dict[bytes, float | None]:
     clock_shift_s = ledger_index.index.shift_s
 
     deferred: dict[bytes, float | None] = {}
-    for slot_changes in ledger_index.deferred.values():
+    for slot_changes in ledger_index.deferred_changes.values():
         for key, expires in slot_changes.items():
             deferred[key] = None if expires is None else expires - clock_shift_s
     return deferred

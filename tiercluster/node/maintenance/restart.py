@@ -1012,7 +1012,7 @@ class Startup(Job):
         log = self.store.log
         budget = self.store.budget
 
-        if log.oldest < opened.oldest <= log.end:
+        if log.oldest_serial < opened.oldest <= log.end:
             # The last stop has evicted the oldest blocks to make room for the index.
             log.evict(opened.oldest)
             budget.note_log(opened.size_bytes)

@@ -34,12 +34,12 @@ from tiercluster.tiermap import TierMap, decode_map, encode_map
 
 _LENGTH = struct.Struct("<Q")  # of a section
 _BLOCK_COLUMNS = (
-    "live",
-    "read",
+    "live_masks",
+    "read_masks",
     "disk_bytes",
     "unpacked_kib",
     "counts",
-    "large",
+    "large_masks",
     "large_shares",
     "versions",
 )
@@ -151,7 +151,7 @@ class Header(NamedTuple):
         ]
         suspended = {
             slot: (rows.baseline, rows.changed.plain)
-            for slot, rows in ledger_index.suspended.items()
+            for slot, rows in ledger_index.suspended_slots.items()
         }
 
         return cls(

@@ -298,7 +298,7 @@ class Shutdown(Job):
         the next start.
         """
         budget = self.store.budget
-        is_disk_over_limit = budget.is_shared and budget.used_bytes > budget.capacity
+        is_disk_over_limit = budget.has_parts_or_rows and budget.used_bytes > budget.capacity
         must_shrink_log = is_disk_over_limit and budget.log_bytes > budget.log_target
         if not must_shrink_log:
             self._close(now)
@@ -434,7 +434,7 @@ class Shutdown(Job):
     @property
     def _committed_rows(self) -> int:
         """The number of persistent entries that the ledger has committed to disk."""
-        return max(0, self.store.ledger_index.row_count - len(self.store.ledger_index.pending))
+        return max(0, self.store.ledger_index.row_count - len(self.store.ledger_index.pending_rows))
 
     def _build_marker_and_index(self, now: float) -> _CleanStop:
         """Return what to write when closing the disk: a marker of a clean stop, and the index.

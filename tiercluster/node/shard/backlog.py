@@ -19,7 +19,7 @@ from typing import NamedTuple
 from tiercluster.cluster.protocol.messages import Kind, Request
 from tiercluster.node.memory_budget import AMPLE, MemoryBudget
 
-from .requests import DATA, WHOLE_NODE, keys_of
+from .requests import DATA_KINDS, WHOLE_NODE_KINDS, keys_of
 
 TURN_S = 0.01  # after this much of a turn, bulk requests wait
 BULK_KEYS = 64  # a request with more is a bulk request
@@ -163,9 +163,9 @@ class Backlog:
 
 def _is_bulk(request: Request) -> bool:
     """Return whether a data request is so large that serving it could hold up the loop."""
-    if request.kind not in DATA:
+    if request.kind not in DATA_KINDS:
         return False
-    if request.kind in WHOLE_NODE:
+    if request.kind in WHOLE_NODE_KINDS:
         return True
     return len(keys_of(request)) > BULK_KEYS or len(request.body) > BULK_BYTES
 

@@ -88,7 +88,7 @@ from .engine import ShardEngine
 from .events import Event
 from .map_steps import MapSteps
 from .pending_admin import PendingAdmin
-from .requests import DATA, Replies, RequestGate, Requests, keys_of
+from .requests import DATA_KINDS, Replies, RequestGate, Requests, keys_of
 from .status import StatusReports
 from .subscribers import Subscribers
 
@@ -102,7 +102,7 @@ FULL_TICK_S = 0.1
 # Hot path: a module's constant is faster to look up than an enum's member.
 _GET = Kind.GET
 _SIMPLE_WRITES = (Kind.STORE, Kind.INCR)
-# Members send these requests as part of their background work, so they do not count as client load.
+# Nodes send these requests as part of their background work, so they do not count as client load.
 _BACKGROUND_KINDS = Kind.INSPECT, Kind.PEEK, Kind.RETIRE
 
 
@@ -383,7 +383,7 @@ class ShardCore:
         """
         kind = request.kind
         deadline = request.deadline_ms / 1000
-        is_data_request = kind in DATA
+        is_data_request = kind in DATA_KINDS
         keys = keys_of(request) if is_data_request else ()
         # Hot path: keyword arguments would be slower. None is the client, which only writes set.
         origin = Origin(identity, request.rid, kind, deadline, None, keys, self.view.version)
@@ -393,7 +393,7 @@ class ShardCore:
             if request.client != NO_CLIENT:
                 self._heartbeat_schedule.note_request(now)
             # Background work gives way to clients, so its budget must know how busy they keep us.
-            if now >= self._background.waits_until and kind not in _BACKGROUND_KINDS:
+            if now >= self._background.clients_busy_until and kind not in _BACKGROUND_KINDS:
                 self._background.note_request(
                     now, estimate_work_s(len(request.body), checks=len(keys))
                 )
@@ -587,7 +587,7 @@ class ShardCore:
                 self.reports.leader_status = order
                 self._lease.use_quorum(order.quorum, now)
             case LendDisk(max_bytes):
-                self.engine.parts.room.lend(max_bytes)
+                self.engine.parts.room.allow_growth_to(max_bytes)
             case ControlHung(is_hung):
                 self._heartbeats.note_control(is_hung=is_hung)
                 self._update_gate()
@@ -733,7 +733,7 @@ class ShardCore:
 
         # Our pings pass the report on to the peers, and say whether we have suspended rows.
         has_suspended = (
-            bool(engine.store.ledger_index.suspended) or engine.returns.has_skipped_entries
+            bool(engine.store.ledger_index.suspended_slots) or engine.returns.has_skipped_entries
         )
         self._heartbeats.report(report, has_suspended=has_suspended)
 

@@ -355,7 +355,7 @@ class ShardEngine:
             outbox=self.outbox,
             owner_of=self.replica_state.owner_of,
             usual_holders=lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
-            rule=self.second_copies,
+            copy_rules=self.second_copies,
             background=self.background,
         )
 
@@ -700,7 +700,9 @@ class ShardEngine:
 
         usage = self.usage(now)
         if wants_top_keys:
-            usage = replace(usage, hot=self.read_counts.hot_keys(now), big=self._census.big)
+            usage = replace(
+                usage, hot=self.read_counts.hot_keys(now), big=self._census.largest_values
+            )
         return usage
 
     def _tier_stats(self, tier_index: TierIndex, now: float) -> TierStats:

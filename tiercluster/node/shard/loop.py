@@ -50,7 +50,7 @@ from tiercluster.node.memory_budget import AMPLE, MemoryBudget
 from .backlog import TURN_S, Backlog, QueuedRequestId
 from .core import ShardCore
 from .events import Event, Intercepted, PeerReplied, Requested, Started, TurnBegan, TurnEnded
-from .reservations import POLL_S, Reservations
+from .reservations import POLL_INTERVAL_S, Reservations
 
 REQUEST_TURN = 64  # the most requests that one turn reads from the client port
 REPLY_TURN = 100  # the most replies that one turn reads from each peer
@@ -151,7 +151,7 @@ class ShardLoop:
         if self._backlog.held_reads or self._are_disk_reads_paused:
             return min(pause_s, UNREAD_POLL_S)
         if self._reservations.waiting:
-            return min(pause_s, POLL_S)
+            return min(pause_s, POLL_INTERVAL_S)
         return pause_s
 
     def turn(self, has_messages: bool, peers: Sequence[Receive], clients: Receive | None) -> None:
@@ -345,7 +345,7 @@ class ShardLoop:
         # 4. n2 would also grant itself a lease, and then wait forever to hear from itself.
         # 1. All nodes crash, and n2 comes back at the address that n3 had.
         # 2. Until n3 has joined again, the map still has it there. So pings to n3 reach n2.
-        # 3. n2 would grant n1 a lease on two links, and one member would count as two.
+        # 3. n2 would grant n1 a lease on two links, and one node would count as two.
         # 4. n2 would also grant itself a lease, and then wait forever to hear from its holder.
         self._core.reports.count_refused(Status.MISDIRECTED)
 

@@ -84,7 +84,8 @@ class MapSteps:
             # of the old map. Many later steps ask whether the store is frozen.
             self.unfreeze_if_resumed,
             self.freeze_if_stopping,
-            # Effects are carried out in order, so links to new members precede messages to them.
+            # Effects are carried out in order, so links to new nodes prepend_saved messages to
+            # them.
             self.link_peers,
             # All later steps read the new map from the view.
             self.advance_view,
@@ -201,7 +202,7 @@ class MapSteps:
     # --- the view and the tiers -------------------------------------------------------------------
 
     def link_peers(self, change: MapChange) -> None:
-        """Have the shell connect to the members of the new map."""
+        """Have the shell connect to the nodes of the new map."""
         self.engine.outbox.append(LinkPeers(change.new))
 
     def advance_view(self, change: MapChange) -> None:
@@ -261,7 +262,7 @@ class MapSteps:
     # --- ownership --------------------------------------------------------------------------------
 
     def update_lease(self, change: MapChange) -> None:
-        """Update which members this node pings, and whose grants its lease needs."""
+        """Update which nodes this node pings, and whose grants its lease needs."""
         self.heartbeats.update_members(change.now)
 
     def update_ownership(self, change: MapChange) -> None:
@@ -311,7 +312,7 @@ class MapSteps:
         engine.guest_slots.add_slots_to_share(moved_slots)
 
     def update_change_logs(self, change: MapChange) -> None:
-        """Begin, extend or drop the logs of the keys that change while a member is away."""
+        """Begin, extend or drop the logs of the keys that change while a node is away."""
         change.logs_to_send = self.engine.peering.use_map(change.now)
 
     def update_streams(self, change: MapChange) -> None:
@@ -349,7 +350,7 @@ class MapSteps:
             self.engine.guest_slots.use_holders()
 
     def fail_requests_to_departed_peers(self, change: MapChange) -> None:
-        """Stop waiting for answers from members that are no longer up."""
+        """Stop waiting for answers from nodes that are no longer up."""
         others_up = self.engine.view.others_up
         self.engine.peers.give_up(lambda node: node not in others_up, change.now)
 
@@ -358,7 +359,7 @@ class MapSteps:
         self.engine.quotas.use_map()
 
     def update_reconciler(self, change: MapChange) -> None:
-        """Update the members with which this node compares its persistent entries."""
+        """Update the nodes with which this node compares its persistent entries."""
         self.engine.reconciler.use_map()
 
     def announce_restored_entries(self, change: MapChange) -> None:
@@ -377,7 +378,7 @@ class MapSteps:
         self.update_gate()
 
     def push_map_to_subscribers(self, change: MapChange) -> None:
-        """Send the map to the clients and members that have subscribed, unless they have it."""
+        """Send the map to the clients and nodes that have subscribed, unless they have it."""
         if change.new.version != change.old.version:
             self.subscribers.push_change(change.now)
 

@@ -75,14 +75,14 @@ from .retries import (
 )
 from .status import StatusReports
 
-DATA = WRITES | kinds_for(Handler.READ, Handler.READ_ALL)  # the requests that need a lease
-WHOLE_NODE = kinds_for(Handler.READ_ALL, Handler.WRITE_ALL)  # those that name no keys
+DATA_KINDS = WRITES | kinds_for(Handler.READ, Handler.READ_ALL)  # the requests that need a lease
+WHOLE_NODE_KINDS = kinds_for(Handler.READ_ALL, Handler.WRITE_ALL)  # those that name no keys
 
 MAX_CALL_S = 60.0  # how long a write without a deadline is remembered
 MAX_DEFERRED_S = 150.0  # a request that has waited for longer gets no further signs of life
 
 # Stands for the connection in a request that this node sends to itself. It is compared with `is`.
-_ITSELF = b"\0itself"
+_SENT_BY_THIS_NODE = b"\0itself"
 _KINDS_THAT_ADD_DATA = Kind.STORE, Kind.INCR
 
 _KEYS_HAVE_MOVED = "the keys have another owner"
@@ -165,7 +165,7 @@ class Requests:
 
         slots = slots_of(origin.keys)
         admission = self._gate.check(request, slots, now) if has_room else _NO_ROOM
-        if admission is not PASS:
+        if admission is not ADMITTED:
             self._refuse_admission(origin, request, admission, now)
         elif not request.prior:  # no earlier attempt was sent to another owner
             self._apply(origin, request, slots, now)
@@ -382,9 +382,8 @@ class Requests:
             return
 
         status, fields, body = answer
-        if (
-            origin.earlier_versions
-        ):  # a retried SET, of which earlier attempts may have stored some keys
+        if origin.earlier_versions:
+            # A retried SET, of which earlier attempts may have stored some keys.
             fields = with_earlier_versions(fields, origin.earlier_versions)
 
         # Reads wait for the replicas too. Otherwise:
@@ -466,7 +465,9 @@ class Requests:
         map_version = self._view.version
 
         request = Request.plain(kind, rid, NO_CLIENT, own_request.fields, map_version)
-        origin = Origin(_ITSELF, rid, kind, keys=keys_of(request), admitted_version=map_version)
+        origin = Origin(
+            _SENT_BY_THIS_NODE, rid, kind, keys=keys_of(request), admitted_version=map_version
+        )
         self.serve(origin, request, now)
 
         # The core has already flushed this step's disk reads, and this request may have added some.
@@ -575,7 +576,7 @@ class Requests:
 
 def keys_of(request: Request) -> Sequence[bytes]:
     """Return the keys of a data request; none if it concerns the whole node."""
-    return () if request.kind in WHOLE_NODE else request.fields.keys  # type: ignore[attr-defined]
+    return () if request.kind in WHOLE_NODE_KINDS else request.fields.keys  # type: ignore[attr-defined]
 
 
 # --- admission ------------------------------------------------------------------------------------
@@ -589,7 +590,7 @@ class Admission:
     text: str
 
 
-PASS = Admission(Status.OK, "")
+ADMITTED = Admission(Status.OK, "")
 _PAST_DEADLINE = Admission(Status.DEADLINE, "the request arrived after its deadline")
 _NOT_SERVING = Admission(
     Status.RETRY, "this node is not serving (starting, stopping, or marked DOWN by the other nodes)"
@@ -624,7 +625,7 @@ class RequestGate:
         self.open = False
 
     def check(self, request: Request, slots: Sequence[int], now: float) -> Admission:
-        """Return PASS if this node may serve a request for keys in these slots, or else why not."""
+        """Decide whether this node may serve a request for keys in these slots."""
         # Refuse a request whose deadline has passed. Its client has given up on it, and may have
         # written a newer value since, which this late request would overwrite.
         if request.deadline_ms and now * 1000 > request.deadline_ms:
@@ -634,13 +635,13 @@ class RequestGate:
             return self._why_not_serving(now)
         if request.map_version > self._view.version:
             return _MAP_NOT_APPLIED
-        if request.kind not in WHOLE_NODE:
+        if request.kind not in WHOLE_NODE_KINDS:
             return self._check_slots(slots, request.map_version)
 
         # A scan or a prefix delete goes to every node, so its client must know the current ones.
         if request.map_version < self._ownership.ring_version:
             return _STALE_MAP
-        return PASS if self._ownership.is_handoff_complete else _HANDOFF
+        return ADMITTED if self._ownership.is_handoff_complete else _HANDOFF
 
     def _why_not_serving(self, now: float) -> Admission:
         """Return the refusal for a node that is stopped, not ready, or without quorum or lease."""
@@ -651,7 +652,7 @@ class RequestGate:
         return _NO_LEASE if self.open else _NOT_SERVING
 
     def _check_slots(self, slots: Sequence[int], map_version: int) -> Admission:
-        """Return PASS if this node serves all these slots, and has owned them since that map."""
+        """Check that this node serves all these slots, and has owned them since that map."""
         state_by_slot = self._ownership.slots
         gained_in_version = self._ownership.gained
         for slot in slots:
@@ -665,7 +666,7 @@ class RequestGate:
             if map_version < gained_in_version[slot]:
                 return _STALE_MAP
 
-        return PASS
+        return ADMITTED
 
     def still_serves(self, slots: Sequence[int], map_version: int, now: float) -> bool:
         """Return whether this node serves these slots now, and has owned them since that map.
@@ -673,7 +674,7 @@ class RequestGate:
         If so, a request that was admitted under ``map_version`` may continue after a wait.
         """
         is_serving = self.open and now < self._lease.held_until
-        return is_serving and self._check_slots(slots, map_version) is PASS
+        return is_serving and self._check_slots(slots, map_version) is ADMITTED
 
     def has_gained(self, slots: Sequence[int], map_version: int) -> bool:
         """Return whether this node gained any of these slots after the map of that version."""
@@ -720,7 +721,7 @@ class Replies:
 
     def send_waiting(self, origin: Origin, now: float) -> None:
         """Tell the sender of a request to restart its timeout."""
-        if origin.identity is _ITSELF:
+        if origin.identity is _SENT_BY_THIS_NODE:
             return
 
         reply = Reply(
@@ -757,7 +758,7 @@ class Replies:
         reply = Reply(origin.kind, origin.rid, self._view.version, clock_ms, status, fields, body)
 
         identity = origin.identity
-        if identity is _ITSELF:
+        if identity is _SENT_BY_THIS_NODE:
             self._outbox.append(FromItself(reply))
         else:
             self._outbox.append(ToClient(identity, reply))

@@ -32,7 +32,7 @@ MAX_WAIT_S = 0.75
 UNUSED_S = 0.4
 MAX_UNUSED_S = 30.0
 MAX_WAITING = 10_000  # requests for room; further ones are told at once to ask again
-POLL_S = 0.005  # between two looks at the reservations, while requests wait for room
+POLL_INTERVAL_S = 0.005  # between two looks at the reservations, while requests wait for room
 
 
 class _RoomRequestId(NamedTuple):
@@ -147,7 +147,7 @@ class Reservations:
         self._grant_room(now)
 
         if now >= self._next_overdue_check_at:
-            self._next_overdue_check_at = now + POLL_S
+            self._next_overdue_check_at = now + POLL_INTERVAL_S
             self._refuse_overdue(now)
 
     def _release_unneeded(self, now: float) -> None:

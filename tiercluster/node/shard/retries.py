@@ -50,7 +50,7 @@ from tiercluster.node.common.effects import SetKeys
 from .engine import ShardEngine
 
 # The most writes in each of the two tables: that for near deadlines, and that for distant ones.
-LIMIT = 65_536
+MAX_REMEMBERED_WRITES = 65_536
 # The most keys in the saved responses of each table, which take 8 MB.
 KEYS_LIMIT = 1_000_000
 LONG_S = 10.0  # writes with a later deadline are kept separately
@@ -172,14 +172,15 @@ class RequestDedup:
     """The answers to recent writes, by client and request id.
 
     An answer is kept until the request's deadline, after which the request itself is refused, or
-    for as much longer as the request asks (`Slow`). Beyond LIMIT or KEYS_LIMIT the oldest are
-    forgotten, and a retry that may be one of them is answered "unknown" (`may_have_forgotten`).
+    for as much longer as the request asks (`Slow`). Beyond MAX_REMEMBERED_WRITES or KEYS_LIMIT the
+    oldest are forgotten, and a retry that may be one of them is answered "unknown"
+    (`may_have_forgotten`).
 
     Writes with a distant deadline are kept separately. Among the others they would delay the expiry
     of later writes, and forgetting one would make every retry up to its deadline unknown.
     """
 
-    def __init__(self, limit: int = LIMIT, keys_limit: int = KEYS_LIMIT) -> None:
+    def __init__(self, limit: int = MAX_REMEMBERED_WRITES, keys_limit: int = KEYS_LIMIT) -> None:
         self._short_lived = _WriteTable(limit, keys_limit)
         self._long_lived = _WriteTable(limit, keys_limit)
 

@@ -17,8 +17,8 @@ from tiercluster.tiermap import MAX_EVENTS, TierMap, diff, encode_delta, encode_
 from .requests import Replies
 
 EXPIRY_S = 15.0  # a subscriber renews every few seconds
-LIMIT = 10_000  # beyond it a client is not told of changes, and polls instead
-KEPT_CHANGES = 1024  # map versions; a node's death adds one per report, from half the members
+MAX_SUBSCRIPTIONS = 10_000  # beyond it a client is not told of changes, and polls instead
+KEPT_CHANGES = 1024  # map versions; a node's death adds one per report, from half the nodes
 REPLAYED_CHANGES = 64  # for one request; they must fit into the connection's send queue
 
 
@@ -28,7 +28,7 @@ class _Subscription:
 
     Attributes:
         application: Identifies the subscriber's credential, among which the limit is shared.
-        is_member: The subscriber has asked for replays, as members do. It then gets the complete
+        is_member: The subscriber has asked for replays, as nodes do. It then gets the complete
             map and the cluster's events, instead of only the part of the map that clients need.
     """
 
@@ -43,13 +43,13 @@ class _EncodedEvent(NamedTuple):
 
 
 class Subscribers:
-    """Pushes each new map to the subscribed connections, of clients and of other members.
+    """Pushes each new map to the subscribed connections, of clients and of other nodes.
 
     Attributes:
         refused: Counts the subscriptions beyond the limit.
     """
 
-    def __init__(self, view: MapView, replies: Replies, limit: int = LIMIT) -> None:
+    def __init__(self, view: MapView, replies: Replies, limit: int = MAX_SUBSCRIPTIONS) -> None:
         self._view = view
         self._replies = replies
         self._limit = limit
@@ -58,7 +58,7 @@ class Subscribers:
         self._count_by_application = Counter[int]()
         self.refused = 0
 
-        # The recent history, for members that have missed some of it.
+        # The recent history, for nodes that have missed some of it.
         self._recent_changes: deque[MapUpdate] = deque(maxlen=KEPT_CHANGES)
         self._recent_events: deque[_EncodedEvent] = deque(maxlen=MAX_EVENTS)
         self._has_lost_quorum = False
@@ -131,7 +131,7 @@ class Subscribers:
         ]
         self._recent_events.extend(new_events)
 
-        # Members get the complete map and the events. Clients get only what they need for routing.
+        # Nodes get the complete map and the events. Clients get only what they need for routing.
         client_update = _encode_update(old_map, new_map.for_clients)
         member_update = replace(
             _encode_update(old_map, new_map), events=tuple(event.encoded for event in new_events)

@@ -24,7 +24,7 @@ from math import inf
 from typing import NamedTuple
 
 from tiercluster.node.common.rates import RecentRate
-from tiercluster.node.store.entries.block_reads import PORTION_BYTES, PORTION_ENTRIES
+from tiercluster.node.store.entries.block_reads import BYTES_PER_TURN, ENTRIES_PER_TURN
 from tiercluster.node.store.progress import Progress
 from tiercluster.tiermap import TierMap
 
@@ -75,9 +75,9 @@ def batch_limits_of(*, is_small: bool) -> BatchLimits:
     """Return the limits for one batch of background work. Small batches delay clients less."""
     if is_small:
         return BatchLimits(
-            min(SMALL_STEP_ENTRIES, PORTION_ENTRIES), min(SMALL_STEP_BYTES, PORTION_BYTES)
+            min(SMALL_STEP_ENTRIES, ENTRIES_PER_TURN), min(SMALL_STEP_BYTES, BYTES_PER_TURN)
         )
-    return BatchLimits(PORTION_ENTRIES, PORTION_BYTES)
+    return BatchLimits(ENTRIES_PER_TURN, BYTES_PER_TURN)
 
 
 class BackgroundBudget:
@@ -91,7 +91,7 @@ class BackgroundBudget:
     """
 
     def __init__(self) -> None:
-        self.waits_until = -inf
+        self.clients_busy_until = -inf
         self.copied = RecentRate(COPY_RATE_WINDOW_S)
         self.progress = Progress()
         self._load = RecentRate(LOAD_S)
@@ -115,7 +115,7 @@ class BackgroundBudget:
 
     def note_request(self, now: float, work_s: float = 0.0) -> None:
         """Add a request to the measured client load; also a peer's request on a client's behalf."""
-        if now >= self.waits_until:
+        if now >= self.clients_busy_until:
             self._add_wait(REQUEST_S + work_s, now)
 
     def note_answer(self, asked_at: float, size_bytes: int, now: float) -> None:
@@ -127,11 +127,13 @@ class BackgroundBudget:
         wait_s = min(wait_s, LOAD_S)
         self._load.add(wait_s, now)
         self._lasting_load.add(wait_s, now)
-        self.waits_until = min(max(self.waits_until, now - BURST_S) + wait_s, now + LOAD_S)
+        self.clients_busy_until = min(
+            max(self.clients_busy_until, now - BURST_S) + wait_s, now + LOAD_S
+        )
 
     def has_clients(self, now: float) -> bool:
         """Return whether a client has made a request in the last QUIET_S."""
-        return now < self.waits_until + QUIET_S
+        return now < self.clients_busy_until + QUIET_S
 
     def share(self, now: float) -> float:
         """Return the share of the time that background work may take, from MIN_SHARE to 1."""
@@ -188,7 +190,7 @@ class Throttle:
         # those waits would use up the share. So the number of entries grows with the share.
         small_step = batch_limits_of(is_small=True)
         entries = round(small_step.entries * self._budget.share(now) / MIN_SHARE)
-        return small_step._replace(entries=min(entries, PORTION_ENTRIES))
+        return small_step._replace(entries=min(entries, ENTRIES_PER_TURN))
 
     def pause_s(self, work_s: float, now: float) -> float:
         """Return the seconds to pause after ``work_s`` seconds of work, at the current load."""

@@ -27,14 +27,14 @@ from tiercluster.node.common.effects import Origin, SetKeys
 
 NO_IDEMPOTENCY_KEY = bytes(IDEMPOTENCY_KEY_BYTES)  # for writes whose retries need not be recognized
 COUNTED = 0x80  # flag: the write was an INCR
-BY_KEY = 0x40  # flag: a SET whose idempotency key several cache keys may share
+PER_KEY_RETRY_FLAG = 0x40  # flag: a SET whose idempotency key several cache keys may share
 MAX_MS = 2**32 - 1
 
 _INCR = Kind.INCR
 _IDEMPOTENCY_KEY = Struct(f">{CLIENT_ID_BYTES}sQI")
 _REQUEST_ID_BITS = 56  # the flags are above these
 _INCR_FLAG = COUNTED << _REQUEST_ID_BITS
-_PER_KEY_FLAG = BY_KEY << _REQUEST_ID_BITS
+_PER_KEY_FLAG = PER_KEY_RETRY_FLAG << _REQUEST_ID_BITS
 
 
 def idempotency_key_of(origin: Origin, now: float) -> bytes:
@@ -75,7 +75,8 @@ def read_idempotency_key(idempotency_key: bytes) -> tuple[bytes, int, float, boo
 def sets_in(message: Replicate) -> Iterator[SetKeys]:
     """Yield the keys that each multi-key or retried SET in a replication message has stored.
 
-    The replica remembers them, so that it can deduplicate a retry key by key (flag BY_KEY).
+    The replica remembers them, so that it can deduplicate a retry key by key (flag
+    PER_KEY_RETRY_FLAG).
     """
     # Consecutive operations with the same idempotency key belong to one request.
     idempotency_keys = iter_unpack(f"{IDEMPOTENCY_KEY_BYTES}s", message.idempotency_keys)

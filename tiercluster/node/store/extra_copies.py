@@ -140,7 +140,7 @@ class ExtraCopies:
 
             for row_id, worth in ledger.worths.rows_in(slot):
                 is_manifest = row_id & MANIFEST_BIT
-                is_unwritten = row_id in ledger.pending
+                is_unwritten = row_id in ledger.pending_rows
                 is_exempt = is_manifest or is_unwritten or row_id in ledger.rows_to_evict_first
                 is_commit_full = len(ledger.rows_to_evict_first) >= MAX_ROWS_PER_COMMIT
                 if (
@@ -151,7 +151,7 @@ class ExtraCopies:
                     skipped_rows += 1
                     continue
 
-                ledger.rows_to_evict_first[row_id] = ledger.commit
+                ledger.rows_to_evict_first[row_id] = ledger.next_commit
                 freed_bytes += self._store.budget.disk_bytes_of_rows(bytes_of_worth(worth))
                 # Mark the slot now, as a read can find the row gone before the commit is reported.
                 self._store.completeness.note_partly_stored((slot,))

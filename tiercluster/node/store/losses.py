@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 PAUSE_S = 2.0  # between two passes
 PAUSE_FACTOR = 10  # times the length of a pass, if that is longer
-PAGE = 128  # parts or keys that are asked about at once
+ITEMS_PER_REQUEST = 128  # parts or keys that are asked about at once
 ROWS_PER_TURN = 2048  # looked at in one turn, and the rest of their slot
 
 _STATES_WITHOUT_PART = PartState.ABSENT, PartState.NO_DISK, PartState.ENDED
@@ -150,10 +150,10 @@ class Losses(Job):
         The function ``check_page`` checks one batch, and returns the keys or ids of such items.
         """
         unreachable = set[bytes]()
-        for start in range(0, len(items), PAGE):
+        for start in range(0, len(items), ITEMS_PER_REQUEST):
             if not self._is_running:
                 break
-            page = items[start : start + PAGE]
+            page = items[start : start + ITEMS_PER_REQUEST]
             unreachable |= yield from check_page(page)
             yield from self._pause_after_work(estimate_work_s(entries=len(page)))
         return len(unreachable)
@@ -167,14 +167,14 @@ class Losses(Job):
         the last copies. Otherwise the slot counts as lost.
         """
         ledger = self.store.ledger_index
-        slots = self._completeness.unaccounted.difference(ledger.restoring)
+        slots = self._completeness.unaccounted.difference(ledger.restoring_slots)
         self._completeness.clear_unaccounted(slots)
         if not (slots and self._may_have_rows):
             return
 
         # This node itself may have the last copies: of slots that moved to other nodes while its
         # disk was out of service, and whose rows it has kept hidden.
-        slots_on_own_disk = slots.intersection(ledger.suspended) - set(self.store.kept_slots)
+        slots_on_own_disk = slots.intersection(ledger.suspended_slots) - set(self.store.kept_slots)
         if slots_on_own_disk:
             own_id = self.view.node
             self._absence_reports[own_id] = self._make_report(own_id, Whereabouts.AWAY)
@@ -203,7 +203,7 @@ class Losses(Job):
 
         ledger = self.store.ledger_index
         has_lost_rows = self._may_have_rows and not ledger.has_kept_rows
-        is_still_restoring = _is_away(me) or me.guest_slots or ledger.suspended
+        is_still_restoring = _is_away(me) or me.guest_slots or ledger.suspended_slots
         if has_lost_rows:
             yield self._make_report(me.id, Whereabouts.GONE)
         elif not is_still_restoring:
@@ -245,7 +245,7 @@ class Losses(Job):
     def _is_backfilled(self, slot: int) -> bool:
         """Return whether this node has received all rows of the slot that other nodes have."""
         is_complete = slot not in self._completeness.incomplete
-        has_all_rows = is_complete and not self.store.ledger_index.displaced
+        has_all_rows = is_complete and not self.store.ledger_index.unpersisted_keys
         return has_all_rows and self._is_running and self.files.is_readable
 
     def _check_evicted_keys(self, keys: list[bytes]) -> Steps[set[bytes]]:
@@ -293,9 +293,7 @@ class Losses(Job):
             part for (_, part), state in states.items() if state == PartState.STORED
         }
         not_found = [part for part in parts if part not in stored_elsewhere]
-        found_nowhere = yield from collector.find_parts_on_no_member(
-            not_found, _STATES_WITHOUT_PART
-        )
+        found_nowhere = yield from collector.find_parts_on_no_node(not_found, _STATES_WITHOUT_PART)
 
         # A missing part is a loss only if its key still refers to its value.
         entries = yield from collector.inspect(part.key for part in not_found)

@@ -82,9 +82,8 @@ class Probes:
         """Probe a tier if its circuit breaker allows that now, or else report when to ask again."""
         tier_index = TierIndex(TIERS.index(tier))
         tier_health = self.store.tier_health.tiers[tier_index]
-        if (
-            tier_health.is_closing
-        ):  # a probe would open the tier's files again, and might hang there
+        if tier_health.is_closing:
+            # A probe would open the tier's files again, and might hang there.
             self.outbox.control(ProbeDenied(tier, CLOSING_S))
             return
 

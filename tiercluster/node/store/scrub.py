@@ -46,7 +46,7 @@ from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES
 from tiercluster.operations.parts import RELAYED_PIECES, bytes_of
 
 PAGE_PARTS = 512  # that the shard handles in one turn
-PAGE_S = 1.0  # between two pages of the light scrub, and after a command that has failed
+PAGE_PAUSE_S = 1.0  # between two pages of the light scrub, and after a command that has failed
 
 DAY_S = 86_400.0
 FIRST_PASS_S = 60.0  # after the start of the process
@@ -54,7 +54,7 @@ PASS_S = 3 * DAY_S  # for a large disk
 MIN_BYTES_PER_S = 2**20  # a small disk is done sooner, and has one pass a day
 # The period in which a new process's starting slot cycles through all slots; not whole days.
 ROTATION_S = 6.5 * DAY_S
-HURRIED_BYTES = 2**30  # are read without pauses after the last damage
+UNTHROTTLED_BYTES = 2**30  # are read without pauses after the last damage
 
 
 class _Row(NamedTuple):
@@ -108,7 +108,7 @@ class _Scrub(Job):
         (outcome,) = yield [submit]
 
         if isinstance(outcome, Failure) and outcome.kind is not FailureKind.CORRUPT:
-            resume_at = self._task.now + PAGE_S
+            resume_at = self._task.now + PAGE_PAUSE_S
             yield from self._task.until(lambda: self._task.now >= resume_at)
         return outcome
 
@@ -140,7 +140,7 @@ class LightScrub(_Scrub):
             # Each page has parts of all ages. So if another program deletes old files, the very
             # first page reveals that.
             yield from self._check_files(parts[page_number::page_count])
-            self._next_command_at = self._task.now + PAGE_S
+            self._next_command_at = self._task.now + PAGE_PAUSE_S
 
         self._is_pass_hurried = False
 
@@ -202,7 +202,7 @@ class DeepScrub(_Scrub):
         damaged_rows = self._store.ledger_index.counts["rows_damaged"]
         if lost_parts + damaged_rows > self._damaged_count:
             self._damaged_count = lost_parts + damaged_rows
-            self._hurry_until_read_bytes = self.read_bytes + HURRIED_BYTES
+            self._hurry_until_read_bytes = self.read_bytes + UNTHROTTLED_BYTES
             self._next_pass_at = now
 
         if not self._task.is_idle:
@@ -239,9 +239,9 @@ class DeepScrub(_Scrub):
         total_bytes = ranking.rows.total + ranking.parts.total  # uncompressed, like `size_bytes`
         bytes_per_s = max(total_bytes / PASS_S, MIN_BYTES_PER_S)
 
-        # Ticks are coarse, so a read that began late may make up for that, by at most PAGE_S.
+        # Ticks are coarse, so a read that began late may make up for that, by at most PAGE_PAUSE_S.
         now = self._task.now
-        scheduled_at = min(max(self._next_command_at, now - PAGE_S), now)
+        scheduled_at = min(max(self._next_command_at, now - PAGE_PAUSE_S), now)
         self._next_command_at = scheduled_at + size_bytes / bytes_per_s
 
         self.read_bytes += size_bytes
@@ -285,7 +285,7 @@ class DeepScrub(_Scrub):
         """Verify the first page of rows in a range of key hashes. Return the rest of the range."""
         yield from self._task.until(self._is_due)
         ledger = self._store.ledger_index
-        lifetime_at_start = ledger.lifetime
+        lifetime_at_start = ledger.discard_count
         page, remaining_hashes = self._choose_page(slot, key_hashes)
 
         # A row is read like a block that has a single entry.
@@ -293,7 +293,7 @@ class DeepScrub(_Scrub):
 
         # The ledger stores a row's key and version apart from its value, so read both.
         for only_metadata in (True, False):
-            outcome = yield from self._run_command(partial(read, heads=only_metadata))
+            outcome = yield from self._run_command(partial(read, metadata_only=only_metadata))
             if not (isinstance(outcome, ColdBlocks) and self._may_read):
                 break
 
@@ -308,7 +308,7 @@ class DeepScrub(_Scrub):
 
             for row, block in zip(page.values(), outcome.blocks, strict=True):
                 is_unreadable = block is None
-                if is_unreadable and ledger.lifetime == lifetime_at_start:
+                if is_unreadable and ledger.discard_count == lifetime_at_start:
                     search_range = range(row.key_hash, row.key_hash + 1)
                     self._store.discard_damaged(slot, row.address, search_range)
         return remaining_hashes
@@ -320,13 +320,12 @@ class DeepScrub(_Scrub):
             The rows, by the block number under which each is read; and the key hashes after them.
         """
         ledger = self._store.ledger_index
-        limits = batch_limits_of(
-            is_small=True
-        )  # keep it small, as the reads of clients queue behind it
+        # Keep the page small, as the reads of clients queue behind it.
+        limits = batch_limits_of(is_small=True)
         page: dict[int, _Row] = {}
         page_bytes = 0
 
-        rows = ledger.rows(slot, key_hashes, with_copied=True)
+        rows = ledger.rows(slot, key_hashes, include_hot_copies=True)
         for seen_count, (key_hash, address, expires) in enumerate(rows):
             is_page_full = seen_count >= limits.entries or page_bytes >= limits.size_bytes
             has_advanced = key_hash > key_hashes.start  # or the next page would be the same

@@ -35,7 +35,7 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.tiermap import AdminState, Member, NodeState, Tier, TierMap, has_working_disk
 
 SHORT_OUTAGE_S = 30.0
-# Times the slots per weight of a larger member; the ring itself varies by less.
+# Times the slots per weight of a larger node; the ring itself varies by less.
 MIN_OVERLOAD_RATIO = 1.2
 
 
@@ -46,9 +46,8 @@ class SecondCopies:
         self._view = view
         self._away_since: dict[str, float] = {}
         self._moving_slots: set[int] = set()  # the slots whose holders are all about to change
-        self.slots_of_stopping_nodes: set[int] = (
-            set()
-        )  # of nodes that are stopping with their disks
+        # The slots of nodes that are stopping with their disks.
+        self.slots_of_stopping_nodes: set[int] = set()
         self.extra_slots: set[int] = set()  # the slots in which copies on this node are extra
         self._slots_to_hand_back: set[tuple[str, int]] = set()
         self._ring = Ring(())
@@ -56,7 +55,7 @@ class SecondCopies:
         self._is_degraded = False  # some node counts as no copy, or is still arriving
 
     def use_map(self, now: float) -> None:
-        """Work out from a new tier map which members are away, and which slots are affected."""
+        """Work out from a new tier map which nodes are away, and which slots are affected."""
         tier_map = self._view.map
 
         # A node that returns still counts as away until its backfill has ended.
@@ -245,7 +244,7 @@ def _find_slots_to_hand_back(tier_map: TierMap) -> set[tuple[str, int]]:
 
 
 def _find_slots_filling_first(tier_map: TierMap) -> dict[str, set[int]]:
-    """Return, by member, the slots in which its disk fills before a larger replica's does.
+    """Return, by node, the slots in which its disk fills before a larger replica's does.
 
     The result applies to the placement after any running rebalance has finished.
     """

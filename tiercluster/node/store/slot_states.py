@@ -87,14 +87,14 @@ def _collections_of(store: EntryStore) -> dict[type[StoredSlotState], _SlotsByNa
             "postponed": completeness.postponed,
         },
         IndexState: {
-            "unloaded": ledger_index.unloaded,
-            "wanted": ledger_index.wanted,
-            "deferred": ledger_index.deferred,
+            "unloaded": ledger_index.unloaded_slots,
+            "wanted": ledger_index.wanted_slots,
+            "deferred": ledger_index.deferred_changes,
         },
         ValidationState: {
             "unchecked": store.unchecked,
-            "suspended": ledger_index.suspended,
-            "restoring": ledger_index.restoring,
+            "suspended": ledger_index.suspended_slots,
+            "restoring": ledger_index.restoring_slots,
         },
     }
 

@@ -38,7 +38,7 @@ from tiercluster.node.common.messages import SlowDiskReport
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.failover.disk_speed import MAX_SLOWNESS, DiskSpeed, slowness_of
 from tiercluster.node.settings import SlownessSettings
-from tiercluster.node.store.entries.cold_queue import TRANSFER_S, ColdQueue, ColdResult
+from tiercluster.node.store.entries.cold_queue import SLOW_COMMAND_TIMEOUT_S, ColdQueue, ColdResult
 from tiercluster.tiermap import AdminState, Member, Tier, TierRef, has_working_disk, refusal_of_slow
 
 MIN_SLOW_PERIOD_S = 8.0  # for how long a disk must be slow, without a break
@@ -302,7 +302,7 @@ class SlowDisk(Job):
         me = self._view.me
         is_out_as_slow = me is not None and me.tier(Tier.COLD).is_slow
         test = ColdSpeedTest(request_id=0, is_sustained=is_out_as_slow)
-        self._queue.transfer(test, self._test_ended, now, TRANSFER_S)
+        self._queue.transfer(test, self._test_ended, now, SLOW_COMMAND_TIMEOUT_S)
 
         # Our test may queue behind a long backlog, so the peers run theirs meanwhile.
         if self._investigation is not None:
@@ -328,7 +328,7 @@ class SlowDisk(Job):
                 self._ask_peers(investigation, now)
 
     def _ask_peers(self, investigation: _Investigation, now: float) -> None:
-        """Ask a few members with working disks for their slowness."""
+        """Ask a few nodes with working disks for their slowness."""
         me = self._view.me
         if me is None:
             return
@@ -338,7 +338,7 @@ class SlowDisk(Job):
             for member in self._view.map.up
             if member.id != me.id and has_working_disk(member)
         ]
-        # Members on this machine may share our disk, so they come last.
+        # Nodes on this machine may share our disk, so they come last.
         candidates.sort(key=lambda member: member.machine == me.machine)
         peer_ids = [member.id for member in candidates[:MAX_PEERS]]
 

@@ -22,7 +22,7 @@ from tiercluster.node.store.entries.accounts import (
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.retention import pin_queue_for
 from tiercluster.node.store.ledger.batches import ROW_BITS, ROW_MASK
-from tiercluster.node.store.ledger.ledger_table import address_of
+from tiercluster.node.store.ledger.ledger_table import address_of_row
 from tiercluster.node.store.ledger.worths import band_of_worth
 from tiercluster.node.store.tables.key_hashes import SHARED_PREFIXES
 from tiercluster.node.store.tables.packed_index import BYTES_BY_SIZE_CLASS, Leaf, PackedIndex
@@ -30,13 +30,13 @@ from tiercluster.operations.ranking import BANDS_AN_OCTAVE, is_valuable
 from tiercluster.values.keys import Space, scope_prefix
 from tiercluster.values.serialization import PERSISTENT
 
-from .census import BATCH_KEYS, KEY_US, Steps
+from .census import BATCH_KEYS, KEY_COST_US, Steps
 
 MAX_SAMPLE = 1024  # ranks of one kind of entries
 # Work is in estimated microseconds, as in the census.
-ENTRY_US = 0.5
-WORTH_US = 2
-LOOKUP_US = 5
+ENTRY_COST_US = 0.5
+WORTH_COST_US = 2
+LOOKUP_COST_US = 5
 KEYS_PER_PAGE = 256  # in a page of the shared namespaces
 
 _CHARGED_BYTES = tuple(size + ENTRY_BYTES for size in BYTES_BY_SIZE_CLASS)
@@ -140,7 +140,7 @@ class AreaRanking:
                 if self.size_bytes <= max_bytes:
                     return
 
-            yield work_us + LOOKUP_US * len(victims)
+            yield work_us + LOOKUP_COST_US * len(victims)
 
     def estimate_cutoff(self, max_bytes: float) -> float:
         """Estimate the rank up to which entries must be evicted so that ``max_bytes`` remain.
@@ -238,7 +238,7 @@ class NamespaceEntries:
                         scores.append(score)
                         sizes.append(_CHARGED_BYTES[size_class])
 
-                work_us = LOOKUP_US + WORTH_US * len(rows)
+                work_us = LOOKUP_COST_US + WORTH_COST_US * len(rows)
                 yield Chunk(scores, sizes, handles=(), evict=self._forget, work_us=work_us)
 
     def _retention_score(self, row_id: int) -> int | None:
@@ -340,7 +340,7 @@ class NamespaceEntries:
             sizes.append(len(key) + len(value) + ENTRY_BYTES)
 
         filtering_us = BATCH_KEYS / 10
-        us_per_entry = KEY_US + LOOKUP_US if self._protects_any else KEY_US
+        us_per_entry = KEY_COST_US + LOOKUP_COST_US if self._protects_any else KEY_COST_US
         work_us = filtering_us + us_per_entry * len(keys)
         return Chunk(ranks, sizes, handles=keys, evict=self._evict_hot, work_us=work_us)
 
@@ -377,7 +377,7 @@ class NamespaceEntries:
                 sizes=[sizes_by_key[key] for key in keys],
                 handles=keys,
                 evict=self._forget,
-                work_us=LOOKUP_US * len(batch),
+                work_us=LOOKUP_COST_US * len(batch),
             )
 
     def _select_shared_below_hot(self, keys: list[bytes]) -> list[bytes]:
@@ -442,7 +442,7 @@ class NamespaceEntries:
 
             # The rank is the row number, plus _PROTECTED_RANK if the entry is protected.
             row_number = rank % _PROTECTED_RANK
-            address = address_of(slot << ROW_BITS | row_number)
+            address = address_of_row(slot << ROW_BITS | row_number)
             # The row is only hidden until the disk has removed it, so no crash brings it back.
             return ledger_index.discard_paced(slot, address, range(key_hash, key_hash + 1))
 
@@ -464,7 +464,7 @@ class NamespaceEntries:
                 else:
                     # The leaf has been dropped since the last step.
                     yield Chunk(
-                        ranks=(), sizes=(), handles=(), evict=self._forget, work_us=LOOKUP_US
+                        ranks=(), sizes=(), handles=(), evict=self._forget, work_us=LOOKUP_COST_US
                     )
 
     def _make_leaf_chunk(
@@ -480,11 +480,11 @@ class NamespaceEntries:
                 evict(slot, address, key_hash)
 
         entries = index.unexpired(leaf, self._hash_ranges, self._clock())
-        us_per_entry = ENTRY_US
+        us_per_entry = ENTRY_COST_US
         if index is self._store.ledger_index.index:
             entries = self._rank_persistent(slot, entries)
             if self._protects_any:
-                us_per_entry += WORTH_US
+                us_per_entry += WORTH_COST_US
 
         # Hot path: `zip` turns the list of entries into one sequence for each field.
         ranks, key_hashes, size_classes = zip(*entries, strict=True) if entries else ((), (), ())
@@ -493,7 +493,7 @@ class NamespaceEntries:
             sizes=[_CHARGED_BYTES[size_class] for size_class in size_classes],
             handles=key_hashes,
             evict=partial(evict, slot),
-            work_us=LOOKUP_US * (1 + len(expired_entries)) + us_per_entry * len(entries),
+            work_us=LOOKUP_COST_US * (1 + len(expired_entries)) + us_per_entry * len(entries),
         )
 
     def _rank_persistent(self, slot: int, rows: list[_IndexEntry]) -> list[_IndexEntry]:
@@ -501,7 +501,7 @@ class NamespaceEntries:
 
         Entries that are also in the hot tier are left out, because they are counted there.
         """
-        is_copied_to_hot = self._store.ledger_index.is_copied
+        is_copied_to_hot = self._store.ledger_index.has_hot_copy
         protects_any = self._protects_any
         first_row_id = slot << ROW_BITS
 
@@ -522,7 +522,7 @@ class NamespaceEntries:
         """Count an expired entry's size, and return whether the entry may stay stored for now.
 
         Expired entries do not count toward the quota, but persistent and replicated ones are kept
-        for GRACE_S. Each pass over a namespace leaves only ``slack_bytes`` of them, or a flood of
+        for a while. Each pass over a namespace leaves only ``slack_bytes`` of them, or a flood of
         writes with short TTLs would fill the disk.
         """
         self._expired_bytes += size_bytes

@@ -25,14 +25,14 @@ from tiercluster.cluster.large.placement import slot_of_part
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS, NodeUsage, Usage
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.common.cold_messages import TIMEOUT_S
+from tiercluster.node.common.cold_messages import DEFAULT_READ_TIMEOUT_S
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.tier_index import COLD, GONE, TIER_INDEXES
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.store.ledger.batches import ROW_BITS
-from tiercluster.node.store.ledger.ledger_table import address_of
+from tiercluster.node.store.ledger.ledger_table import address_of_row
 from tiercluster.node.store.parts.part_table import LargeValue
 from tiercluster.node.store.tables.key_hashes import IN_NAMESPACE_BITS, SHARED_PREFIXES
 from tiercluster.node.store.tables.packed_index import BYTES_BY_SIZE_CLASS, Leaf, PackedIndex
@@ -45,14 +45,14 @@ MAX_NAMED = 2 * MAX_NAMESPACES  # some turn out to be the tags or locks of other
 MIN_NAMED_DIVISOR = 1000
 
 # Work is measured in microseconds, as estimated from the number of things looked at.
-STEP_US = 2000  # in one turn
-KEY_US = 1
-ENTRY_US = 5
-SUMMED_US = 0.06
+WORK_PER_TURN_US = 2000  # in one turn
+KEY_COST_US = 1
+ENTRY_COST_US = 5
+SUMMING_COST_US = 0.06
 BATCH_KEYS = 1000  # keys that are looked at together
 HURRIED_PAUSE_S = 0.008  # between two steps while a caller waits for the count
 PAUSE_S = 0.1  # between two steps otherwise
-PERIOD_S = 10.0  # at least, between two counts that nobody has asked for
+MIN_COUNT_INTERVAL_S = 10.0  # at least, between two counts that nobody has asked for
 PERIOD_S_PER_WORK_US = 200e-6  # and so that they take half a percent of the time
 STABLE_AFTER_S = 2.0  # from a change of the owned slots to the next count
 
@@ -86,13 +86,14 @@ class Census(Job):
     """Counts the node's entries by namespace: on request, and periodically if they have changed.
 
     Attributes:
-        big: The keys and sizes of the largest values, from the last count with `Demand.KEYS`.
+        largest_values: The keys and sizes of the largest values, from the last count with
+            `Demand.KEYS`.
     """
 
     def __init__(self, store: EntryStore, reads: BlockReads) -> None:
         self._store = store
         self._reads = reads
-        self._owned = b""  # the owned slots, for which `_count` and `_result` are valid
+        self._owned_slots = b""  # the owned slots, for which `_count` and `_result` are valid
         self._count: _Count | None = None  # under way
         self._demand = Demand.NOTHING  # for the next count
         self._step_at = 0.0  # the earliest time for the next step of `_count`
@@ -101,7 +102,7 @@ class Census(Job):
         self._result: NodeUsage | None = None
         self._counted_at = 0.0
         self._counted_state: _StoreState | None = self._store_state
-        self.big: tuple[tuple[bytes, int], ...] = ()
+        self.largest_values: tuple[tuple[bytes, int], ...] = ()
 
     @property
     def is_busy(self) -> bool:
@@ -141,7 +142,7 @@ class Census(Job):
 
         The report is empty if there is no count yet, or the node owns other slots by now.
         """
-        if self._result is None or self._owned != self._store.owned:
+        if self._result is None or self._owned_slots != self._store.owned:
             return NodeUsage(is_counting=self.is_busy)
 
         is_up_to_date = self._counted_state == self._store_state
@@ -150,10 +151,10 @@ class Census(Job):
 
     def _discard_if_slots_changed(self, now: float) -> None:
         """Discard the last result and the count in progress, if this node owns other slots now."""
-        if self._owned == self._store.owned:
+        if self._owned_slots == self._store.owned:
             return
 
-        self._owned = self._store.owned
+        self._owned_slots = self._store.owned
         self._routine_count_at = now + STABLE_AFTER_S
         if self._count is not None:
             # If a caller was waiting for that count, it gets a new one.
@@ -161,7 +162,7 @@ class Census(Job):
 
         self._count = None
         self._result = None
-        self.big = ()
+        self.largest_values = ()
 
     def tick(self, now: float) -> None:
         """Begin a count if one is due, and advance the count in progress by one step."""
@@ -214,10 +215,10 @@ class Census(Job):
         self._counted_at = count.began
         self._counted_state = count.state
         if count.demand is Demand.KEYS:
-            self.big = count.big
+            self.largest_values = count.largest_values
 
         # The more work a count takes, the less often it is repeated.
-        period_s = max(PERIOD_S, count.work_us * PERIOD_S_PER_WORK_US)
+        period_s = max(MIN_COUNT_INTERVAL_S, count.work_us * PERIOD_S_PER_WORK_US)
         self._routine_count_at = count.began + period_s
 
 
@@ -273,7 +274,7 @@ class _Count:
         demand: What the caller wants from this count.
         state: `Census._store_state` when the count began; None if the count must be repeated.
         work_us: The work done so far, in estimated microseconds.
-        big: The keys and sizes of the largest values, once the count has finished.
+        largest_values: The keys and sizes of the largest values, once the count has finished.
     """
 
     def __init__(
@@ -311,14 +312,14 @@ class _Count:
         # The largest values so far, as a heap, and the size that a new one has to exceed.
         self._candidates: list[_Candidate] = []
         self._min_candidate_bytes = -1.0 if demand is Demand.KEYS else inf
-        self.big: tuple[tuple[bytes, int], ...] = ()
+        self.largest_values: tuple[tuple[bytes, int], ...] = ()
 
         self._steps = self._all_steps()
 
     def step(self, now: float) -> bool:
-        """Do about STEP_US microseconds of work, and return whether the count has finished."""
+        """Do one turn's share of the work, and return whether the count has finished."""
         self._now = now
-        work_limit_us = self.work_us + STEP_US
+        work_limit_us = self.work_us + WORK_PER_TURN_US
 
         for work_us in self._steps:
             if work_us == WAITING_FOR_DISK:
@@ -439,7 +440,7 @@ class _Count:
                 if value_bytes > self._min_candidate_bytes and not is_internal(key):
                     self._note_candidate(_Candidate(value_bytes, key))
 
-            yield KEY_US * len(keys) + ENTRY_US * len(sizes_by_namespace)
+            yield KEY_COST_US * len(keys) + ENTRY_COST_US * len(sizes_by_namespace)
 
     def _count_parts(self, value: LargeValue) -> Steps:
         """Add the sizes of a large value's parts to its namespace's totals.
@@ -461,7 +462,7 @@ class _Count:
             totals.add(entries=0, size_bytes=owned_bytes, largest_bytes=value_bytes)
             self._note_candidate(_Candidate(value_bytes, value.key))
 
-        yield 3 * ENTRY_US + KEY_US * len(stored_parts)
+        yield 3 * ENTRY_COST_US + KEY_COST_US * len(stored_parts)
 
     # --- packed entries ---------------------------------------------------------------------------
 
@@ -478,8 +479,10 @@ class _Count:
             if self.demand is Demand.KEYS:
                 examined_count = self._find_candidates(index, slot, leaf)
 
-            sampling_us = ENTRY_US * (1 + len(ranges))
-            yield sampling_us + KEY_US * examined_count + SUMMED_US * len(leaf.key_hashes)
+            sampling_us = ENTRY_COST_US * (1 + len(ranges))
+            yield (
+                sampling_us + KEY_COST_US * examined_count + SUMMING_COST_US * len(leaf.key_hashes)
+            )
 
     def _split_leaf(self, leaf: Leaf, extra_ranges: int) -> tuple[list[tuple[int, int]], int]:
         """Divide a leaf of the index into ranges, from each of which one entry is sampled.
@@ -587,9 +590,9 @@ class _Count:
         if index is not self._packed.index:
             # The ledger's index has row numbers instead of addresses.
             row_id = slot << ROW_BITS | address
-            if self._store.ledger_index.is_copied(row_id):
+            if self._store.ledger_index.has_hot_copy(row_id):
                 return None
-            address = address_of(row_id)
+            address = address_of_row(row_id)
 
         tier_index, _block_number, _block_bytes = self._store.locate(address)
         if tier_index == GONE or self._store.is_out_of_service(tier_index):
@@ -608,7 +611,7 @@ class _Count:
             for namespace_hash, totals in self._totals.items()
             if totals.name is None and totals.example is not None
         }
-        records = yield from self._read(list(examples.values()), heads=True)
+        records = yield from self._read(list(examples.values()), metadata_only=True)
 
         for namespace_hash, location in examples.items():
             record = records[location.address]
@@ -641,19 +644,23 @@ class _Count:
                 sizes_by_key[candidate.key] = round(candidate.size_bytes)
                 continue
 
-            records = yield from self._read([candidate.packed], heads=False)
+            records = yield from self._read([candidate.packed], metadata_only=False)
             record = records[candidate.packed.address]
             if isinstance(record, Record):
                 value_bytes = len(record.value)
                 sizes_by_key[record.key] = max(value_bytes, sizes_by_key.get(record.key, 0))
-                yield KEY_US * value_bytes / 1024  # A KiB takes about as long as a key.
+                yield KEY_COST_US * value_bytes / 1024  # A KiB takes about as long as a key.
 
-        self.big = tuple((key, size) for key, size in sizes_by_key.items() if not is_internal(key))
+        self.largest_values = tuple(
+            (key, size) for key, size in sizes_by_key.items() if not is_internal(key)
+        )
 
-    def _read(self, locations: list[NeedsFetch], heads: bool) -> Generator[float, None, Fetched]:
+    def _read(
+        self, locations: list[NeedsFetch], metadata_only: bool
+    ) -> Generator[float, None, Fetched]:
         """Read entries from the warm tier or the disk, and return them by address.
 
-        With ``heads``, only their keys and metadata are needed.
+        With ``metadata_only``, only their keys and metadata are needed.
         """
         records: Fetched = {}
         finished_at: list[float] = []  # The callback appends the time when the reads have ended.
@@ -661,8 +668,8 @@ class _Count:
             locations=locations,
             fetched=records,
             then=finished_at.append,
-            until=self._now + TIMEOUT_S,
-            metadata_only=heads,
+            until=self._now + DEFAULT_READ_TIMEOUT_S,
+            metadata_only=metadata_only,
         )
         self._reads.start(reading, self._now)
 

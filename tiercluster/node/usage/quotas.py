@@ -35,16 +35,16 @@ from tiercluster.node.store.entries.accounts import (
     Account,
 )
 from tiercluster.node.store.entries.entry_store import EntryStore
-from tiercluster.node.store.entries.walk import END, Listing, Walk
+from tiercluster.node.store.entries.walk import END_OF_SCAN, Listing, Walk
 from tiercluster.node.store.parts.service import PartService
 from tiercluster.node.store.tables.key_hashes import SHARED_PREFIXES
 
 from .candidates import KEYS_PER_PAGE, AreaRanking, NamespaceEntries
-from .census import STEP_US, Steps
+from .census import WORK_PER_TURN_US, Steps
 
 MAX_KEPT_ENTRIES = 50_000  # of one kind, from the count to the eviction; more are looked up again
 MAX_WORK_PER_WRITE_US = 10_000  # that one write may have to do
-PERIOD_S = 1.0  # at least, between two routine rounds of one namespace
+MIN_ROUND_INTERVAL_S = 1.0  # at least, between two routine rounds of one namespace
 MAX_TIME_FRACTION = 0.02  # that all routine rounds together may take
 # How far writes may exceed a quota, in multiples of `Account.slack_bytes`.
 SLACKS_BEFORE_ROUND = 1
@@ -236,7 +236,7 @@ class Quotas(Job):
         self._advance_shared_listing()
 
         # Evictions wait for the disk, unless writes are outrunning them.
-        if self._store.ledger_index.has_enough_deletes and not self.is_ready(now):
+        if self._store.ledger_index.is_delete_allowance_used and not self.is_ready(now):
             return
 
         for account in self._accounts_over_quota(SLACKS_BEFORE_ROUND):
@@ -249,12 +249,12 @@ class Quotas(Job):
             waiting_accounts = self._accounts_due_for_routine_round(now)
 
         if waiting_accounts:
-            self._advance_round(waiting_accounts[0], STEP_US, now)
+            self._advance_round(waiting_accounts[0], WORK_PER_TURN_US, now)
 
     def _advance_shared_listing(self) -> None:
         """Take one step of charging internal entries, starting again when slots have changed."""
         store = self._store
-        are_all_entries_visible = not store.unchecked and not store.ledger_index.unloaded
+        are_all_entries_visible = not store.unchecked and not store.ledger_index.unloaded_slots
         if are_all_entries_visible and self._listed_epoch != store.epoch:
             self._shared_listing = self._charge_shared_entries()
             self._listed_epoch = store.epoch
@@ -269,7 +269,7 @@ class Quotas(Job):
         store_state = self._store_state
         due_accounts = []
         for account, last_round in self._last_rounds.items():
-            is_old_enough = now >= last_round.began_at + PERIOD_S
+            is_old_enough = now >= last_round.began_at + MIN_ROUND_INTERVAL_S
             may_have_changed = bool(account.written_bytes) or last_round.store_state != store_state
             if is_old_enough and may_have_changed:
                 due_accounts.append(account)
@@ -286,7 +286,7 @@ class Quotas(Job):
             part_changes=store.parts.change_count,
             map_version=self._view.version,
             unchecked_slot_count=len(store.unchecked),
-            unloaded_slot_count=len(store.ledger_index.unloaded),
+            unloaded_slot_count=len(store.ledger_index.unloaded_slots),
             is_ledger_open=store.ledger_index.is_open,
         )
 
@@ -365,7 +365,7 @@ class Quotas(Job):
         """
         for prefix in SHARED_PREFIXES:
             position = 0
-            while position != END:
+            while position != END_OF_SCAN:
                 page = Listing(
                     prefix,
                     self._store.kept_slots,

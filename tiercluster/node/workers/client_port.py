@@ -26,7 +26,12 @@ from tiercluster.cluster.net.sockets import NOBLOCK, Context, is_readable, send_
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import TRUSTED, Kind, Refusal, Reply, Status
 from tiercluster.common.clock import monotonic
-from tiercluster.node.access.backpressure import SMALL_BYTES, Receipt, UnreadAnswers, UnreadRequests
+from tiercluster.node.access.backpressure import (
+    MIN_COUNTED_BYTES,
+    Receipt,
+    UnreadAnswers,
+    UnreadRequests,
+)
 from tiercluster.node.access.check import ANYBODY, Credential
 from tiercluster.node.access.security import KeyPair, NodeKeys, find_new_application, load_node_keys
 from tiercluster.node.access.shares import holding_more
@@ -295,7 +300,7 @@ class ClientPort:
         size = sum(map(len, frames))
         unread = self.unread_answers
         try:
-            if size < SMALL_BYTES:  # Small answers are not counted.
+            if size < MIN_COUNTED_BYTES:  # Small answers are not counted.
                 send_frames(self.socket, [routing_id, *frames])
             elif not unread.has_room_for(identity, size):
                 return False

@@ -24,7 +24,7 @@ from tiercluster.node.cold.frames import ColdFrameReader, decode, encode, send
 from tiercluster.node.common.blocks import Buffer
 from tiercluster.node.common.cold_messages import (
     MAX_TRANSFERS,
-    UNASKED,
+    NO_REQUEST_ID,
     ColdActivity,
     ColdAnswer,
     ColdCommand,
@@ -379,12 +379,12 @@ class _Child:
         Commands are answered in the order in which they were sent, except those about parts and
         the ledger, which are matched by their request ids.
         """
-        request_id = getattr(answer, "request_id", UNASKED)
+        request_id = getattr(answer, "request_id", NO_REQUEST_ID)
         if request_id in self._pending_part_requests:
             self._pending_part_requests.remove(request_id)
             return
 
-        is_unsolicited_failure = isinstance(answer, ColdFailed) and request_id == UNASKED
+        is_unsolicited_failure = isinstance(answer, ColdFailed) and request_id == NO_REQUEST_ID
         if not is_unsolicited_failure:
             self._pending_bytes -= self._pending_sizes.popleft()
 

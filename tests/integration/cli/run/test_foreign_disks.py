@@ -10,7 +10,7 @@ import pytest
 
 from tiercluster.cli.run import foreign_disks, preflight
 from tiercluster.cli.run.layout import Record, lay_out
-from tiercluster.node.cold.directory import LEDGER, ColdDirectory
+from tiercluster.node.cold.directory import LEDGER_FILE, ColdDirectory
 from tiercluster.node.settings import NodeSettings
 
 
@@ -44,7 +44,7 @@ def test_a_machine_does_not_start_anew_while_the_disk_of_its_data_is_missing(
     for node in new.nodes.values():
         ColdDirectory(str(node.cold_directory), str(node.data), node.id).close()
     assert foreign_disks.foreign_disks(settings, lay_out(settings, new.record)) == []
-    (new.nodes[1].cold_directory / LEDGER).touch()
+    (new.nodes[1].cold_directory / LEDGER_FILE).touch()
     shutil.rmtree(disks[0])
     (refusal,) = foreign_disks.foreign_disks(settings, new)
     assert f"check that {disks[0]} is mounted" in refusal

@@ -40,7 +40,7 @@ from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.failover.disk_activity import DiskActivity
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import entry_store
-from tiercluster.node.store.entries.entry_store import GRACE_S
+from tiercluster.node.store.entries.entry_store import REPLICA_EXPIRY_GRACE_S
 from tiercluster.node.store.ledger.writer import SWEEP_DELAY_S
 from tiercluster.node.store.parts import collector, service
 from tiercluster.node.store.parts.part_table import SavedParts
@@ -89,7 +89,7 @@ def test_all_copies_of_the_parts_leave_however_their_value_ends(three: Nodes, en
     three.wait(3.5)
     assert three.files() == three.count("parts_held") == 2 * PARTS
     if end == "a shorter life":  # the expired manifest is in the ledger until that is swept
-        three.wait(GRACE_S + SWEEP_DELAY_S)
+        three.wait(REPLICA_EXPIRY_GRACE_S + SWEEP_DELAY_S)
     assert three.held() == 2 * PARTS
     assert three.get("other") == value(2)
 
@@ -321,7 +321,7 @@ def test_a_node_without_a_disk_is_backfilled_with_the_small_values_once(
     three: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(entry_store, "NO_ROOM_DELAY_S", 0.1)
-    monkeypatch.setattr("tiercluster.node.store.background.PORTION_ENTRIES", 8)
+    monkeypatch.setattr("tiercluster.node.store.background.ENTRIES_PER_TURN", 8)
     small = {f"small{number}": number for number in range(150)}
     three.run(three.api.set_many(small, None))
     three.set("k", value(1, 60 * PIECE))

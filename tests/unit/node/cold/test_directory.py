@@ -13,10 +13,10 @@ import pytest
 from tiercluster.common.files import replace_file
 from tiercluster.node.cold.cold_store import ColdStore, Opened
 from tiercluster.node.cold.directory import (
-    LABEL,
+    LABEL_FILE,
     MAX_MEMBER_BYTES,
-    MEMBER,
-    MOUNTED,
+    MOUNT_RECORD_FILE,
+    NODE_ID_FILE,
     ColdDirectory,
     check_member,
 )
@@ -148,7 +148,7 @@ def test_the_store_of_another_member_is_left_as_it_is(tmp_path: Path, faults: Fa
 
 @pytest.mark.parametrize("content", [b"", b"\0\0\n", b"n" * MAX_MEMBER_BYTES + b"\n"])
 def test_a_damaged_id_keeps_no_member_from_its_disk(tmp_path: Path, content: bytes) -> None:
-    (tmp_path / MEMBER).write_bytes(content)
+    (tmp_path / NODE_ID_FILE).write_bytes(content)
     assert check_member(tmp_path, "n1") is None
 
 
@@ -161,7 +161,7 @@ class Host:
     def __init__(self, folder: Path) -> None:
         self.cold = folder / "data" / "cold"
         self.cold.mkdir(parents=True)
-        self.note = self.cold.with_name(MOUNTED)
+        self.note = self.cold.with_name(MOUNT_RECORD_FILE)
         self._folder = folder
         self._bound = "nothing"
 
@@ -273,7 +273,7 @@ def test_a_store_can_be_copied_to_a_disk_and_the_original_is_then_refused(host: 
 def test_a_directory_from_before_labels_keeps_its_disk(host: Host, source: str) -> None:
     host.bind("disk", source)
     host.run()
-    (host.cold / LABEL).unlink()
+    (host.cold / LABEL_FILE).unlink()
     host.note.write_bytes(b"")
     host.bind("bare", "/mnt/ssd")
     assert host.is_refused()
@@ -281,7 +281,7 @@ def test_a_directory_from_before_labels_keeps_its_disk(host: Host, source: str) 
     assert host.has_its_values()
 
 
-@pytest.mark.parametrize("damaged", [f"cold/{LABEL}", MOUNTED])
+@pytest.mark.parametrize("damaged", [f"cold/{LABEL_FILE}", MOUNT_RECORD_FILE])
 @pytest.mark.parametrize("content", [b"", b"\xff\0\0\0\0"])
 def test_a_damaged_record_keeps_no_node_from_its_disk(
     host: Host, damaged: str, content: bytes

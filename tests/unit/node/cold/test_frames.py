@@ -12,7 +12,7 @@ import pytest
 from tests.harness.process import python_output
 from tiercluster.node.cold.frames import LENGTH, ColdFrameReader, Message, decode, encode, send
 from tiercluster.node.common.cold_messages import (
-    UNASKED,
+    NO_REQUEST_ID,
     ColdBlocks,
     ColdClose,
     ColdDied,
@@ -40,7 +40,7 @@ def frame_of(message: Message) -> bytearray:
         ColdBlocks(1, (None,), 0.5),
         ColdClose(1, ("n1#1", 4), b"index"),
         ColdOpened(1, None, b"", 0, 0),
-        ColdFailed(UNASKED, DAMAGED, 0.0),
+        ColdFailed(NO_REQUEST_ID, DAMAGED, 0.0),
         ColdNote("warning", "cold_fault", (("kind", "slow"), ("ms", 5), ("rate", 0.5))),
     ],
     ids=lambda message: type(message).__name__,

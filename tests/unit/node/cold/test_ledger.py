@@ -19,7 +19,7 @@ import pytest
 
 from tiercluster.node.cold import ledger, marker
 from tiercluster.node.cold.cold_store import ColdStore, Opened
-from tiercluster.node.cold.directory import LEDGER
+from tiercluster.node.cold.directory import LEDGER_FILE
 from tiercluster.node.common.blocks import Packer, Record, record_of
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.ledger.batches import Commit, Committed, Put, rows_in
@@ -74,7 +74,7 @@ def test_a_commit_ages_and_evicts_only_as_many_rows_as_it_may(
     assert isinstance(result, Committed)
     assert len(result.evicted) == 5
 
-    with closing(sqlite3.connect(tmp_path / "cold" / LEDGER)) as database:
+    with closing(sqlite3.connect(tmp_path / "cold" / LEDGER_FILE)) as database:
         assert database.execute("SELECT count(*) FROM entries WHERE stamp").fetchall() == [(95,)]
 
 
@@ -104,22 +104,22 @@ def test_a_ledger_remembers_its_writer_and_the_last_processes_that_opened_it(
 def test_a_ledger_that_has_lost_a_commit_is_removed(
     store: ColdStore, tmp_path: Path, damage: str
 ) -> None:
-    log = tmp_path / "cold" / f"{LEDGER}-wal"
+    log = tmp_path / "cold" / f"{LEDGER_FILE}-wal"
     before = log.read_bytes()
     commit(store, 2, expiries={8: None})
     directory = crashed(tmp_path)
     (directory / log.name).write_bytes(before if damage == "short log" else b"")
     if damage == "garbage":
-        (directory / LEDGER).write_bytes(b"garbage" * 1000)
+        (directory / LEDGER_FILE).write_bytes(b"garbage" * 1000)
     found = opened(directory)
     assert (found.ledger, [*directory.glob("ledger*")]) == (None, [])
-    assert (LEDGER if damage == "garbage" else "database of persistent entries") in found.note
+    assert (LEDGER_FILE if damage == "garbage" else "database of persistent entries") in found.note
 
 
 def test_a_damaged_value_is_never_read(store: ColdStore, tmp_path: Path) -> None:
     assert VALUE in store.read([-8])[0][0]
     store.close()
-    file = tmp_path / "cold" / LEDGER
+    file = tmp_path / "cold" / LEDGER_FILE
     file.write_bytes(file.read_bytes().replace(VALUE, VALUE.upper()))
     store.open(wipe=False, process="p2")
     blocks, failure = store.read([-8])
@@ -130,18 +130,20 @@ def test_a_damaged_value_is_never_read(store: ColdStore, tmp_path: Path) -> None
 def test_a_key_is_read_without_its_value(store: ColdStore) -> None:
     commit(store, 2, puts=[Put(16, 1, 1, 1, inf, 1, 0, 0.0, b"\0large", 7, 3, os.urandom(2**20))])
     before = psutil.Process().io_counters().read_chars
-    blocks, _ = store.read([-16], heads=True)
+    blocks, _ = store.read([-16], metadata_only=True)
     assert psutil.Process().io_counters().read_chars - before < 2**16
-    assert record_of(*Packer().cut(blocks, [0], heads=True)) == Record(b"\0large", 7, 3, b"")
+    assert record_of(*Packer().cut(blocks, [0], metadata_only=True)) == Record(
+        b"\0large", 7, 3, b""
+    )
 
 
 def test_a_damaged_key_is_never_read(store: ColdStore, tmp_path: Path) -> None:
     commit(store, 2, puts=[Put(16, 1, 1, 1, inf, 1, 0, 0.0, b"\0some key", 1, 0, VALUE)])
     store.close()
-    file = tmp_path / "cold" / LEDGER
+    file = tmp_path / "cold" / LEDGER_FILE
     file.write_bytes(file.read_bytes().replace(b"some key", b"same key", 1))
     store.open(wipe=False, process="p2")
-    blocks, failure = store.read([-16], heads=True)
+    blocks, failure = store.read([-16], metadata_only=True)
     assert (blocks, failure.kind) == ((None,), FailureKind.CORRUPT)
 
 
@@ -150,12 +152,12 @@ def test_a_removed_file_is_noticed_without_a_commit(store: ColdStore, tmp_path: 
     (tmp_path / "cold").rename(tmp_path / "away")
     assert store.check_ledger() is None
     (tmp_path / "away").rename(tmp_path / "cold")
-    (tmp_path / "cold" / LEDGER).unlink()
+    (tmp_path / "cold" / LEDGER_FILE).unlink()
     assert store.check_ledger().kind is FailureKind.CORRUPT
 
 
 def test_a_commit_to_a_removed_file_fails(store: ColdStore, tmp_path: Path) -> None:
-    (tmp_path / "cold" / f"{LEDGER}-wal").unlink()
+    (tmp_path / "cold" / f"{LEDGER_FILE}-wal").unlink()
     assert commit(store, 2).kind is FailureKind.CORRUPT
 
 
@@ -203,7 +205,7 @@ def test_a_ledger_that_cannot_be_examined_is_not_taken_for_a_missing_one(
     store: ColdStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def failing(path: Any, **options: Any) -> os.stat_result:
-        if str(path).endswith(LEDGER):
+        if str(path).endswith(LEDGER_FILE):
             raise OSError(errno.EIO, "I/O error")
         return stat(path, **options)
 

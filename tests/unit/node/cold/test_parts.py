@@ -34,7 +34,7 @@ from tiercluster.cluster.large.tickets import (
 )
 from tiercluster.node.cold import disk as disk_module
 from tiercluster.node.cold import parts
-from tiercluster.node.cold.directory import NAME
+from tiercluster.node.cold.directory import IDENTITY_FILE
 from tiercluster.node.cold.disk import Operations
 from tiercluster.node.cold.parts import PartWorkers
 from tiercluster.node.common.cold_messages import (
@@ -77,7 +77,7 @@ class Disk:
 
     def __init__(self, directory: Path, identity: bytes, fingerprint: bytes) -> None:
         directory.mkdir()
-        (directory / NAME).write_text("ours")
+        (directory / IDENTITY_FILE).write_text("ours")
         self.file, self._identity = directory / PART.name, identity
         self._answers = SimpleQueue[ColdAnswer]()
         self.signs_of_life: Iterator[int] = count()
@@ -155,7 +155,7 @@ def disk(tmp_path: Path, certificate: tuple[bytes, bytes]) -> Iterator[Disk]:
     before = set(os.listdir("/dev/fd"))
     patient = (channels, "MAX_OPENING_S", WAIT_S), (parts, "IDLE_S", 2 * WAIT_S)
     with (
-        small_parts(PIECE, (parts, "WATCH_S", 0.005), *patient),
+        small_parts(PIECE, (parts, "WATCHDOG_INTERVAL_S", 0.005), *patient),
         closing(Disk(tmp_path / "cold", *certificate)) as disk,
     ):
         yield disk
@@ -265,7 +265,7 @@ def test_the_scrub_tells_damage_to_a_file_from_a_disk_that_is_away(disk: Disk) -
     assert disk.ask(light).data == b"\1"
     disk.file.unlink()
     assert disk.ask(light).data == b"\1"
-    disk.file.with_name(NAME).unlink()
+    disk.file.with_name(IDENTITY_FILE).unlink()
     assert disk.ask(light) == disk.ask(deep) == FailureKind.GONE
 
 
@@ -292,7 +292,7 @@ def test_a_writer_that_hangs_up_early_has_completed_nothing(disk: Disk) -> None:
     assert disk.answer() == BROKEN_OFF
 
 
-@pytest.mark.parametrize("limit", ["IDLE_S", "PIECE_S"])
+@pytest.mark.parametrize("limit", ["IDLE_S", "PIECE_TIMEOUT_S"])
 def test_a_caller_that_shows_only_the_number_is_hung_up_on(disk: Disk, limit: str) -> None:
     with (
         pytest.MonkeyPatch.context() as patch,
@@ -309,7 +309,7 @@ def test_a_writer_that_takes_too_long_for_a_piece_is_hung_up_on(
 ) -> None:
     with disk.channel(WRITE) as channel:
         channel.send_written(memoryview(CONTENT[: PIECE + 1]))
-        monkeypatch.setattr(parts, "PIECE_S", 0.01)
+        monkeypatch.setattr(parts, "PIECE_TIMEOUT_S", 0.01)
         assert_hung_up(channel)
     assert disk.answer() == BROKEN_OFF
 
@@ -352,7 +352,7 @@ def test_an_unreadable_file_is_damaged_only_if_its_disk_can_be_read(
 ) -> None:
     monkeypatch.setattr(os, "preadv", Mock(side_effect=OSError(number, "")))
     assert disk.ask(replace(READ, end=PIECE)) is FailureKind.CORRUPT
-    disk.file.with_name(NAME).unlink()
+    disk.file.with_name(IDENTITY_FILE).unlink()
     assert disk.ask(replace(READ, end=PIECE)) in set(FailureKind) - {FailureKind.CORRUPT}
 
 
@@ -398,7 +398,7 @@ def test_a_call_that_hangs_fails_its_transfer_and_holds_up_nothing_else(
     with disk.channel(READ if call == "preadv" else WRITE) as channel:
         channel.send_written(memoryview(b"" if call == "preadv" else CONTENT))
         assert hangs.wait(WAIT_S)
-        monkeypatch.setattr(parts, "PIECE_S", 0.01)
+        monkeypatch.setattr(parts, "PIECE_TIMEOUT_S", 0.01)
         assert disk.answer() is FailureKind.TIMEOUT
         assert_hung_up(channel)
     assert disk.ask(ColdRemoveParts(1, PART.name)) == DONE
@@ -431,10 +431,10 @@ def test_a_queue_that_stands_still_gives_no_notices_unless_patience_and_life_are
 ) -> None:
     real = os.preadv
     monkeypatch.setattr(os, "preadv", lambda *its: (mended.wait(), real(*its))[-1])
-    monkeypatch.setattr(parts, "PIECE_S", 4 * parts.WATCH_S)
+    monkeypatch.setattr(parts, "PIECE_TIMEOUT_S", 4 * parts.WATCHDOG_INTERVAL_S)
     if is_patient:
         disk.signs_of_life = repeat(0)
-        monkeypatch.setattr(parts, "SILENT_S", parts.WATCH_S)
+        monkeypatch.setattr(parts, "MAX_DISK_SILENCE_S", parts.WATCHDOG_INTERVAL_S)
     with disk.channel(replace(READ, is_patient=is_patient)) as channel:
         with pytest.raises(ConnectionResetError):
             read_pieces(channel, PIECE)
@@ -465,7 +465,7 @@ def test_only_a_few_pieces_are_read_at_once_but_cached_ones_wait_for_no_turn(
         disk.workers.carry_out(replace(READ, start=start, end=start + PIECE), None)
         assert looked.acquire(timeout=WAIT_S)
     assert begun.acquire(timeout=WAIT_S)
-    assert not begun.acquire(timeout=parts.WATCH_S)
+    assert not begun.acquire(timeout=parts.WATCHDOG_INTERVAL_S)
     mended.set()
     assert all(disk.answer().is_complete for _ in range(disk_module.MAX_READS + 3))
 
@@ -477,7 +477,7 @@ def test_a_long_wait_for_a_disk_that_keeps_flushing_is_no_failure(
 ) -> None:
     monkeypatch.setattr(os, "fsync", lambda _: time.sleep(0.05))
     monkeypatch.setattr(disk_module, "UNSYNCED_LIMIT", 0)
-    monkeypatch.setattr(parts, "PIECE_S", 0.5)
+    monkeypatch.setattr(parts, "PIECE_TIMEOUT_S", 0.5)
     for _ in range(30):
         disk.workers.carry_out(replace(WRITE, start=3 * PIECE, data=CONTENT[3 * PIECE :]), None)
     assert {disk.answer() for _ in range(30)} == {DONE}

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tiercluster.node.cold.directory import LEDGER, NAME
+from tiercluster.node.cold.directory import IDENTITY_FILE, LEDGER_FILE
 from tiercluster.node.cold.space import FULL_EVERY_S, SpaceGauge
 
 
@@ -38,7 +38,7 @@ def test_the_room_is_measured_whenever_the_free_space_has_changed_much(
     reports = list[int]()
     gauge = SpaceGauge(str(tmp_path), reports.append)
     poll(5000)  # a bare mount point
-    for name in (NAME, LEDGER, f"{LEDGER}-wal"):
+    for name in (IDENTITY_FILE, LEDGER_FILE, f"{LEDGER_FILE}-wal"):
         (tmp_path / name).write_bytes(bytes(100))
     for free_bytes in (1600, 1510, 1400, 0, 0, 1):
         poll(free_bytes)
@@ -52,7 +52,7 @@ def test_a_disk_that_stays_full_is_measured_again_after_each_pause(
     reports = list[int]()
     gauge = SpaceGauge(str(tmp_path), reports.append)
     for pauses, size_bytes in ((0, 400), (0.9, 300), (1, 200), (1.9, 100)):
-        (tmp_path / NAME).write_bytes(bytes(size_bytes))
+        (tmp_path / IDENTITY_FILE).write_bytes(bytes(size_bytes))
         gauge.note_full(pauses * FULL_EVERY_S)
         measure(gauge)
     assert reports == [400, 200]
@@ -71,7 +71,7 @@ def test_a_disk_that_stays_full_is_measured_again_after_each_pause(
 def test_a_measurement_that_fails_reports_nothing_and_is_made_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: object, name: str, replacement: object
 ) -> None:
-    (tmp_path / NAME).write_bytes(bytes(100))
+    (tmp_path / IDENTITY_FILE).write_bytes(bytes(100))
     reports = list[int]()
     gauge = SpaceGauge(str(tmp_path), reports.append)
     monkeypatch.setattr(os, "statvfs", file_system(1000))
@@ -86,7 +86,7 @@ def test_a_measurement_that_fails_reports_nothing_and_is_made_again(
 def test_a_file_that_goes_during_a_measurement_does_not_end_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / NAME).write_bytes(bytes(100))
+    (tmp_path / IDENTITY_FILE).write_bytes(bytes(100))
     (tmp_path / "listed").symlink_to(tmp_path / "gone")
     reports = list[int]()
     monkeypatch.setattr(os, "statvfs", file_system(1000))

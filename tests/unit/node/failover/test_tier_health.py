@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.shard_world import ShardUnderTest, alone, inject, only
-from tiercluster.node.common.cold_messages import UNASKED, ColdDone, ColdFailed, ColdProbe
+from tiercluster.node.common.cold_messages import NO_REQUEST_ID, ColdDone, ColdFailed, ColdProbe
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import DrainDone, Probed, ProbeDenied, TierTripped
 from tiercluster.node.common.tier_index import COLD, HOT
@@ -148,7 +148,7 @@ def test_a_disk_that_corrupts_reads_trips_although_it_takes_all_writes() -> None
 
 
 def trip_cold(world: ShardUnderTest) -> None:
-    gone = ColdFailed(UNASKED, Failure(FailureKind.GONE, "unmounted"), 0.0)
+    gone = ColdFailed(NO_REQUEST_ID, Failure(FailureKind.GONE, "unmounted"), 0.0)
     world.shard.cold_answer(gone, world.now)
     world.run()
     assert [r.tier for r in world.reported(TierTripped)] == [Tier.COLD]

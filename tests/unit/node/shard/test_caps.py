@@ -39,7 +39,7 @@ def counted(world: CoreWorld, name: str) -> int:
 
 
 def test_a_subscriber_beyond_the_limit_is_counted(world: CoreWorld) -> None:
-    for number in range(subscribers.LIMIT + 1):
+    for number in range(subscribers.MAX_SUBSCRIPTIONS + 1):
         send(world, Kind.SUBSCRIBE, Subscribe(0), b"%08d" % number)
     assert counted(world, "subscribers_refused") == 1
 

@@ -38,10 +38,10 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.shard import retries
 from tiercluster.node.shard.events import Event, PeerReplied, Requested
-from tiercluster.node.store.changes import BY_KEY
+from tiercluster.node.store.changes import PER_KEY_RETRY_FLAG
 
 ONE, OTHER = key_of("n3", "n1"), key_of("n3", "n1", 1)
-BATCH = named(70 | BY_KEY << 56)
+BATCH = named(70 | PER_KEY_RETRY_FLAG << 56)
 
 
 def batch(*keys: bytes) -> Store:

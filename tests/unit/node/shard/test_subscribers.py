@@ -12,7 +12,7 @@ from tiercluster.node.shard.requests import Replies
 from tiercluster.node.shard.subscribers import (
     EXPIRY_S,
     KEPT_CHANGES,
-    LIMIT,
+    MAX_SUBSCRIPTIONS,
     REPLAYED_CHANGES,
     Subscribers,
 )
@@ -32,7 +32,7 @@ NEWEST = KEPT_CHANGES + 10
 
 
 class SubscribersUnderTest:
-    def __init__(self, limit: int = LIMIT) -> None:
+    def __init__(self, limit: int = MAX_SUBSCRIPTIONS) -> None:
         self.view, self.outbox = MapView("n1", "boot"), Outbox()
         replies = Replies(self.view, self.outbox, BackgroundBudget())
         self.subscribers = Subscribers(self.view, replies, limit)

@@ -16,7 +16,7 @@ from tiercluster.node.store.background import (
     BackgroundBudget,
     end_of_pause,
 )
-from tiercluster.node.store.entries.block_reads import PORTION_BYTES, PORTION_ENTRIES
+from tiercluster.node.store.entries.block_reads import BYTES_PER_TURN, ENTRIES_PER_TURN
 
 TICKS_PER_S = 64
 SECONDS = 40
@@ -57,7 +57,7 @@ def test_steps_are_small_from_the_first_request_until_the_node_is_idle_again() -
     assert throttle.batch_limits(0.0) == (SMALL_STEP_ENTRIES, SMALL_STEP_BYTES)
     assert throttle.spend_for_peer(0.0, 0.0) > 0
     idle_at = LOAD_S + QUIET_S
-    assert throttle.batch_limits(idle_at) == (PORTION_ENTRIES, PORTION_BYTES)
+    assert throttle.batch_limits(idle_at) == (ENTRIES_PER_TURN, BYTES_PER_TURN)
     assert throttle.spend_for_peer(1000.0, idle_at) == 0
     assert throttle.allows(idle_at)
 
@@ -66,7 +66,7 @@ def test_a_trickle_of_requests_limits_the_bytes_of_a_step_but_not_its_entries() 
     budget = BackgroundBudget()
     for request in range(100):
         budget.note_request(request / 20)
-    assert budget.throttle().batch_limits(5.0) == (PORTION_ENTRIES, SMALL_STEP_BYTES)
+    assert budget.throttle().batch_limits(5.0) == (ENTRIES_PER_TURN, SMALL_STEP_BYTES)
 
 
 def test_no_rest_is_longer_than_the_limit() -> None:

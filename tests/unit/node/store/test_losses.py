@@ -28,7 +28,7 @@ __all__ = ["early", "make", "three"]
 
 @pytest.fixture(autouse=True)
 def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(losses, "PAGE", 4)
+    monkeypatch.setattr(losses, "ITEMS_PER_REQUEST", 4)
     monkeypatch.setattr(losses, "ROWS_PER_TURN", 4)
 
 
@@ -95,7 +95,7 @@ def test_suspended_rows_are_a_loss_if_the_log_could_not_vouch_for_them(
     fill(alone := make(1, 1), small=3, prefix="{slot}")
     (slot,) = store(alone).ledger_index.index.leaves
     store(alone).suspend({slot: Baseline(1)}, {})
-    store(alone).ledger_index.suspended[slot].is_unverifiable = is_refused
+    store(alone).ledger_index.suspended_slots[slot].is_unverifiable = is_refused
     alone.wait(3)
     assert store(alone).missing.lost[Loss.UNVERIFIED] == lost
 

@@ -89,13 +89,17 @@ def test_a_crowded_slot_is_read_in_pages(
     monkeypatch.setattr(background, limit, size)
     fill(alone := make(1, 1), small=10, prefix="{slot}")
     alone.wait(1)
-    assert [len(read.numbers) for read in sent(alone, ColdRead) if not read.heads] == [4, 4, 2]
+    assert [len(read.numbers) for read in sent(alone, ColdRead) if not read.metadata_only] == [
+        4,
+        4,
+        2,
+    ]
 
 
 def test_a_hurry_ends_after_enough_intact_bytes(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scrub, "HURRIED_BYTES", 20 * PIECE)
+    monkeypatch.setattr(scrub, "UNTHROTTLED_BYTES", 20 * PIECE)
     monkeypatch.setattr(scrub, "MIN_BYTES_PER_S", 1)
     fill(alone := make(1, 1), large=6)
     alone.cluster["n1"].cold.files.popitem()

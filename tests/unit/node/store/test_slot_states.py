@@ -23,6 +23,13 @@ GROUPS = (
     ("unloaded", "wanted", "deferred"),
     ("unchecked", "suspended", "restoring"),
 )
+ATTRIBUTE_BY_NAME = {
+    "unloaded": "unloaded_slots",
+    "wanted": "wanted_slots",
+    "deferred": "deferred_changes",
+    "suspended": "suspended_slots",
+    "restoring": "restoring_slots",
+}
 
 
 @pytest.fixture
@@ -32,6 +39,7 @@ def store() -> EntryStore:
 
 def force_into(store: EntryStore, name: str) -> None:
     """Put the slot into one collection, bypassing the methods that keep the states legal."""
+    name = ATTRIBUTE_BY_NAME.get(name, name)
     owners = store, store.completeness, store.ledger_index
     collection: Any = next(getattr(owner, name) for owner in owners if hasattr(owner, name))
     collection.update({SLOT: None})

@@ -18,7 +18,7 @@ from tiercluster.node.common.messages import SlowDiskReport
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.failover.disk_speed import SLOWEST_BYTES_PER_S, DiskSpeed, slowness_of
 from tiercluster.node.settings import SlownessSettings
-from tiercluster.node.store.entries.cold_queue import GIVEN_UP, ColdQueue, ColdResult, Finish
+from tiercluster.node.store.entries.cold_queue import TIMED_OUT, ColdQueue, ColdResult, Finish
 from tiercluster.node.store.slow_disk import MAX_PAUSE_S, MIN_SLOW_PERIOD_S, RETEST_S, SlowDisk
 from tiercluster.tiermap import AdminState, Health, MapState, Member, ReasonCode, Tier, TierMap
 
@@ -329,7 +329,7 @@ def test_a_slow_disk_stays_out_while_others_backfill_but_not_once_another_fails(
 @pytest.mark.parametrize(
     ("failure", "stays_out"),
     [
-        (GIVEN_UP, True),
+        (TIMED_OUT, True),
         (Failure(FailureKind.IO_ERROR, "a bad sector"), True),
         (Failure(FailureKind.NO_SPACE, "full"), False),
     ],

@@ -31,7 +31,7 @@ from tiercluster.node.common.tier_index import COLD, HOT, WARM
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.usage import census
-from tiercluster.node.usage.census import PERIOD_S, STABLE_AFTER_S
+from tiercluster.node.usage.census import MIN_COUNT_INTERVAL_S, STABLE_AFTER_S
 from tiercluster.operations import parts
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import Space, namespace_of, namespaced_key
@@ -228,7 +228,7 @@ def test_a_name_that_could_not_be_read_is_found_by_a_later_count() -> None:
     world.cold.failing = FailureKind.IO_ERROR
     assert world.held()[None].entries == 20
     world.cold.failing = None
-    world.tick(0.25, round(8 * PERIOD_S))
+    world.tick(0.25, round(8 * MIN_COUNT_INTERVAL_S))
     assert b"old" in [usage.namespace for usage in world.shard.usage(world.now).held]
 
 
@@ -237,7 +237,7 @@ def test_a_count_takes_many_turns_and_goes_on_while_the_store_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(census, "SAMPLE_ENTRIES", 500)
-    monkeypatch.setattr(census, "STEP_US", 50)
+    monkeypatch.setattr(census, "WORK_PER_TURN_US", 50)
     world = in_all_tiers()
     world.ask(TopKeysQuery(recount=True))
     for turn in range(10_000):
@@ -260,8 +260,8 @@ def test_a_node_counts_by_itself_but_only_after_a_change(monkeypatch: pytest.Mon
     assert entries() == 3
     world.put(some(b"web", 4, 10))
     assert world.shard.usage(world.now).age_s
-    world.tick(0.25, round(4 * PERIOD_S))
+    world.tick(0.25, round(4 * MIN_COUNT_INTERVAL_S))
     assert entries() == 4
     monkeypatch.setattr(world.shard.store, "visible_positions", None)  # a count would call it
-    world.tick(1.0, round(2 * PERIOD_S))
+    world.tick(1.0, round(2 * MIN_COUNT_INTERVAL_S))
     assert world.shard.usage(world.now).age_s == 0

@@ -13,7 +13,7 @@ import zmq
 
 from tiercluster.node.common.blocks import Packer, Record, record_of
 from tiercluster.node.common.cold_messages import (
-    UNASKED,
+    NO_REQUEST_ID,
     ColdActivity,
     ColdAnswer,
     ColdBlocks,
@@ -187,7 +187,7 @@ def test_a_vanished_directory_is_reported_without_a_command(shard: Shard, tmp_pa
     (tmp_path / "cold").rename(tmp_path / "away")
     told = shard.next()
     assert isinstance(told, ColdFailed)
-    assert (told.request_id, told.failure.kind) == (UNASKED, FailureKind.GONE)
+    assert (told.request_id, told.failure.kind) == (NO_REQUEST_ID, FailureKind.GONE)
     assert isinstance(shard.ask(ColdRead(2, (1,))), ColdFailed)
     (tmp_path / "away").rename(tmp_path / "cold")
     assert isinstance(shard.ask(ColdProbe(3)), ColdDone)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of
 from tiercluster.tiermap import Member, TierMap, growth
 
-OVERLOAD = 1.4  # a machine is overloaded with this many times its fair share of the copies
+OVERLOAD_FACTOR = 1.4  # a machine is overloaded with this many times its fair share of the copies
 ROUNDING_SLOTS = 8  # this many further copies occur by chance, even in large rings
 
 
@@ -96,7 +96,7 @@ def most_overloaded_machine(tier_map: TierMap) -> Overload | None:
     """Find the machine that is most overloaded with replicas because zones or hosts are unequal.
 
     A machine's fair share follows from the weights of its members, assuming that all members
-    serve. The result is None if no machine exceeds its share by the factor OVERLOAD.
+    serve. The result is None if no machine exceeds its share by the factor OVERLOAD_FACTOR.
     """
     are_hosts_known = any(host for *_, host in tier_map.ring)
     if tier_map.old_ring or not are_hosts_known:
@@ -115,7 +115,7 @@ def most_overloaded_machine(tier_map: TierMap) -> Overload | None:
     overloads = [
         Overload(machine, factor=actual_copies[machine] / fair_share)
         for machine, fair_share in fair_copies.items()
-        if actual_copies[machine] > OVERLOAD * fair_share + ROUNDING_SLOTS
+        if actual_copies[machine] > OVERLOAD_FACTOR * fair_share + ROUNDING_SLOTS
     ]
     return max(overloads, key=lambda overload: overload.factor, default=None)
 

@@ -29,7 +29,7 @@ from itertools import islice
 from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.common.cold_messages import TIMEOUT_S
+from tiercluster.node.common.cold_messages import DEFAULT_READ_TIMEOUT_S
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.tier_index import GONE, HOT, REMOTE
 from tiercluster.node.store.background import (
@@ -40,8 +40,8 @@ from tiercluster.node.store.background import (
     estimate_work_s,
 )
 from tiercluster.node.store.entries.entry_store import (
-    LATER,
-    OUT,
+    TIER_OUT_OF_SERVICE,
+    TRY_LATER,
     EntryStore,
     Fetched,
     Found,
@@ -50,7 +50,7 @@ from tiercluster.node.store.entries.entry_store import (
 )
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.entries.tiering import Tiering
-from tiercluster.node.store.entries.walk import END, Listing, Walk
+from tiercluster.node.store.entries.walk import END_OF_SCAN, Listing, Walk
 from tiercluster.values.serialization import PERSISTENT
 
 from .check import DiskComparison, DiskComparisons, SharedEntry
@@ -69,7 +69,7 @@ PAUSE_S = 0.05  # after a page that could not be read
 PAUSE_AFTER_REPAIR_S = 0.2  # for which a backfill waits after a repair, as more are likely to come
 
 _THIS_NODE = ""  # the node of the job in which the owner backfills itself
-_READ_TIMEOUT_S = 2 * TIMEOUT_S  # for the lookup of one step's values
+_READ_TIMEOUT_S = 2 * DEFAULT_READ_TIMEOUT_S  # for the lookup of one step's values
 
 
 @dataclass(slots=True, eq=False)
@@ -306,7 +306,7 @@ class Backfill(Job):
         keys = [(key, slot_of(key)) for key in islice(job.requested_keys, limits.entries)]
         query = Query(
             keys,
-            act=partial(self._on_repair_read, job, keys),
+            on_outcomes=partial(self._on_repair_read, job, keys),
             origin=None,
             until=now + _READ_TIMEOUT_S,
             max_bytes=limits.size_bytes,
@@ -322,16 +322,16 @@ class Backfill(Job):
         """Copy the entries that a node has requested by key (a repair), once they have been read.
 
         ``outcomes`` has the result of the lookup for each of ``keys``. Keys that it has deferred
-        (LATER) stay queued for the next step. If it has deferred all, they are dropped instead.
+        (TRY_LATER) stay queued for the next step. If it has deferred all, they are dropped instead.
         """
         job.is_busy = False
         if self._repairs.get(job.node) is not job:
             return  # The repair has been cancelled.
 
         keys_in_flight = self._keys_in_flight()
-        are_all_deferred = all(outcome is LATER for outcome in outcomes)
+        are_all_deferred = all(outcome is TRY_LATER for outcome in outcomes)
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
-            should_retry = outcome is LATER and not are_all_deferred
+            should_retry = outcome is TRY_LATER and not are_all_deferred
             if not should_retry:
                 del job.requested_keys[key]
 
@@ -466,7 +466,7 @@ class Backfill(Job):
 
         self.checks.confirm_current_entries(check, shared_entries)
         job.unpaid_s += estimate_work_s(checks=len(shared_entries))
-        self.background.progress.advance(("check", job.node), END - check.position)
+        self.background.progress.advance(("check", job.node), END_OF_SCAN - check.position)
         self._charge_for_step(job, now)
 
     def _on_keys_listed(
@@ -507,7 +507,7 @@ class Backfill(Job):
 
         query = Query(
             job.keys,
-            act=partial(self._on_values_read, job),
+            on_outcomes=partial(self._on_values_read, job),
             origin=None,
             until=now + _READ_TIMEOUT_S,
             max_bytes=self._step_limits(job, now).size_bytes,
@@ -531,7 +531,7 @@ class Backfill(Job):
         # If a tier has failed since the keys were listed, its entries must not count as absent, or
         # the slot would be completed without them. So abandon the backfill. The next one either
         # waits for the tier, or records that it was skipped.
-        is_tier_out_of_service = OUT in outcomes
+        is_tier_out_of_service = TIER_OUT_OF_SERVICE in outcomes
         if is_tier_out_of_service:
             del self._jobs[job.node]
             return
@@ -616,7 +616,7 @@ class Backfill(Job):
 
         # A change that is not yet safe everywhere is sent as an ordinary write, so that the replica
         # keeps it for resending after a failover.
-        if key in keys_in_flight or key in self.store.ledger_index.dirty:
+        if key in keys_in_flight or key in self.store.ledger_index.dirty_keys:
             is_optional = False
 
         # Hot path: this runs for every entry of a backfill.
@@ -636,7 +636,7 @@ class Backfill(Job):
 
         if job.check and job.position >= job.check.end:
             job.check = None
-        job.position %= END  # After the last slot, wrap around to the first.
+        job.position %= END_OF_SCAN  # After the last slot, wrap around to the first.
 
         # Report the oldest loss number: whatever the receiver has lost since may still be missing.
         loss_numbers = [job.loss_numbers.pop(slot) for slot in finished_slots]

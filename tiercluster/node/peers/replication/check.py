@@ -23,13 +23,13 @@ from itertools import islice
 
 from tiercluster.cluster.protocol.messages import OK, Kind, ReplicaVersions, Reply, VersionsPage
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.node.common.cold_messages import TIMEOUT_S
+from tiercluster.node.common.cold_messages import DEFAULT_READ_TIMEOUT_S
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.entries.entry_store import EntryStore
-from tiercluster.node.store.entries.lookup import NOT_NOW
+from tiercluster.node.store.entries.lookup import RETRY_LATER_ANSWER
 from tiercluster.node.store.entries.versions import Versions, spans
-from tiercluster.node.store.entries.walk import END
+from tiercluster.node.store.entries.walk import END_OF_SCAN
 from tiercluster.node.store.ledger.ledger_table import row_id_at
 
 from .positions import join_page_end, join_position, split_page_end, split_position
@@ -115,7 +115,13 @@ class DiskComparisons:
         first_slot, first_hash = split_position(start)
         request = ReplicaVersions(tuple(slots), slot=first_slot, key_hash=first_hash)
         is_sent = self.peers.send(
-            node, Kind.REPLICA_VERSIONS, request, b"", on_reply, now, min_timeout_s=TIMEOUT_S
+            node,
+            Kind.REPLICA_VERSIONS,
+            request,
+            b"",
+            on_reply,
+            now,
+            min_timeout_s=DEFAULT_READ_TIMEOUT_S,
         )
         if not is_sent:
             on_done(None, now)
@@ -193,7 +199,7 @@ class DiskComparisons:
                 shared_entries.append((slot, version, expires))
                 check.shared.add(address)
                 is_in_ledger = address < 0
-                key_in_hot = ledger.key_of_copy(row_id_at(address)) if is_in_ledger else None
+                key_in_hot = ledger.key_of_hot_copy(row_id_at(address)) if is_in_ledger else None
                 if key_in_hot is not None:
                     check.shared.add(key_in_hot)
 
@@ -237,7 +243,7 @@ class DiskComparisons:
         """
         requested_slots = {slot for slot in request.slots if 0 <= slot < SLOTS}
         if not may_answer(sorted(requested_slots), version) or self.store.is_loading:
-            return NOT_NOW
+            return RETRY_LATER_ANSWER
 
         # Leave out the slots with divergent writes. The end of the backfill deletes such keys here
         # unless the owner has sent their values, so the owner must not skip them.
@@ -249,7 +255,7 @@ class DiskComparisons:
             page = self._build_page(slots, start, end)
             self.outbox.answer(origin, (OK, page, b""))
 
-        self.versions.read(slots, start, END, on_versions_read, now)
+        self.versions.read(slots, start, END_OF_SCAN, on_versions_read, now)
         return None
 
     def _build_page(self, slots: list[int], start: int, end: int) -> VersionsPage:

@@ -26,7 +26,7 @@ from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.entries.entry_store import EntryStore
-from tiercluster.node.store.entries.lookup import NOT_NOW
+from tiercluster.node.store.entries.lookup import RETRY_LATER_ANSWER
 from tiercluster.tiermap import members_that_must_sync
 
 from .replica_state import ReplicaState
@@ -100,7 +100,7 @@ class GuestSlots(Job):
         for slot, _owner in slots_with_new_owner:
             self.slots_to_share.add(slot)
 
-            is_suspended = slot in self.store.ledger_index.suspended
+            is_suspended = slot in self.store.ledger_index.suspended_slots
             if not is_suspended:
                 # Marking the values as never sent makes `ReturnNotices` notify the new owner.
                 completeness.note_unshared_entries((slot,))
@@ -115,7 +115,7 @@ class GuestSlots(Job):
 
         store = self.store
         # Forget the slots in which there is nothing left to share.
-        suspended_slots = store.ledger_index.suspended.keys()
+        suspended_slots = store.ledger_index.suspended_slots.keys()
         guest_slots = self._owner_by_guest_slot.keys()
         self.slots_to_share &= suspended_slots | guest_slots
 
@@ -125,7 +125,7 @@ class GuestSlots(Job):
 
         # The values must first be restored here, and the holders must have been told of them.
         unfinished_slots = (
-            *store.ledger_index.restoring,
+            *store.ledger_index.restoring_slots,
             *store.completeness.with_unshared_entries,
         )
         are_values_available = active_slots.isdisjoint(unfinished_slots)
@@ -149,7 +149,7 @@ class GuestSlots(Job):
         store = self.store
         unrestorable_slots = {
             slot
-            for slot, suspension in store.ledger_index.suspended.items()
+            for slot, suspension in store.ledger_index.suspended_slots.items()
             if suspension.is_unverifiable
         }
         slots_with_uncounted_losses = store.missing.slots.keys() - store.completeness.incomplete
@@ -213,17 +213,17 @@ class GuestSlots(Job):
         """
         slots = set(question.slots)
         if not self.replica_state.has_same_holders_as(version):
-            return NOT_NOW
+            return RETRY_LATER_ANSWER
 
         # The replicas must first know that there is more to fetch.
         have_replicas_got_logs = slots.isdisjoint(self.sender.slots_awaiting_logs())
         if not have_replicas_got_logs or not self.returns.are_notices_acknowledged(slots):
-            return NOT_NOW
+            return RETRY_LATER_ANSWER
 
         # A node whose disk is out of service may never finish, so the guest does not wait for it.
         is_expected_to_finish = self.view.me in members_that_must_sync(self.view.map.serving)
         is_still_fetching = not slots.isdisjoint(self.store.completeness.incomplete)
         if is_expected_to_finish and is_still_fetching:
-            return NOT_NOW
+            return RETRY_LATER_ANSWER
 
         return ACK

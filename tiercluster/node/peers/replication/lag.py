@@ -38,7 +38,7 @@ class CommitLag:
         rows.
         """
         is_committed = self.required_commit <= ledger.durable_commit
-        if is_committed or not (ledger.dirty or ledger.cleared):
+        if is_committed or not (ledger.dirty_keys or ledger.cleared_selectors):
             self.required_commit = 0
             return None
 

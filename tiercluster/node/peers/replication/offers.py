@@ -23,7 +23,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.common.cold_messages import TIMEOUT_S
+from tiercluster.node.common.cold_messages import DEFAULT_READ_TIMEOUT_S
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.tasks import Steps, Task, ask
@@ -31,7 +31,7 @@ from tiercluster.node.store.background import BackgroundBudget, estimate_work_s
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.store.ledger.batches import ROW_BITS
-from tiercluster.node.store.ledger.ledger_table import address_of
+from tiercluster.node.store.ledger.ledger_table import address_of_row
 from tiercluster.node.store.ledger.worths import bytes_of_worth
 from tiercluster.node.store.second_copies import SecondCopies, stops_with_disk
 from tiercluster.tiermap import Tier
@@ -270,7 +270,7 @@ class Offers:
             self._eviction_candidates.clear()
             self._next_pass_at = min(self._next_pass_at, now + MIN_PAUSE_S)
 
-        if not self._can_offer or ledger.unloaded:
+        if not self._can_offer or ledger.unloaded_slots:
             self._pass.cancel()
         elif not self._pass.is_idle:
             self._pass.tick(now)
@@ -427,7 +427,7 @@ class Offers:
             still_exists = bool(self._ledger_index.worths.get(row_id))
             offer_at = self._eviction_candidates.get(row_id, -inf)
             if still_exists and offer_at <= self._now:
-                locations[row_id] = NeedsFetch(slot, address_of(row_id))
+                locations[row_id] = NeedsFetch(slot, address_of_row(row_id))
 
         return locations
 
@@ -436,7 +436,11 @@ class Offers:
         fetched = Fetched()
         finish_times: list[float] = []  # gets its only item when the read has finished
         reading = Reading(
-            locations, fetched, finish_times.append, self._now + TIMEOUT_S, metadata_only=True
+            locations,
+            fetched,
+            finish_times.append,
+            self._now + DEFAULT_READ_TIMEOUT_S,
+            metadata_only=True,
         )
         self.block_reads.start(reading, self._now)
 

@@ -164,7 +164,7 @@ class Peering(Job):
         # Record since which map the rows are outdated, but only in slots that others keep a log of.
         # If a slot is hidden merely because we skipped a map, nobody has started a log. A key that
         # is deleted meanwhile would then be restored as unchanged.
-        logged_slots = self._slots_logged_by_others() | store.ledger_index.suspended.keys()
+        logged_slots = self._slots_logged_by_others() | store.ledger_index.suspended_slots.keys()
         restorable_slots = logged_slots & set(hidden_slots)
         baselines = dict.fromkeys(restorable_slots, Baseline(self._last_held_version))
         store.suspend(baselines, self.changes_in_flight())
@@ -215,7 +215,7 @@ class Peering(Job):
 
         moved_slots = self._update_logs(old, new)
         for slot in saved_logs.keys() & moved_slots:
-            self._logs[slot].precede(saved_logs[slot])
+            self._logs[slot].prepend_saved(saved_logs[slot])
         if not self._store.is_frozen_for_shutdown:
             self._in_flight_at_stop = {}
 
@@ -446,7 +446,7 @@ class Peering(Job):
 
         for slot in slots:
             log = self._logs[slot]
-            suspension = ledger.suspended.get(slot)
+            suspension = ledger.suspended_slots.get(slot)
             if suspension and (log.was_owner_incomplete or may_have_last_copies):
                 missed_changes = log.missed_by(self._view.node, suspension.baseline)
                 ledger.decide_on_suspended_rows(

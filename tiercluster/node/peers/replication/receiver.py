@@ -51,8 +51,8 @@ from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.background import BackgroundBudget, estimate_work_s
 from tiercluster.node.store.changes import (
-    BY_KEY,
     NO_IDEMPOTENCY_KEY,
+    PER_KEY_RETRY_FLAG,
     Batch,
     read_idempotency_key,
     sets_in,
@@ -250,7 +250,7 @@ class ReplicationReceiver(Job):
         # A change log can validate persistent entries after any absence, so they have no deadline.
         # That includes the entries that were still waiting when the cluster stopped.
         if expects_slots_back or self.view.previous.is_stopped:
-            self.guest_slots.add_slots_to_share(self.store.ledger_index.suspended)
+            self.guest_slots.add_slots_to_share(self.store.ledger_index.suspended_slots)
 
         if expects_slots_back and not is_overdue:
             return slots
@@ -436,7 +436,7 @@ class ReplicationReceiver(Job):
         has_client_write = message.idempotency_keys != bytes(len(message.idempotency_keys))
         if has_client_write:
             self.replica_state.dedup_window.note_write(now)
-            if now >= self.background.waits_until:
+            if now >= self.background.clients_busy_until:
                 self.background.note_request(now)
 
         # TTLs count from the time of sending, if known, so that a delay does not lengthen them.
@@ -455,7 +455,7 @@ class ReplicationReceiver(Job):
             clear = self._apply_clear(message, now)
 
         # Track the changes that are not yet on this disk, on the owner's, or on all replicas.
-        if self.store.ledger_index.dirty or self.store.ledger_index.cleared:
+        if self.store.ledger_index.dirty_keys or self.store.ledger_index.cleared_selectors:
             self._note_lag(source.lag, message)
         if message.position > message.replicated or message.lag or self.uncommitted:
             self._add_to_uncommitted(message, batch, clear)
@@ -588,11 +588,11 @@ class ReplicationReceiver(Job):
 
         # Remember the writes, so that this node recognizes their retries if it becomes the owner.
         # The slice takes one marker byte from each write's idempotency key. Plain `set` calls are
-        # marked BY_KEY and recorded by key. For all other writes, the result is saved.
+        # marked PER_KEY_RETRY_FLAG and recorded by key. For all other writes, the result is saved.
         markers = message.idempotency_keys[CLIENT_ID_BYTES::IDEMPOTENCY_KEY_BYTES]
-        if BY_KEY in markers:
+        if PER_KEY_RETRY_FLAG in markers:
             self.outbox += sets_in(message)
-        if markers.count(BY_KEY) < len(markers):
+        if markers.count(PER_KEY_RETRY_FLAG) < len(markers):
             self._remember_results(message, batch, markers)
 
         return batch
@@ -622,11 +622,11 @@ class ReplicationReceiver(Job):
     def _remember_results(self, message: Replicate, batch: Batch, markers: bytes) -> None:
         """Save the results of a message's writes, in case a client retries them on this node.
 
-        ``markers`` has one byte for each write. It is BY_KEY for a plain `set`, which the caller
-        has already recorded.
+        ``markers`` has one byte for each write. It is PER_KEY_RETRY_FLAG for a plain `set`, which
+        the caller has already recorded.
         """
         for index, marker in enumerate(markers):
-            if marker == BY_KEY:
+            if marker == PER_KEY_RETRY_FLAG:
                 continue
 
             start = index * IDEMPOTENCY_KEY_BYTES

@@ -203,9 +203,8 @@ class Reconciler(Job):
         Returns:
             For an offer, a `RowState` for each key. Otherwise an acknowledgment.
         """
-        if (
-            self.store.is_frozen_for_shutdown
-        ):  # The node is stopping, and its entries must not change.
+        if self.store.is_frozen_for_shutdown:
+            # The node is stopping, and its entries must not change.
             if isinstance(args, OfferRows):
                 return OK, RowStates(b""), b""  # The sender takes this as "none of them is here".
             return ACK
@@ -270,9 +269,8 @@ class Reconciler(Job):
         store = self.store
         missing_keys: list[bytes] = []
         for key, slot, worth in zip(note.keys, slots_of(note.keys), note.worths, strict=True):
-            is_persistent_on_owner = (
-                bytes_of_worth(worth) > 1
-            )  # Otherwise only the hits are reported.
+            # Otherwise only the hits are reported.
+            is_persistent_on_owner = bytes_of_worth(worth) > 1
             if not is_persistent_on_owner:
                 self._note_read_without_row(key, slot, hits_of_worth(worth))
                 continue

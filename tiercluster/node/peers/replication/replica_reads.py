@@ -33,18 +33,24 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
-from tiercluster.node.common.cold_messages import TIMEOUT_S
+from tiercluster.node.common.cold_messages import DEFAULT_READ_TIMEOUT_S
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.tier_index import DIVERGENT, REMOTE
 from tiercluster.node.store.background import BackgroundBudget, estimate_work_s
-from tiercluster.node.store.entries.block_reads import PORTION_BYTES
+from tiercluster.node.store.entries.block_reads import BYTES_PER_TURN
 from tiercluster.node.store.entries.completeness import Completeness
-from tiercluster.node.store.entries.entry_store import FAILED, LATER, Found, Keys, ReplicaEntries
-from tiercluster.node.store.entries.lookup import NOT_NOW, Listed, Lookup, Outcome, Query
+from tiercluster.node.store.entries.entry_store import (
+    READ_FAILED,
+    TRY_LATER,
+    Found,
+    Keys,
+    ReplicaEntries,
+)
+from tiercluster.node.store.entries.lookup import RETRY_LATER_ANSWER, Listed, Lookup, Outcome, Query
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import PartialAnswer
-from tiercluster.node.store.entries.walk import END, PAGE, Listing, Walk
+from tiercluster.node.store.entries.walk import END_OF_SCAN, PAGE_ENTRIES, Listing, Walk
 from tiercluster.node.store.tables.key_hashes import KeyHashes
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.operations.selectors import any_selects
@@ -183,7 +189,7 @@ class ReplicaReads:
             step_bytes=query.max_bytes if query.is_background else 0,
         )
         time_left_s = query.until - now
-        timeout_s = min(time_left_s / 2, TIMEOUT_S)
+        timeout_s = min(time_left_s / 2, DEFAULT_READ_TIMEOUT_S)
 
         is_sent = self.peers.send(
             node, Kind.REPLICA_GET, request, b"", on_reply, now, min_timeout_s=timeout_s
@@ -196,8 +202,8 @@ class ReplicaReads:
     ) -> list[Outcome]:
         """Turn a replica's reply into an outcome for each key, and watch a replica that gave none.
 
-        Without a usable reply, every outcome is LATER (try again), or FAILED if the replica has
-        also stopped answering pings.
+        Without a usable reply, every outcome is TRY_LATER (try again), or READ_FAILED if the
+        replica has also stopped answering pings.
         """
         outcomes = _decode_outcomes(reply, key_count, sent_at)
         if outcomes:
@@ -210,9 +216,9 @@ class ReplicaReads:
 
             timeout_s = self.silent_s * self.timeout_multiplier
             if node in contact.silent_members(now, timeout_s):
-                return [FAILED] * key_count
+                return [READ_FAILED] * key_count
 
-        return [LATER] * key_count
+        return [TRY_LATER] * key_count
 
     def _record_outcomes(
         self, results: ReplicaEntries, keys: list[bytes], outcomes: list[Outcome], now: float
@@ -279,7 +285,7 @@ class ReplicaReads:
             for node in self.sender.replicas_of(slot):
                 slots_by_node[node].append(slot)
         if not slots_by_node:
-            then(([], END), now)
+            then(([], END_OF_SCAN), now)
             return
 
         listing = self._begin_listing(prefix, slots, first, slots_by_node, now)
@@ -297,7 +303,13 @@ class ReplicaReads:
                 prefix, tuple(node_slots), slot=first_slot, key_hash=first_hash, most=max_entries
             )
             is_sent = self.peers.send(
-                node, Kind.REPLICA_KEYS, request, b"", on_reply, now, min_timeout_s=TIMEOUT_S
+                node,
+                Kind.REPLICA_KEYS,
+                request,
+                b"",
+                on_reply,
+                now,
+                min_timeout_s=DEFAULT_READ_TIMEOUT_S,
             )
             if not is_sent:
                 on_reply(None, now)
@@ -373,8 +385,8 @@ def _decode_outcomes(reply: Reply | None, count: int, sent_at: float) -> list[Ou
     TTLs count from the time of the request (``sent_at``), so that a delay cannot lengthen them.
 
     Returns:
-        For each key the entry, None for a miss, or LATER if the replica left the key out. The list
-        is empty if the reply is missing or malformed.
+        For each key the entry, None for a miss, or TRY_LATER if the replica left the key out. The
+        list is empty if the reply is missing or malformed.
     """
     if reply is None or not isinstance(reply.fields, Values):
         return []
@@ -402,7 +414,7 @@ def _decode_outcomes(reply: Reply | None, count: int, sent_at: float) -> list[Ou
         elif size == MISS:
             outcomes.append(None)
         else:
-            outcomes.append(LATER)
+            outcomes.append(TRY_LATER)
     return outcomes
 
 
@@ -475,7 +487,7 @@ class ReplicaAnswers:
         if request.step_bytes:  # This is background work, which is done in limited steps.
             max_bytes = min(request.step_bytes, self._throttle.batch_limits(now).size_bytes)
         else:
-            max_bytes = PORTION_BYTES
+            max_bytes = BYTES_PER_TURN
 
         # Unless this is set, an entry in a tier that is out of service counts as a miss.
         must_report_failed_tiers = request.must_be_sure or (
@@ -483,9 +495,9 @@ class ReplicaAnswers:
         )
         query = Query(
             keys=list(zip(request.keys, slots, strict=True)),
-            act=on_lookup_done,
+            on_outcomes=on_lookup_done,
             origin=origin,
-            until=now + TIMEOUT_S / 2,
+            until=now + DEFAULT_READ_TIMEOUT_S / 2,
             metadata_only=request.heads and not any(is_divergent),
             max_bytes=max_bytes,
             reports_out_of_service=must_report_failed_tiers,
@@ -531,7 +543,7 @@ class ReplicaAnswers:
 
         def on_listed(page: tuple[list[bytes], int] | None, now: float) -> None:
             if page is None or not self.may_answer(slots, version):
-                self.outbox.answer(origin, NOT_NOW)
+                self.outbox.answer(origin, RETRY_LATER_ANSWER)
                 return
             keys, end = page
             self.outbox.answer(origin, (OK, self._build_page(slots, keys, end), b""))
@@ -542,7 +554,7 @@ class ReplicaAnswers:
             prefix=request.prefix,
             slots=slots,
             first=join_position(request.slot, request.key_hash),
-            max_entries=min(request.most, PAGE) if request.most else PAGE,
+            max_entries=min(request.most, PAGE_ENTRIES) if request.most else PAGE_ENTRIES,
             may_skip_failed_tiers=not is_backfill or self.skips_failed_tiers(now),
         )
         self.walk.keys(listing, on_listed, now)

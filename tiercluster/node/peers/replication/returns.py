@@ -23,7 +23,7 @@ from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.entries.entry_store import EntryStore
-from tiercluster.node.store.entries.lookup import NOT_NOW
+from tiercluster.node.store.entries.lookup import RETRY_LATER_ANSWER
 from tiercluster.node.store.tables.packed_index import PackedIndex
 
 from .replica_state import ReplicaState
@@ -206,7 +206,7 @@ class ReturnNotices(Job):
         holds_all = all(0 <= slot < SLOTS and this_node in table[slot] for slot in notice.slots)
         agrees_on_holders = holds_all and self._state.has_same_holders_as(version)
         if not agrees_on_holders or notice.to != self._state.incarnation:
-            return NOT_NOW
+            return RETRY_LATER_ANSWER
 
         self._completeness.expect(notice.slots)
 

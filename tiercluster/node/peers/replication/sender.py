@@ -811,7 +811,9 @@ class ReplicationSender(Job):
         ledger = self._ledger_index
         replica_clock_ms = self.contact.clock_ms(stream.node, now)
 
-        may_have_uncommitted = ledger.dirty or ledger.cleared or stream.commit_lag.required_commit
+        may_have_uncommitted = (
+            ledger.dirty_keys or ledger.cleared_selectors or stream.commit_lag.required_commit
+        )
         lag = self._report_own_lag(stream, message) if may_have_uncommitted else None
 
         fields, body = stream.pack(

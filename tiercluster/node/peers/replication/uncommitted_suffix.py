@@ -262,9 +262,8 @@ class UncommittedSuffix:
                 changes.append(Change(changeset.source, ops=(), clear=changeset.clear))
 
         for op, last_changeset in self._last_changes.values():
-            source = (
-                last_changeset.source if last_changeset else ""
-            )  # On disk, "" marks a divergent write.
+            # On disk, "" marks a divergent write.
+            source = last_changeset.source if last_changeset else ""
             changes.append(Change(source, ops=(op,), clear=None))
 
         return changes

@@ -3,7 +3,7 @@
 A `Reading` tracks one request's progress through the entries that it needs.
 
 A request's reads end early if the disk fails, its time is up, or too much is buffered. The entries
-that are left are then FAILED or LATER, never absent.
+that are left are then READ_FAILED or TRY_LATER, never absent.
 """
 
 from __future__ import annotations
@@ -20,12 +20,20 @@ from tiercluster.node.common.tier_index import GONE
 from tiercluster.node.memory_budget import MAX_DISK_READ_BYTES
 from tiercluster.values.serialization import head_of
 
-from .cold_queue import BATCH_BYTES, MAX_BATCH_ENTRIES, SHED, ColdQueue, Excerpts
-from .entry_store import FAILED, LATER, OUT, EntryStore, Fetched, NeedsFetch, Unknown
+from .cold_queue import BATCH_BYTES, MAX_BATCH_ENTRIES, QUEUE_FULL, ColdQueue, Excerpts
+from .entry_store import (
+    READ_FAILED,
+    TIER_OUT_OF_SERVICE,
+    TRY_LATER,
+    EntryStore,
+    Fetched,
+    NeedsFetch,
+    Unknown,
+)
 
 MAX_WAITING = 100_000  # entries with a pending read
-PORTION_ENTRIES = 256  # entries that are read in one turn
-PORTION_BYTES = 4 * 2**20  # the unpacked size of their blocks
+ENTRIES_PER_TURN = 256  # entries that are read in one turn
+BYTES_PER_TURN = 4 * 2**20  # the unpacked size of their blocks
 SMALL_PORTION_BYTES = 2**16  # in its place while memory is short; one entry may be larger
 
 
@@ -121,19 +129,21 @@ class BlockReads(Job):
         # Even if memory is short, every request gets a first portion. That portion is then small,
         # because hundreds of requests may hold theirs while they wait for the disk.
         may_read_full_portion = self._has_memory or reading.metadata_only
-        portion_bytes = PORTION_BYTES if may_read_full_portion else SMALL_PORTION_BYTES
+        portion_bytes = BYTES_PER_TURN if may_read_full_portion else SMALL_PORTION_BYTES
 
         # Count the loop itself as a pending read, so that the request cannot finish during it.
         reading.waiting += 1
         start = reading.started_count
-        for location in reading.locations[start : start + PORTION_ENTRIES]:
+        for location in reading.locations[start : start + ENTRIES_PER_TURN]:
             reading.started_count += 1
             tier_index, serial, size_bytes = store.locate(location.address)
             size_bytes = read_bytes(size_bytes, reading.metadata_only)
             requested_bytes += size_bytes
 
             if tier_index == GONE or store.is_out_of_service(tier_index):
-                reading.fetched[location.address] = None if tier_index == GONE else OUT
+                reading.fetched[location.address] = (
+                    None if tier_index == GONE else TIER_OUT_OF_SERVICE
+                )
             elif not serial:  # the block is in memory
                 record = store.unpack(
                     location.slot, location.address, tier_index, now, reading.metadata_only
@@ -178,7 +188,7 @@ class BlockReads(Job):
             is_urgent=reading.is_urgent,
         )
         if not is_queued:
-            deliver(SHED, now)
+            deliver(QUEUE_FULL, now)
 
     def _handle_disk_result(
         self,
@@ -195,11 +205,11 @@ class BlockReads(Job):
             results = list(map(record_of, answer))
         elif answer.kind is FailureKind.SHED:  # skipped, because the disk is overloaded
             self.shed += len(batch)
-            results = [LATER] * len(batch)
+            results = [TRY_LATER] * len(batch)
         elif answer.kind is FailureKind.CORRUPT:
             results = [None] * len(batch)
         else:
-            results = [FAILED] * len(batch)
+            results = [READ_FAILED] * len(batch)
 
         for location, result in zip(batch, results, strict=True):
             del self._reads_in_flight[reading.metadata_only][location.address]
@@ -223,7 +233,7 @@ class BlockReads(Job):
             reading.held_bytes += len(result.value)
             self._held_bytes += len(result.value)
 
-        reading.is_failed |= result is FAILED  # a failing disk delays a request only once
+        reading.is_failed |= result is READ_FAILED  # a failing disk delays a request only once
         reading.fetched[location.address] = result
 
     def _count_finished(
@@ -252,11 +262,11 @@ class BlockReads(Job):
             self.ready.append(reading)
 
     def _finish(self, reading: Reading, now: float) -> None:
-        """Finish a request: mark its unread entries as FAILED or LATER, and call its callback."""
+        """Finish a request: note why each unread entry was not read, and call the callback."""
         unread_addresses = [
             location.address for location in reading.locations[reading.started_count :]
         ]
-        unread_result = FAILED if reading.is_failed else LATER
+        unread_result = READ_FAILED if reading.is_failed else TRY_LATER
         reading.fetched.update(dict.fromkeys(unread_addresses, unread_result))
         has_reached_own_limit = reading.held_bytes >= reading.max_bytes
         if unread_addresses and not has_reached_own_limit:

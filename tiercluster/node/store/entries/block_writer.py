@@ -74,7 +74,7 @@ class BlockWriter(Job):
         from the old blocks that it would evict.
         """
         is_disk_writable = self._store.is_disk_writable
-        self._budget.borrow()  # use temporary extra capacity, if any has been granted
+        self._budget.grow_to_fit()  # use temporary extra capacity, if any has been granted
         is_busy = self.blocks_under_way or now < self._pause_until
         if is_busy or not is_disk_writable or self._log.waits_for_clock_hand:
             return
@@ -134,8 +134,10 @@ class BlockWriter(Job):
     def drop_dead_files(self, done: Finish, now: float) -> bool:
         """Have the oldest files of the log deleted, up to the first live entry."""
         log = self._log
-        written_serials = range(log.oldest, log.end - self.blocks_under_way)
-        live_serials = (serial for serial in written_serials if log.live[serial - log.first])
+        written_serials = range(log.oldest_serial, log.end - self.blocks_under_way)
+        live_serials = (
+            serial for serial in written_serials if log.live_masks[serial - log.first_serial]
+        )
         first_live_serial = next(live_serials, written_serials.stop)
         trim(self._store, self._queue, sys.maxsize, now, then=done, before=first_live_serial)
         return True
@@ -186,7 +188,7 @@ class BlockWriter(Job):
         self._budget.note_write(0)
         if not isinstance(answer, ColdWritten):
             self._pause_until = now + RETRY_PAUSE_S
-        if first_serial < self._log.oldest:
+        if first_serial < self._log.oldest_serial:
             return  # the store has been emptied since
 
         # A write that has timed out may still be carried out, so count its space too. Otherwise:

@@ -147,7 +147,7 @@ class SlotLog:
             slot, self.since, intervals, self.departures, self.was_owner_incomplete, self.is_partial
         )
 
-    def precede(self, saved: SlotHistory) -> None:
+    def prepend_saved(self, saved: SlotHistory) -> None:
         """Prepend the changes saved at a clean shutdown, unless this log may omit older changes."""
         if not self.is_partial:
             departures = saved.departures + self.departures

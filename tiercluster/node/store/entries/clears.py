@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.node.access.shares import may_take
-from tiercluster.node.store.ledger.ledger_table import Cut
+from tiercluster.node.store.ledger.ledger_table import ClearedRows
 from tiercluster.node.store.tables.key_hashes import namespace_of
 from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.operations.selectors import prefix_of, selection_of, selects
@@ -38,7 +38,7 @@ class Tombstone:
     slots: bytearray  # by slot, 1 if the delete applies there
     version: int
     cut: list[Leaf] = field(default_factory=list)
-    ledger_cut: list[Cut] = field(default_factory=list)
+    ledger_cut: list[ClearedRows] = field(default_factory=list)
     count: int = 0
     due: float = 0.0
     is_counted: bool = False

@@ -21,8 +21,8 @@ from math import inf
 
 from tiercluster.node.common.blocks import Buffer
 from tiercluster.node.common.cold_messages import (
-    SILENT_S,
-    UNASKED,
+    MAX_DISK_SILENCE_S,
+    NO_REQUEST_ID,
     ColdActivity,
     ColdAnswer,
     ColdBlocks,
@@ -56,12 +56,14 @@ MAX_WAITING = 2**17  # blocks or entries that wait to be read
 # For a command that waits for a sync, on top of the deadline of an operation.
 SYNC_ALLOWANCE_S = 2.0
 SERVICE_DEADLINE_S = 5.0  # opening, wiping, closing
-TRANSFER_S = 3600.0  # for a command that may take long whatever the disk does, and delays no answer
+SLOW_COMMAND_TIMEOUT_S = (
+    3600.0  # for a command that may take long whatever the disk does, and delays no answer
+)
 BEHIND_S = 0.03  # a disk is behind while any other command is older than this
 
-SHED = Failure(FailureKind.SHED, "too many operations are waiting for the disk")
-GIVEN_UP = Failure(FailureKind.TIMEOUT, "the disk has not answered in time")
-_OUT = Failure(FailureKind.SHED, "the cold tier is out of service")
+QUEUE_FULL = Failure(FailureKind.SHED, "too many operations are waiting for the disk")
+TIMED_OUT = Failure(FailureKind.TIMEOUT, "the disk has not answered in time")
+_OUT_OF_SERVICE = Failure(FailureKind.SHED, "the cold tier is out of service")
 
 ColdResult = ColdAnswer | Failure
 Finish = Callable[[ColdResult, float], None]
@@ -114,10 +116,10 @@ class _QueuedRead:
 
     def is_out_of_patience(self, silent_s: float, now: float) -> bool:
         """Return whether to give this read up, after the disk has been silent for so long."""
-        # Silence from before the read was requested counts for at most SILENT_S. Otherwise, after a
-        # long stall, even a patient caller would get misses at once, although the disk may be about
-        # to answer.
-        return self.patience_s <= min(silent_s, SILENT_S + (now - self.asked_at))
+        # Silence from before the read was requested counts for at most MAX_DISK_SILENCE_S.
+        # Otherwise, after a long stall, even a patient caller would get misses at once, although
+        # the disk may be about to answer.
+        return self.patience_s <= min(silent_s, MAX_DISK_SILENCE_S + (now - self.asked_at))
 
     def finish(self, read: Excerpts | Failure, now: float) -> None:
         """Pass the result to the caller, unless the caller already has one."""
@@ -132,7 +134,7 @@ class ColdQueue(Job):
 
     Attributes:
         deadline_s: A read that takes longer is late, so a replica may answer in its place.
-        sheds: Counts the operations that never reached the process.
+        shed_count: Counts the operations that never reached the process.
     """
 
     deadline_s: float
@@ -148,7 +150,7 @@ class ColdQueue(Job):
         self._request_id = 0  # 0 is that of `Startup`
         self._transfers = 0  # the commands of `transfer` that are neither answered nor given up
         self.are_reads_paused = False
-        self.sheds = 0
+        self.shed_count = 0
 
     # --- requests ---------------------------------------------------------------------------------
 
@@ -170,9 +172,9 @@ class ColdQueue(Job):
             ordinals: The position of the entry in each block.
             deliver: Called with the entries or a Failure, and the time.
             now: The monotonic time.
-            until: The caller's deadline. The read fails once the disk has been silent for
-                ``until - now`` seconds, and for at least SILENT_S. Silence before ``now`` counts
-                for at most SILENT_S.
+            until: The caller's deadline. The read fails once the disk has been silent for ``until -
+                now`` seconds, and for at least MAX_DISK_SILENCE_S. Silence before ``now`` counts
+                for at most MAX_DISK_SILENCE_S.
             size_bytes: The total size of the blocks.
             metadata_only: Only the entries' metadata is needed.
             is_urgent: Put it at the head of the queue.
@@ -181,11 +183,11 @@ class ColdQueue(Job):
             False if the queue is full. Then ``deliver`` is never called.
         """
         if self.waiting + len(numbers) > MAX_WAITING:
-            self.sheds += len(numbers)
+            self.shed_count += len(numbers)
             return False
 
         self.waiting += len(numbers)
-        patience_s = max(until - now, SILENT_S)
+        patience_s = max(until - now, MAX_DISK_SILENCE_S)
         # Hot path: this runs for every read from the disk, and positional arguments are faster.
         queued_read = _QueuedRead(
             numbers, ordinals, deliver, now, patience_s, size_bytes, metadata_only
@@ -284,7 +286,7 @@ class ColdQueue(Job):
         return len(self._in_flight) + len(self._queued_reads) != self._transfers
 
     def counters(self) -> Counters:
-        return (("cold_operations_shed", self.sheds),)
+        return (("cold_operations_shed", self.shed_count),)
 
     def pause_reads(self, *, is_paused: bool) -> None:
         """Stop or resume sending the queued reads, whose results would pile up in memory."""
@@ -348,7 +350,7 @@ class ColdQueue(Job):
 
     def is_silent(self, now: float) -> bool:
         """Return whether callers should go around the disk instead of waiting for it."""
-        return self.silent_s(now) >= SILENT_S
+        return self.silent_s(now) >= MAX_DISK_SILENCE_S
 
     def is_stuck(self, now: float) -> bool:
         """Like `is_silent`, but also true if only a commit of the ledger is stuck."""
@@ -364,11 +366,15 @@ class ColdQueue(Job):
     def _should_reads_wait(self, now: float) -> bool:
         """Return whether reads should keep waiting. A disk with last copies gets more time."""
         silent_s = self.silent_s(now)
-        return silent_s < SILENT_S or (silent_s < MAX_SILENCE_S and self.disk.has_last_copies)
+        return silent_s < MAX_DISK_SILENCE_S or (
+            silent_s < MAX_SILENCE_S and self.disk.has_last_copies
+        )
 
     def is_behind(self, now: float) -> bool:
         """Return whether commands wait for the disk, and their callers should, too."""
-        commands = (sent for sent in self._in_flight.values() if sent.patience_s != TRANSFER_S)
+        commands = (
+            sent for sent in self._in_flight.values() if sent.patience_s != SLOW_COMMAND_TIMEOUT_S
+        )
         is_waiting = bool(self._queued_reads) or any(
             now >= sent.sent_at + BEHIND_S for sent in commands
         )
@@ -395,7 +401,7 @@ class ColdQueue(Job):
                 self.tier_health.trip(COLD, failure, now)
                 for request_id in list(self._in_flight):
                     self._fail_command(request_id, failure, now)
-            case ColdFailed(request_id, failure) if request_id == UNASKED:
+            case ColdFailed(request_id, failure) if request_id == NO_REQUEST_ID:
                 # The failure belongs to no command, so take the whole tier out of service.
                 self.tier_health.trip(COLD, failure, now)
             case ColdFailed(request_id, failure):
@@ -438,10 +444,10 @@ class ColdQueue(Job):
 
     def not_sent(self, command: ColdCommand, now: float) -> None:
         """Fail a command that could not be sent because the cold process's queue was full."""
-        self.sheds += 1
+        self.shed_count += 1
         request_id = getattr(command, "request_id", None)
         if request_id is not None:
-            self._fail_command(request_id, SHED, now)
+            self._fail_command(request_id, QUEUE_FULL, now)
 
     # --- time -------------------------------------------------------------------------------------
 
@@ -468,7 +474,7 @@ class ColdQueue(Job):
                 if sent.kind is not _CommandKind.SERVICE
             ]
             for request_id in reads_and_writes:
-                self._fail_command(request_id, _OUT, now)
+                self._fail_command(request_id, _OUT_OF_SERVICE, now)
 
         self._give_up_commands(now, is_out_of_service)
         if is_out_of_service or not self._should_reads_wait(now):
@@ -513,7 +519,7 @@ class ColdQueue(Job):
             if is_out_of_service or has_exceeded_max_wait:
                 self._in_flight.pop(request_id, None)
             if finish is not None:
-                finish(GIVEN_UP, now)
+                finish(TIMED_OUT, now)
 
     def _give_up_reads(self, silent_s: float, now: float, is_out_of_service: bool) -> None:
         """Fail the reads whose callers will not wait for a disk that has been silent this long.
@@ -532,15 +538,15 @@ class ColdQueue(Job):
             else:
                 self._queued_reads.append(read)
 
-        failure = _OUT if is_out_of_service else GIVEN_UP
+        failure = _OUT_OF_SERVICE if is_out_of_service else TIMED_OUT
         for read in abandoned_reads:
             self.waiting -= len(read.numbers)
-            self.sheds += len(read.numbers)
+            self.shed_count += len(read.numbers)
             read.finish(failure, now)
 
         for read in sent_reads:
             if read.is_out_of_patience(silent_s, now):
-                read.finish(GIVEN_UP, now)
+                read.finish(TIMED_OUT, now)
 
 
 def _deliver_batch(batch: list[_QueuedRead], answer: ColdResult, now: float) -> None:

@@ -25,7 +25,7 @@ from tiercluster.node.common.tier_index import COLD, GONE, HOT, TIER_INDEXES, WA
 from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.changes import Batch
-from tiercluster.node.store.ledger.ledger_table import LedgerTable, address_of
+from tiercluster.node.store.ledger.ledger_table import LedgerTable, address_of_row
 from tiercluster.node.store.ledger.suspended import Baseline, ChangedKeys
 from tiercluster.node.store.parts.part_table import LargeValue, PartTable
 from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES, KeyHashes
@@ -45,9 +45,9 @@ from .completeness import Completeness
 from .packed import PackedEntries
 
 # A replica keeps an expired entry this long: a touch that came in time may still be on its way.
-GRACE_S = 10.0
+REPLICA_EXPIRY_GRACE_S = 10.0
 # Why entries leave, other than by expiry or a client. Only the first two leave a slot complete.
-REASONS = (
+REMOVAL_REASONS = (
     "evicted",
     "not_admitted",
     "dropped",
@@ -93,16 +93,16 @@ class NeedsFetch(NamedTuple):
 class Unknown(Enum):
     """Why this node cannot say what a key holds. None of these means that it is absent."""
 
-    FAILED = auto()  # its tier is in service, and the read failed
-    OUT = auto()  # its tier is out of service
-    LACKING = auto()  # it is not here, but its slot is incomplete
-    LATER = auto()  # there was no room or time to read it
+    READ_FAILED = auto()  # its tier is in service, and the read failed
+    TIER_OUT_OF_SERVICE = auto()  # its tier is out of service
+    SLOT_INCOMPLETE = auto()  # it is not here, but its slot is incomplete
+    TRY_LATER = auto()  # there was no room or time to read it
 
 
-FAILED = Unknown.FAILED
-OUT = Unknown.OUT
-LACKING = Unknown.LACKING
-LATER = Unknown.LATER
+READ_FAILED = Unknown.READ_FAILED
+TIER_OUT_OF_SERVICE = Unknown.TIER_OUT_OF_SERVICE
+SLOT_INCOMPLETE = Unknown.SLOT_INCOMPLETE
+TRY_LATER = Unknown.TRY_LATER
 
 LookupResult = Found | NeedsFetch | Unknown | None
 Fetched = dict[int, Record | Unknown | None]  # what was read, by address; None: it is gone
@@ -123,7 +123,7 @@ class EntryStore(Job):
         version: New entries get versions above this number.
         unchecked: The slots with possibly outdated entries, which stay hidden until the slot's
             owner validates them. In any other slot such entries are removed.
-        removed_counts: Counts the entries that were evicted or lost, by REASONS.
+        removed_counts: Counts the entries that were evicted or lost, by REMOVAL_REASONS.
         unpacked_bytes: Measures the work of reads from blocks in memory.
         is_frozen_for_shutdown: The entries are frozen, to be saved for the next process.
         is_redundant: By the map, whatever is on a node or disk that is out has another copy.
@@ -163,7 +163,7 @@ class EntryStore(Job):
         self.change_log = ChangeLog(self.hashes)
         self.accounts = Accounts(self.forget)
         self.completeness = Completeness()
-        self.removed_counts = Counter(dict.fromkeys(REASONS, 0))
+        self.removed_counts = Counter(dict.fromkeys(REMOVAL_REASONS, 0))
         self.unpacked_bytes = 0
         self.is_frozen_for_shutdown = False
         self.is_redundant = False
@@ -242,9 +242,9 @@ class EntryStore(Job):
     def expired_before(self, slot: int, now: float) -> float:
         """Return the time by which a slot's entries must have expired in order to be removed.
 
-        That is ``now`` on the slot's owner, and GRACE_S earlier on a replica.
+        That is ``now`` on the slot's owner, and REPLICA_EXPIRY_GRACE_S earlier on a replica.
         """
-        return now if self.owned[slot] else now - GRACE_S
+        return now if self.owned[slot] else now - REPLICA_EXPIRY_GRACE_S
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -310,7 +310,7 @@ class EntryStore(Job):
         may_miss_entries = self.completeness.incomplete or self.completeness.partly_stored
         ledger_index = self.ledger_index
         has_persistent_entries = ledger_index.is_used and (
-            ledger_index.unloaded or ledger_index.count
+            ledger_index.unloaded_slots or ledger_index.count
         )
         return is_hot_healthy and not (
             self.packed.index.count or may_miss_entries or has_persistent_entries
@@ -320,7 +320,7 @@ class EntryStore(Job):
     def is_loading(self) -> bool:
         """Whether the ledger's index is still being loaded, or its rows are being restored."""
         return (
-            bool(self.ledger_index.unloaded or self.ledger_index.restoring)
+            bool(self.ledger_index.unloaded_slots or self.ledger_index.restoring_slots)
             and self.tier_health.live[COLD] != NOT_LIVE
         )
 
@@ -331,7 +331,7 @@ class EntryStore(Job):
         the slots' persistent entries.
         """
         is_buffer_filling = self.ledger_index.has_many_deferred_changes and self.is_loading
-        return is_buffer_filling and not self.ledger_index.unloaded.isdisjoint(slots)
+        return is_buffer_filling and not self.ledger_index.unloaded_slots.isdisjoint(slots)
 
     def hot_entry(self, key: bytes, slot: int, now: float) -> Entry | None:
         """Return the key's entry if `read_hot` would find it, without counting a read."""
@@ -361,9 +361,9 @@ class EntryStore(Job):
             return result
 
         # The tiers do not have the key, so try the ledger, whose index may still be loading.
-        if slot in self.ledger_index.unloaded:
+        if slot in self.ledger_index.unloaded_slots:
             self.ledger_index.request_loading((slot,))
-            return OUT if self.tier_health.live[COLD] == NOT_LIVE else LATER
+            return TIER_OUT_OF_SERVICE if self.tier_health.live[COLD] == NOT_LIVE else TRY_LATER
 
         row = self.ledger_index.find(key, slot)
         if row is None:
@@ -371,14 +371,16 @@ class EntryStore(Job):
 
         row_id, expires = row
         # The row is hidden as possibly outdated, but is waiting to be restored.
-        if expires == UNCHECKED and slot in self.ledger_index.restoring:
+        if expires == UNCHECKED and slot in self.ledger_index.restoring_slots:
             self.ledger_index.restore_next(slot)
-            return OUT if self.tier_health.live[COLD] == NOT_LIVE else LATER
+            return TIER_OUT_OF_SERVICE if self.tier_health.live[COLD] == NOT_LIVE else TRY_LATER
         if expires <= now:
             return result
 
         # Hot path: positional arguments are faster.
-        return self._find_packed(key, slot, address_of(row_id), expires, now, fetched, may_unpack)
+        return self._find_packed(
+            key, slot, address_of_row(row_id), expires, now, fetched, may_unpack
+        )
 
     def find_all_in_hot(self, keys: Keys, now: float) -> list[Found] | None:
         """Return what `find` would for each key if the hot tier has them all, and else None."""
@@ -400,7 +402,7 @@ class EntryStore(Job):
 
     def has_none_of(self, keys: Keys) -> bool:
         """Return True if `find` is sure to give None for each key, because no index lists any."""
-        if self.ledger_index.unloaded:
+        if self.ledger_index.unloaded_slots:
             return False
 
         # Hot path: this runs twice for each new result of a batch.
@@ -434,12 +436,12 @@ class EntryStore(Job):
 
         # An entry that is valid but not visible means that the hot tier is out of service.
         if self.hot.expires[position] > now and not self.is_garbage(key, slot, now):
-            return OUT
+            return TIER_OUT_OF_SERVICE
         return self._result_for_missing_key(slot)
 
     def _result_for_missing_key(self, slot: int) -> Unknown | None:
-        """Return LACKING if a replica may have a key that is not here, and otherwise None."""
-        return LACKING if self.completeness.may_be_missing_entries(slot) else None
+        """Return the result for a key that is not here: None, unless a replica may have it."""
+        return SLOT_INCOMPLETE if self.completeness.may_be_missing_entries(slot) else None
 
     def _find_in_hot(self, entry: Entry, slot: int, now: float) -> LookupResult:
         """Read an entry of the hot tier. Report a failed read, and discard a corrupt entry."""
@@ -450,11 +452,11 @@ class EntryStore(Job):
 
         self.tier_health.failed(HOT, value, now)
         if value.kind is not FailureKind.CORRUPT:
-            return FAILED
+            return READ_FAILED
 
         self.hot_index.remove(entry.key, slot)
         self.record_loss((slot,), "unreadable")
-        return LACKING
+        return SLOT_INCOMPLETE
 
     def _find_packed(
         self,
@@ -475,7 +477,7 @@ class EntryStore(Job):
         if tier_index == GONE:
             return self._result_for_missing_key(slot)
         if self.tier_health.live[tier_index] == NOT_LIVE:
-            return OUT
+            return TIER_OUT_OF_SERVICE
 
         if address not in fetched:
             if disk_serial or not may_unpack:  # the serial is 0 for a block in memory
@@ -506,7 +508,7 @@ class EntryStore(Job):
         is_in_ledger = address < 0
         if is_in_ledger:
             row_id, _ = self.ledger_index.find(key, slot) or (0, None)
-            return address_of(row_id) == address
+            return address_of_row(row_id) == address
 
         current_address, _ = self.packed.index.find(key, slot) or (0, None)
         return current_address == address
@@ -529,7 +531,8 @@ class EntryStore(Job):
         With ``metadata_only`` only the metadata is needed, so the value may be left out.
 
         Returns:
-            The entry, FAILED if the read failed, or None if the entry is corrupt and was discarded.
+            The entry, READ_FAILED if the read failed, or None if the entry is corrupt and was
+            discarded.
         """
         if address < 0:  # a persistent entry that is waiting to be written to the ledger
             return self.ledger_index.pending_record(address)
@@ -543,7 +546,7 @@ class EntryStore(Job):
 
         self.tier_health.failed(tier_index, record, now)
         if record.kind is not FailureKind.CORRUPT:
-            return FAILED
+            return READ_FAILED
         self.discard(slot, address)
         return None
 
@@ -562,7 +565,7 @@ class EntryStore(Job):
         if tier_index != GONE or not self.ledger_index.is_used:
             return tier_index
 
-        if slot in self.ledger_index.unloaded:
+        if slot in self.ledger_index.unloaded_slots:
             # If the disk works, a lookup of this key tells its caller to ask again later.
             return COLD if self.tier_health.live[COLD] == NOT_LIVE else GONE
 
@@ -570,7 +573,7 @@ class EntryStore(Job):
         if row is None:
             return GONE
         row_id, expires = row
-        is_only_in_ledger = expires > now and not self.ledger_index.is_copied(row_id)
+        is_only_in_ledger = expires > now and not self.ledger_index.has_hot_copy(row_id)
         return COLD if is_only_in_ledger else GONE
 
     def has_expired_entry(self, key: bytes, slot: int, now: float) -> bool:
@@ -588,7 +591,9 @@ class EntryStore(Job):
         is for entries that clients read at this node.
         """
         ledger_index = self.ledger_index
-        if ledger_index.is_used and (ledger_index.find(key, slot) or key in ledger_index.displaced):
+        if ledger_index.is_used and (
+            ledger_index.find(key, slot) or key in ledger_index.unpersisted_keys
+        ):
             ledger_index.note_hits(key, slot, hits, is_read=True)
             return
 
@@ -690,7 +695,7 @@ class EntryStore(Job):
             self.packed.index.hide_until_checked(slot)
             self.unchecked.add(slot)
 
-        unsuspended_slots = set(slots) - self.ledger_index.suspended.keys()
+        unsuspended_slots = set(slots) - self.ledger_index.suspended_slots.keys()
         self.unchecked |= self.ledger_index.hide_as_unchecked(unsuspended_slots)
         self.tombstones.forget_slots(slots)
         self.missing.forget_slots(slots)  # their keys may have changed unseen
@@ -712,7 +717,7 @@ class EntryStore(Job):
                     changed_keys.add_prefix(tombstone.selector, tombstone.version)
             self.ledger_index.suspend(slot, baseline, changed_keys)
 
-        self.unchecked |= self.ledger_index.suspended.keys() & baselines
+        self.unchecked |= self.ledger_index.suspended_slots.keys() & baselines
 
     def note_cleared(self, selector: bytes, slots: Sequence[int], version: int) -> None:
         """Record a prefix delete, so that the suspended rows under it are never restored.
@@ -720,12 +725,12 @@ class EntryStore(Job):
         This covers the rows on this node, and those on nodes that are away.
         """
         self.change_log.note_prefix(selector, slots, version)
-        for slot in self.ledger_index.suspended.keys() & slots:
-            self.ledger_index.suspended[slot].note(ChangedKeys(prefixes={selector: version}))
+        for slot in self.ledger_index.suspended_slots.keys() & slots:
+            self.ledger_index.suspended_slots[slot].note(ChangedKeys(prefixes={selector: version}))
 
     def resume_checks(self, slots: Iterable[int]) -> None:
         """Wait again for the owners of these slots, which may have had unchecked entries before."""
-        slots_in_lower_tiers = self.packed.index.leaves.keys() | self.ledger_index.unloaded
+        slots_in_lower_tiers = self.packed.index.leaves.keys() | self.ledger_index.unloaded_slots
         self.unchecked |= slots_in_lower_tiers.intersection(slots)
 
     def end_checks(self, slots: Collection[int]) -> None:
@@ -852,7 +857,7 @@ class EntryStore(Job):
     def forget_packed(self, slots: Collection[int]) -> None:
         """Discard these slots' compressed entries, and stop waiting to validate hidden ones."""
         self.packed.forget_slots(slots)
-        self.ledger_index.hide_as_unchecked(self.ledger_index.suspended.keys() & slots)
+        self.ledger_index.hide_as_unchecked(self.ledger_index.suspended_slots.keys() & slots)
         self.unchecked.difference_update(slots)
 
     def remove_if_invalid(self, key: bytes, slot: int, now: float) -> bool:
@@ -878,7 +883,7 @@ class EntryStore(Job):
 
         Args:
             slots: The affected slots, or None if any slot of this node may be affected.
-            reason: One of REASONS.
+            reason: One of REMOVAL_REASONS.
             count: The number of entries. With 0 nothing happens.
         """
         if count:
@@ -967,7 +972,7 @@ class EntryStore(Job):
         discarded_count = self.ledger_index.discard_damaged(slot, address, key_hashes)
         self.record_loss((slot,), "unreadable", discarded_count)
 
-    def give_up_unloaded(self, slots: Sequence[int]) -> None:
+    def discard_unloaded_slots(self, slots: Sequence[int]) -> None:
         """Discard the persistent entries of slots whose index cannot be loaded from disk."""
         self.completeness.mark_rows_unknown(slots)
         self.ledger_index.hide_as_unchecked(slots)
@@ -1024,7 +1029,7 @@ class EntryStore(Job):
     def abandon_ledger(self) -> None:
         """Discard the persistent entries, because their disk was emptied or is not trusted."""
         if self.budget.ranking.lowest_row != LAST:  # else the unloaded slots have no rows
-            self.completeness.mark_rows_unknown(self.ledger_index.unloaded)
+            self.completeness.mark_rows_unknown(self.ledger_index.unloaded_slots)
         self.ledger_index.abandon()
 
     def abandon(self, tier_index: TierIndex) -> None:
@@ -1051,7 +1056,7 @@ class EntryStore(Job):
         self.completeness.end_outage(tier_index, is_kept=False)
 
         if tier_index == HOT:
-            self.ledger_index.forget_copies(range(SLOTS))
+            self.ledger_index.forget_hot_copies(range(SLOTS))
         else:
             blocks = self.warm.blocks if tier_index == WARM else self.packed.disk_bound
             self.packed.drop(blocks, blocks.by_number)

@@ -1,7 +1,7 @@
 """Fetches the entries that a request needs from the disk or the replicas, before the request runs.
 
-A `Query` lists the request's keys and has a callback, ``act``, which gets their entries. After each
-fetch the keys are looked up again, because they may have changed meanwhile.
+A `Query` lists the request's keys and has a callback, ``on_outcomes``, which gets their entries.
+After each fetch the keys are looked up again, because they may have changed meanwhile.
 
     in memory --> at once
     on disk --> read, then look again: it may have changed meanwhile
@@ -20,7 +20,7 @@ from functools import partial
 from typing import Protocol
 
 from tiercluster.cluster.protocol.messages import WRITES, Refusal, Status
-from tiercluster.node.common.cold_messages import TIMEOUT_S
+from tiercluster.node.common.cold_messages import DEFAULT_READ_TIMEOUT_S
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.memory_budget import MAX_DISK_READ_BYTES
@@ -28,10 +28,10 @@ from tiercluster.node.memory_budget import MAX_DISK_READ_BYTES
 from .block_reads import BlockReads, Reading
 from .cold_queue import ColdQueue
 from .entry_store import (
-    FAILED,
-    LACKING,
-    LATER,
-    OUT,
+    READ_FAILED,
+    SLOT_INCOMPLETE,
+    TIER_OUT_OF_SERVICE,
+    TRY_LATER,
     EntryStore,
     Fetched,
     Found,
@@ -45,7 +45,7 @@ from .entry_store import (
 MAX_ROUNDS = 4  # after that, the client retries for an entry that keeps moving
 MAX_UNPACKED_BYTES = 2**20  # unpacked in one round; `block_reads` takes turns for more
 
-NOT_NOW = Status.RETRY, Refusal("the keys cannot be read now"), b""
+RETRY_LATER_ANSWER = Status.RETRY, Refusal("the keys cannot be read now"), b""
 
 _NOT_OWNED = Status.RETRY, Refusal("the key has a new owner"), b""
 _MAY_BE_APPLIED = (
@@ -57,7 +57,8 @@ _MAY_BE_APPLIED = (
     b"",
 )
 
-# FAILED: no copy can be read, because of a fault. LATER: ask again. OUT: see `Query`.
+# READ_FAILED: no copy can be read, because of a fault. TRY_LATER: ask again. TIER_OUT_OF_SERVICE:
+# see `Query`.
 Outcome = Found | Unknown | None
 
 Listed = Callable[[tuple[list[bytes], int] | None, float], None]
@@ -68,19 +69,20 @@ class Query:
     """A request to look up some keys, and to act on their entries.
 
     Attributes:
-        act: Called with the outcome for each key, and the time. Its result answers ``origin``.
+        on_outcomes: Called with the outcome for each key, and the time. Its result answers
+            ``origin``.
         until: When the wait for the disk and the replicas ends.
         metadata_only: Only the entries' metadata is needed.
         attempts_left: How many more times the query may wait.
-        reports_out_of_service: Report an entry in a tier that is out of service as OUT, not as
-            absent.
+        reports_out_of_service: Report an entry in a tier that is out of service as
+            TIER_OUT_OF_SERVICE, not as absent.
         asks_replicas_if_absent: Ask the replicas for an absent key even if its slot is complete.
         is_background: No client is waiting, and ``max_bytes`` also limits the replicas' answers.
-        waits: Counts its waits. The end of any but the latest does not run the query.
+        wait_count: Counts its waits. The end of any but the latest does not run the query.
     """
 
     keys: Keys
-    act: Callable[[list[Outcome], float], Answer | None]
+    on_outcomes: Callable[[list[Outcome], float], Answer | None]
     origin: Origin | None
     until: float
     metadata_only: bool = False
@@ -91,12 +93,12 @@ class Query:
     is_background: bool = False
     fetched: Fetched = field(default_factory=dict)
     from_replicas: ReplicaEntries = field(default_factory=dict)
-    waits: int = 0
+    wait_count: int = 0
 
 
 def deadline_of(origin: Origin, now: float) -> float:
     """Return the request's deadline, or a default timeout from now if it has none."""
-    return origin.deadline or now + TIMEOUT_S
+    return origin.deadline or now + DEFAULT_READ_TIMEOUT_S
 
 
 def _is_write(origin: Origin | None) -> bool:
@@ -125,19 +127,20 @@ class Lookup(Job):
                 self._bypass_disk(query, keys, now)
 
     def run(self, query: Query, now: float) -> Answer | None:
-        """Look up the query's keys, and call its ``act`` once their entries are in memory.
+        """Look up the query's keys, and call its ``on_outcomes`` once their entries are in memory.
 
         Returns:
-            The result of ``act``, or None if the query must wait. Its answer is then sent later.
+            The result of ``on_outcomes``, or None if the query must wait. Its answer is then sent
+            later.
         """
         store = self.store
         # Hot path: the keys of a batch are all absent at first, and then all hold claims.
-        if len(query.keys) > 1 and not query.waits:
+        if len(query.keys) > 1 and not query.wait_count:
             in_hot = store.find_all_in_hot(query.keys, now)
             if in_hot is not None:
-                return query.act([*in_hot], now)
+                return query.on_outcomes([*in_hot], now)
             if not query.asks_replicas_if_absent and store.has_none_of(query.keys):
-                return query.act([None] * len(query.keys), now)
+                return query.on_outcomes([None] * len(query.keys), now)
 
         fetched = query.fetched
         find = store.find
@@ -150,7 +153,7 @@ class Lookup(Job):
         ]
         if query.asks_replicas_if_absent:
             # Treat absent keys (None) as unresolved, so that the replicas are asked for them.
-            results = [LACKING if result is None else result for result in results]
+            results = [SLOT_INCOMPLETE if result is None else result for result in results]
 
         unresolved_indexes = [
             index for index, result in enumerate(results) if result and type(result) is not Found
@@ -166,7 +169,7 @@ class Lookup(Job):
             key, slot = query.keys[index]
             outcomes[index] = self._final_outcome(key, slot, results[index], query, now)
         self.replicas.forget(query.from_replicas)
-        return query.act(outcomes, now)
+        return query.on_outcomes(outcomes, now)
 
     def _start_fetch(
         self, query: Query, results: list[LookupResult], unresolved_indexes: list[int], now: float
@@ -191,12 +194,12 @@ class Lookup(Job):
             self._read_from_blocks(query, keys_by_location, now)
             return True
 
-        # Otherwise ask the replicas, once for each key. LATER means that this node only had no
+        # Otherwise ask the replicas, once for each key. TRY_LATER means that this node only had no
         # room or time to read the entry, so the replicas are not asked for it.
         slots_to_ask_by_key = {}
         for index in unresolved_indexes:
             key, slot = query.keys[index]
-            if results[index] is not LATER and key not in replica_answers:
+            if results[index] is not TRY_LATER and key not in replica_answers:
                 slots_to_ask_by_key[key] = slot
         if not slots_to_ask_by_key:
             return False
@@ -241,12 +244,12 @@ class Lookup(Job):
 
     def _begin_wait(self, query: Query) -> Callable[[float], None]:
         """Return the callback that runs the query again, and disable any earlier one."""
-        query.waits += 1
-        return partial(self._resume, query, query.waits)
+        query.wait_count += 1
+        return partial(self._resume, query, query.wait_count)
 
     def _resume(self, query: Query, wait_number: int, now: float) -> None:
         """Run the query again after a wait, unless a newer wait has replaced that one."""
-        if wait_number == query.waits:
+        if wait_number == query.wait_count:
             self._waiting_for_disk.pop(query, None)
             self._run_again(query, now)
 
@@ -280,7 +283,7 @@ class Lookup(Job):
         # After a write's deadline, the client may have given up and written the key again. A client
         # that is still waiting sends the write with a new deadline.
         if _is_write(origin) and 0 < origin.deadline < now:
-            return NOT_NOW
+            return RETRY_LATER_ANSWER
 
         # An earlier attempt of this write may have been applied on another node, and be the very
         # entry that was fetched from a replica. If the slots are new here, this node cannot tell.
@@ -294,25 +297,25 @@ class Lookup(Job):
         """Decide the outcome for a key that this node could not read, using the replicas' answer.
 
         ``result`` is what the lookup on this node returned. The outcome None means that the key is
-        absent, and LATER that the client should ask again.
+        absent, and TRY_LATER that the client should ask again.
         """
-        is_unread = type(result) is NeedsFetch or result is LATER
+        is_unread = type(result) is NeedsFetch or result is TRY_LATER
         if is_unread and not isinstance(query.from_replicas.get(key), Found):
-            return LATER
+            return TRY_LATER
 
         replica_entry = None
         if self.replicas.exist(slot):
-            replica_entry = query.from_replicas.get(key, LATER)
+            replica_entry = query.from_replicas.get(key, TRY_LATER)
         is_expired = isinstance(replica_entry, Found) and replica_entry.expires <= now
         if replica_entry is not None and not is_expired:
             return replica_entry
 
         # No replica has the key, so the result on this node decides.
-        if result is OUT and query.reports_out_of_service:
-            return OUT
+        if result is TIER_OUT_OF_SERVICE and query.reports_out_of_service:
+            return TIER_OUT_OF_SERVICE
         if is_unread:
-            return LATER
-        return FAILED if result is FAILED else None
+            return TRY_LATER
+        return READ_FAILED if result is READ_FAILED else None
 
 
 class Replicas(Protocol):

@@ -83,9 +83,9 @@ class PackedEntries:
             return tier_index, 0, block.raw_bytes
         log = self._log
         position = log.position_of(block_number)
-        if position < 0 or not log.live[position] & entry_bit:
+        if position < 0 or not log.live_masks[position] & entry_bit:
             return GONE, 0, 0
-        return COLD, log.first + position, log.unpacked_kib[position] * 1024
+        return COLD, log.first_serial + position, log.unpacked_kib[position] * 1024
 
     def is_dead(self, address: int) -> bool:
         """Return whether the entry at this address has been removed, or its block evicted."""
@@ -144,8 +144,8 @@ class PackedEntries:
             position = self._log.position_of(block_number)
             if position < 0:  # the block is not on the disk either
                 return False
-            earlier_reads = self._log.read[position]
-            self._log.read[position] = earlier_reads | entry_bit
+            earlier_reads = self._log.read_masks[position]
+            self._log.read_masks[position] = earlier_reads | entry_bit
         return (earlier_reads & entry_bit) != 0
 
     def drop(self, blocks: Blocks, numbers: Iterable[int]) -> int:

@@ -6,7 +6,7 @@ from functools import partial
 
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import MAX_ENTRIES, Record, record_of
-from tiercluster.node.common.cold_messages import TIMEOUT_S
+from tiercluster.node.common.cold_messages import DEFAULT_READ_TIMEOUT_S
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.tier_index import (
@@ -99,7 +99,7 @@ class SecondChance(Job):
         in memory.
         """
         is_ready = self.is_compacting and not self._writer.is_busy
-        return max(self._log.due_bytes, COMPACTED_BYTES if is_ready else 0)
+        return max(self._log.bytes_due_for_scan, COMPACTED_BYTES if is_ready else 0)
 
     def tick(self, now: float) -> None:
         """Start reading the next entries that should be rewritten before the disk evicts them."""
@@ -124,7 +124,12 @@ class SecondChance(Job):
         serials, ordinals = zip(*locations, strict=True)
         on_read = partial(self._repack_read_entries, locations, end_serial)
         self.is_reading = self._queue.read(
-            serials, ordinals, on_read, now, until=now + TIMEOUT_S, size_bytes=size_bytes
+            serials,
+            ordinals,
+            on_read,
+            now,
+            until=now + DEFAULT_READ_TIMEOUT_S,
+            size_bytes=size_bytes,
         )
 
     def _adjust_disk_space(self, now: float) -> None:
@@ -138,15 +143,15 @@ class SecondChance(Job):
             self._writer.is_busy or self.is_reading or self._store.packed.leaves_to_release
         )
 
-        budget.borrow()
-        if budget.is_in_debt and is_idle and self._log.due_bytes <= 0:
-            budget.repay()
+        budget.grow_to_fit()
+        if budget.is_over_allowed_size and is_idle and self._log.bytes_due_for_scan <= 0:
+            budget.shrink_toward_configured_size()
 
         if self._store.is_frozen_for_shutdown:
             return
         if budget.excess_bytes > 0:
             self._writer.shrink_log_to_fit(now)
-        if is_idle and budget.is_shared:
+        if is_idle and budget.has_parts_or_rows:
             self._writer.shrink_log_for_other_data(now)
 
     def _choose_entries(self) -> tuple[_Locations, int, int]:
@@ -170,11 +175,11 @@ class SecondChance(Job):
             and len(locations) < STEP_ENTRIES
             and size_bytes < BATCH_BYTES
         ):
-            position = serial - log.first
+            position = serial - log.first_serial
             # The masks have one bit for each entry of the block.
-            entry_bits = log.live[position]
+            entry_bits = log.live_masks[position]
             if is_crowded:  # then only the entries that have been read are saved
-                entry_bits &= log.read[position]
+                entry_bits &= log.read_masks[position]
             if entry_bits:
                 ordinals = [
                     ordinal
@@ -202,7 +207,10 @@ class SecondChance(Job):
             # Skip an entry that was deleted or overwritten while the disk was reading it, which has
             # cleared its live bit. Rewriting the entry would bring the old value back.
             entry_bit = 1 << ordinal
-            is_alive = serial >= log.oldest and log.live[serial - log.first] & entry_bit
+            is_alive = (
+                serial >= log.oldest_serial
+                and log.live_masks[serial - log.first_serial] & entry_bit
+            )
             if not is_alive:
                 continue
 
@@ -210,7 +218,7 @@ class SecondChance(Job):
                 store.record_loss(None, "unreadable")
             else:
                 self._repack(record, serial, ordinal, is_crowded, now)
-            log.release(serial - log.first, entry_bit)
+            log.release(serial - log.first_serial, entry_bit)
 
         log.advance_clock_hand(end_serial)
         self._tiering.make_room(now)

@@ -24,9 +24,9 @@ from tiercluster.operations.selectors import prefix_of
 from tiercluster.operations.stems import stem_of
 
 from .clears import MAX_TOMBSTONES, Tombstone
-from .entry_store import OUT, EntryStore
+from .entry_store import TIER_OUT_OF_SERVICE, EntryStore
 from .packed import NO_BLOCK
-from .walk import END, Listing, Walk
+from .walk import END_OF_SCAN, Listing, Walk
 
 MIN_PAUSE_S = 0.005  # between two slots
 PAUSE_PER_ENTRY_S = 50e-6  # checking an entry takes about a hundredth of this
@@ -36,7 +36,7 @@ ENTRIES_PER_S = 125_000  # of the index; about 2 % of the time
 LEAF_COST = 25  # looking at a leaf costs as much as scanning this many index entries
 REMOVAL_COST = 10  # and so does removing an index entry
 TIDY_INTERVAL_S = 0.1  # between two looks at the sizes of all slots
-REST_STEPS = 10  # between two rounds of the index
+STEPS_BETWEEN_ROUNDS = 10  # between two rounds of the index
 
 STEP_ENTRIES = 2000  # released in one turn
 KEYS_PER_PURGE_PAGE = 256  # in a page, of which one turn may have several
@@ -136,8 +136,8 @@ class ExpirySweep(Job):
         while True:
             log = self._store.log
             dropped_from = self._store.packed.take_dropped_from()
-            were_blocks_dropped = dropped_from != NO_BLOCK or log.oldest != oldest_serial
-            oldest_serial = log.oldest
+            were_blocks_dropped = dropped_from != NO_BLOCK or log.oldest_serial != oldest_serial
+            oldest_serial = log.oldest_serial
 
             # The index may change at every yield, so the loops run over copies.
             for slot in list(index.leaves):
@@ -152,8 +152,8 @@ class ExpirySweep(Job):
 
             # Pause for a second. Do so in steps, so that the caller can release discarded entries
             # in between: the disk's log cannot shrink until it has.
-            for _ in range(REST_STEPS):
-                yield ENTRIES_PER_S // REST_STEPS
+            for _ in range(STEPS_BETWEEN_ROUNDS):
+                yield ENTRIES_PER_S // STEPS_BETWEEN_ROUNDS
 
     def _prune_leaf(self, slot: int, leaf: Leaf, expired_before: float, dropped_from: int) -> int:
         """Remove the expired and dead entries of one leaf of the index, and return the cost.
@@ -227,7 +227,7 @@ class Purge(Job):
     def is_busy(self) -> bool:
         if not self._tasks or self._is_reading:
             return False
-        return not (self._store.is_loading or self._store.ledger_index.has_enough_deletes)
+        return not (self._store.is_loading or self._store.ledger_index.is_delete_allowance_used)
 
     def is_ready(self, now: float) -> bool:
         return self.is_busy
@@ -320,7 +320,11 @@ class Purge(Job):
         prefix = task.tombstones[0].prefix if len(task.tombstones) == 1 else scope.prefix
         # List the disk's copies of hot entries too, as an entry may leave the hot tier meanwhile.
         listing = Listing(
-            prefix, task.slots, task.position, max_entries=KEYS_PER_PURGE_PAGE, with_copied=True
+            prefix,
+            task.slots,
+            task.position,
+            max_entries=KEYS_PER_PURGE_PAGE,
+            include_hot_copies=True,
         )
         self._walk.read(listing, partial(self._purge_page, scope, listing), now)
 
@@ -371,19 +375,19 @@ class Purge(Job):
             record = listing.fetched[address]
             if isinstance(record, Record):
                 self._remove_if_hidden(record, slot, address)
-            elif record is OUT and self._should_discard_unreadable:
+            elif record is TIER_OUT_OF_SERVICE and self._should_discard_unreadable:
                 store.discard(slot, address)  # a dead disk must not stop prefix deletes
             else:
                 task.unread.add(slot)
 
         if listing.unloaded and self._should_discard_unreadable:
-            store.give_up_unloaded(listing.unloaded)
+            store.discard_unloaded_slots(listing.unloaded)
         else:
             task.unread.update(listing.unloaded)
 
         task.position = listing.end
         self._is_reading = False
-        if listing.end == END:
+        if listing.end == END_OF_SCAN:
             self._finish_task(scope, now)
         self._notify_waiters(now)
 

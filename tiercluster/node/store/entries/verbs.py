@@ -75,17 +75,17 @@ from tiercluster.values.serialization import (
     is_manifest,
 )
 
-from .block_reads import PORTION_BYTES
+from .block_reads import BYTES_PER_TURN
 from .clears import MAX_TOMBSTONES, Tombstone
-from .entry_store import LATER, EntryStore, Found, Keys, Unknown
-from .lookup import MAX_ROUNDS, NOT_NOW, Lookup, Outcome, Query, deadline_of
+from .entry_store import TRY_LATER, EntryStore, Found, Keys, Unknown
+from .lookup import MAX_ROUNDS, RETRY_LATER_ANSWER, Lookup, Outcome, Query, deadline_of
 from .reads import ReadCounts
 from .sweep import Purge
 from .tiering import Tiering
-from .walk import END, PAGE, Listing, Walk
+from .walk import END_OF_SCAN, PAGE_ENTRIES, Listing, Walk
 
 NOT_STORED = 0  # in place of a version
-LAST = -1  # in place of the next cursor
+NO_NEXT_CURSOR = -1  # in place of the next cursor
 KEYS_PER_ROOM_CHECK = 128  # keys of one STORE between two checks of the tiers' limits
 STORE_WORK_PER_KEY_US = 15  # the estimated work for each key
 MAX_PROMOTED = 100  # by one request, as each displaces others; the rest wait for their next read
@@ -103,7 +103,7 @@ _NO_ENTRY = Found(0, 0, NEVER, b"", HOT)
 _UNREADABLE = Found(0, 0, 0.0, b"", GONE)  # the entry exists, but its content is unknown
 _ABSENT = OK, Counter(found=False, integer=True, value=0, version=0), b""
 _OVERFLOW = Status.BAD_REQUEST, Refusal("the counter would overflow 64 bits"), b""
-_NOT_KEPT = Status.RETRY, Refusal("the counter cannot be stored now"), b""
+_COUNTER_NOT_STORED = Status.RETRY, Refusal("the counter cannot be stored now"), b""
 # Not RETRY: the client would wait for a tier that does not come back within its deadline.
 _NO_TIER = (
     Status.SHED,
@@ -263,17 +263,17 @@ class Verbs:
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             """Add the looked-up entries to those from the hot tier, and build the answer."""
-            # The outcome LATER means that there was no memory or time to read the key's entry.
-            is_nothing_readable = outcomes.count(LATER) == len(slots) > 0
+            # The outcome TRY_LATER means that there was no memory or time to read the key's entry.
+            is_nothing_readable = outcomes.count(TRY_LATER) == len(slots) > 0
             if is_nothing_readable and not args.at_once:
-                return NOT_NOW
+                return RETRY_LATER_ANSWER
 
             # Fill in the entries that were found. Only a limited number may move to the hot tier.
             max_promoted = self.tiering.promoted + MAX_PROMOTED
             for index, (key, slot), outcome in zip(
                 missed_indexes, missed_keys, outcomes, strict=True
             ):
-                if outcome is LATER:
+                if outcome is TRY_LATER:
                     partial_answer.sizes[index] = LEFT_OUT
                     continue
                 if isinstance(outcome, Found):
@@ -368,8 +368,8 @@ class Verbs:
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             """Describe the entries, or ask the client to retry if any could not be read yet."""
-            if LATER in outcomes:
-                return NOT_NOW
+            if TRY_LATER in outcomes:
+                return RETRY_LATER_ANSWER
 
             entries = [outcome if isinstance(outcome, Found) else _NO_ENTRY for outcome in outcomes]
             versions = tuple([entry.version for entry in entries])
@@ -436,14 +436,14 @@ class Verbs:
             origin,
             until,
             metadata_only=args.heads,
-            max_bytes=PORTION_BYTES,
+            max_bytes=BYTES_PER_TURN,
             reports_out_of_service=True,
             asks_replicas_if_absent=asks_replicas_if_absent,
         )
         return self.lookup.run(query, now)
 
     def _may_return(self, key: bytes, slot: int, now: float) -> bool:
-        """Return whether an unavailable tier or member may still have this absent key."""
+        """Return whether an unavailable tier or node may still have this absent key."""
         if self.store.tier_of(key, slot, now) != GONE:
             return True
         return not key.startswith(_LEASES) and self._change_log.may_return(key, slot)
@@ -510,7 +510,7 @@ class Verbs:
         """
         tiering = self.tiering
         replication = self.sender
-        if self.store.ledger_index.deferred and self.store.refuses_changes(slots):
+        if self.store.ledger_index.deferred_changes and self.store.refuses_changes(slots):
             return True
         if not (tiering.was_full or replication.is_any_replica_behind):
             return False
@@ -575,7 +575,7 @@ class Verbs:
 
         if args.attached_keys:
             for index in allowed_indexes:
-                self._attach(args, index, batch.slots[index], now)
+                self._store_attached_entry(args, index, batch.slots[index], now)
         if len(allowed_indexes) < len(old_entries):
             batch = batch.select(allowed_indexes)
         return self._write(batch, answer, origin, now)
@@ -585,7 +585,7 @@ class Verbs:
         is_any_away = self._change_log.is_awaited or self.store.has_entries_out
         return is_any_away and self._may_return(key, slot, now)
 
-    def _attach(self, args: Store, index: int, slot: int, now: float) -> None:
+    def _store_attached_entry(self, args: Store, index: int, slot: int, now: float) -> None:
         """Store the extra entry that a request has attached to its key at index ``index``.
 
         This precedes the write of the key itself, so the answer waits until the replicas have both.
@@ -743,15 +743,15 @@ class Verbs:
             ]
             if unreadable:
                 if not needs_only_existence:
-                    return NOT_NOW
+                    return RETRY_LATER_ANSWER
                 # The content is not needed, but each entry must be known to exist in some tier.
                 tier_indexes = [self.store.tier_of(key, slot, now) for key, slot in unreadable]
                 if GONE in tier_indexes:
-                    return NOT_NOW
+                    return RETRY_LATER_ANSWER
             return change(entries, now)
 
         store = self.store
-        if store.ledger_index.deferred and store.refuses_changes(slot for _, slot in keys):
+        if store.ledger_index.deferred_changes and store.refuses_changes(slot for _, slot in keys):
             return DISK_BEHIND
 
         query = Query(keys, apply_change, origin, deadline_of(origin, now), metadata_only)
@@ -818,12 +818,12 @@ class Verbs:
                 if entry is None or expires <= now:
                     self._remove(key, slot)
                 else:
-                    self._retime(key, slot, entry.version, expires)
+                    self._set_expiry_everywhere(key, slot, entry.version, expires)
             return OK, Flags(tuple([entry is not None for entry in entries])), b""
 
         return self._change(keys, set_expiries, origin, now)
 
-    def _retime(self, key: bytes, slot: int, version: int, expires: float) -> None:
+    def _set_expiry_everywhere(self, key: bytes, slot: int, version: int, expires: float) -> None:
         """Change the expiry of an entry, here and on the replicas."""
         self.store.set_expiry(key, slot, expires)
         self._change_log.note_keys((key,), (slot,))
@@ -903,7 +903,7 @@ class Verbs:
                 # Hot path: keywords would slow down every INCR.
                 is_found = is_integer = True
                 return OK, Counter(is_found, is_integer, total, stored_version), b""
-            return _NO_TIER if self.store.tier_health.is_emergency else _NOT_KEPT
+            return _NO_TIER if self.store.tier_health.is_emergency else _COUNTER_NOT_STORED
 
         version = self.store.next_version()
         record = Record(args.key, version, flags, b"%d" % total)
@@ -928,7 +928,7 @@ class Verbs:
 
         def send_page(page: tuple[list[bytes], int] | None, now: float) -> None:
             if page is None or owned_at_start != self.store.owned:
-                self.outbox.answer(origin, NOT_NOW)
+                self.outbox.answer(origin, RETRY_LATER_ANSWER)
                 return
             keys, end_position = page
             self.outbox.answer(origin, (OK, Page(tuple(keys), _cursor_for(end_position)), b""))
@@ -940,7 +940,7 @@ class Verbs:
             prefix=args.prefix,
             slots=self._owned_slots_for(args.prefix),
             first=(slot << KEY_HASH_BITS) | key_hash,
-            max_entries=max(target_entries, PAGE),
+            max_entries=max(target_entries, PAGE_ENTRIES),
             target_entries=target_entries,
             skipped_stems=args.skipped_stems,
         )
@@ -990,11 +990,11 @@ class Verbs:
         tombstone = self._counting.get(version)
         # The client's rights were checked for its own selector only.
         if tombstone is None or tombstone.selector != args.selector:
-            return OK, Count(0, LAST), b""
+            return OK, Count(0, NO_NEXT_CURSOR), b""
 
         def send_count(now: float) -> None:
             count = tombstone.take_count()
-            next_cursor = LAST if tombstone.is_counted else version
+            next_cursor = NO_NEXT_CURSOR if tombstone.is_counted else version
             self.outbox.answer(origin, (OK, Count(count, next_cursor), b""))
 
         if tombstone.is_counted:
@@ -1104,9 +1104,9 @@ def integer_of(value: bytes) -> int | None:
 
 
 def _cursor_for(position: int) -> int:
-    """Return the cursor at which a client continues a scan, or LAST if the scan is finished."""
-    if position == END:
-        return LAST
+    """Return the cursor at which a client continues a scan, or NO_NEXT_CURSOR at its end."""
+    if position == END_OF_SCAN:
+        return NO_NEXT_CURSOR
     slot = position >> KEY_HASH_BITS
     hash_bits = position % (1 << IN_NAMESPACE_BITS)
     return (slot << IN_NAMESPACE_BITS) | hash_bits

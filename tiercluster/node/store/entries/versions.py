@@ -17,16 +17,16 @@ from itertools import islice
 from typing import NamedTuple
 
 from tiercluster.node.common.blocks import MAX_ENTRIES, record_of
-from tiercluster.node.common.cold_messages import TIMEOUT_S
+from tiercluster.node.common.cold_messages import DEFAULT_READ_TIMEOUT_S
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.store.ledger.ledger_table import row_id_at
 from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES, KEY_HASH_BITS
 
-from .cold_queue import BATCH_BYTES, SHED, ColdQueue, Excerpts
+from .cold_queue import BATCH_BYTES, QUEUE_FULL, ColdQueue, Excerpts
 from .entry_store import EntryStore
-from .walk import PAGE
+from .walk import PAGE_ENTRIES
 
 REMEMBERED_S = 60.0  # after the last page
 
@@ -96,12 +96,12 @@ class Versions(Job):
             ordinals,
             deliver,
             now,
-            until=now + TIMEOUT_S,
+            until=now + DEFAULT_READ_TIMEOUT_S,
             size_bytes=size_bytes,
             metadata_only=True,
         )
         if not is_queued:
-            deliver(SHED, now)
+            deliver(QUEUE_FULL, now)
 
     def _choose_blocks(self, slots: list[int], first: int, until: int) -> _PagePlan:
         """Choose the disk blocks to read in order to learn the next page of entries' versions.
@@ -124,16 +124,16 @@ class Versions(Job):
 
         for slot, key_hashes in spans(slots, first, until):
             slot_start = slot << KEY_HASH_BITS
-            if entries_on_page >= PAGE:
+            if entries_on_page >= PAGE_ENTRIES:
                 return _PagePlan(slot_start, entry_counts, bytes_to_read)
 
             previous_hash = -1
             in_blocks = packed.index.entries(slot, key_hashes)
-            in_ledger = ledger.rows(slot, key_hashes, with_copied=True)
+            in_ledger = ledger.rows(slot, key_hashes, include_hot_copies=True)
             for key_hash, address, _ in merge(in_blocks, in_ledger):
                 is_full = (
-                    entries_on_page >= PAGE
-                    or entries_to_read >= PAGE
+                    entries_on_page >= PAGE_ENTRIES
+                    or entries_to_read >= PAGE_ENTRIES
                     or bytes_to_read >= BATCH_BYTES
                 )
                 if is_full and key_hash != previous_hash:
@@ -147,7 +147,7 @@ class Versions(Job):
                 _, serial, block_bytes = packed.locate(address)  # the serial is 0 unless on disk
                 is_new_disk_block = serial and serial not in entry_counts
                 if is_new_disk_block and not log.knows_versions(serial):
-                    entry_counts[serial] = log.counts[serial - log.first]
+                    entry_counts[serial] = log.counts[serial - log.first_serial]
                     entries_to_read += entry_counts[serial]
                     bytes_to_read += block_bytes
 
@@ -199,7 +199,7 @@ class Versions(Job):
                 yield key_hash, address, expires, version
 
         ledger = self._store.ledger_index
-        for key_hash, address, expires in ledger.rows(slot, key_hashes, with_copied=True):
+        for key_hash, address, expires in ledger.rows(slot, key_hashes, include_hot_copies=True):
             version = ledger.worths.version_of(row_id_at(address))
             if version:
                 yield key_hash, address, expires, version

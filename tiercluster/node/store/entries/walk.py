@@ -19,7 +19,7 @@ from math import inf
 from operator import itemgetter
 
 from tiercluster.node.common.blocks import Record, read_bytes
-from tiercluster.node.common.cold_messages import TIMEOUT_S
+from tiercluster.node.common.cold_messages import DEFAULT_READ_TIMEOUT_S
 from tiercluster.node.common.tier_index import COLD, GONE, HOT
 from tiercluster.node.store.ledger.ledger_table import row_id_at
 from tiercluster.node.store.tables.key_hashes import KEY_HASH_BITS
@@ -29,12 +29,12 @@ from tiercluster.node.store.tiers.hot import Snapshot, bucket_of
 from tiercluster.operations.key_slots import SLOTS
 from tiercluster.operations.stems import stem_of
 
-from .block_reads import PORTION_BYTES, BlockReads, Reading
-from .entry_store import OUT, EntryStore, Fetched, NeedsFetch, Unknown
+from .block_reads import BYTES_PER_TURN, BlockReads, Reading
+from .entry_store import TIER_OUT_OF_SERVICE, EntryStore, Fetched, NeedsFetch, Unknown
 from .lookup import MAX_ROUNDS, Listed, Replicas
 
-END = 1 << 80  # the position after all slots
-PAGE = 1000  # entries; a page also ends at PORTION_BYTES to read
+END_OF_SCAN = 1 << 80  # the position after all slots
+PAGE_ENTRIES = 1000  # entries; a page also ends at BYTES_PER_TURN to read
 PAGE_CHECKS = 20_000  # keys whose prefix or stem is checked; a page completes its last bucket
 
 # A key hash; then either a key of the hot tier and 0.0, or an entry's address and its expiry.
@@ -62,17 +62,17 @@ class Listing:
     slots: Sequence[int]
     first: int
     metadata_only: bool = True
-    max_entries: int = PAGE
+    max_entries: int = PAGE_ENTRIES
     target_entries: float = inf
     # Whether to go on without a tier that is out of service, instead of failing the page.
     may_skip_failed_tiers: bool = True
-    until: int = END  # the position at which the page ends at the latest
-    max_bytes: int = field(default_factory=lambda: PORTION_BYTES)
+    until: int = END_OF_SCAN  # the position at which the page ends at the latest
+    max_bytes: int = field(default_factory=lambda: BYTES_PER_TURN)
     skips: Container[object] = ()  # the addresses, or keys in hot, of entries to leave out
     skipped_stems: tuple[bytes, ...] = ()  # of keys that may be left out
     # Also list the on-disk records of persistent entries that are in the hot tier.
-    with_copied: bool = False
-    end: int = END
+    include_hot_copies: bool = False
+    end: int = END_OF_SCAN
     attempts_left: int = MAX_ROUNDS
     in_hot: Snapshot = field(default_factory=Snapshot)
     hot_slots: list[int] = field(default_factory=list)
@@ -108,11 +108,11 @@ class Walk:
         def on_read(now: float) -> None:
             """Call ``then``, unless an entry could not be read and another attempt is allowed."""
             # An entry that could not be read may have moved, so the page is chosen again. A retry
-            # does not help an entry whose tier is out of service (OUT).
+            # does not help an entry whose tier is out of service (TIER_OUT_OF_SERVICE).
             retry_addresses = []
             for _, address in listing.lower_tiers:
                 result = listing.fetched[address]
-                if not isinstance(result, Record) and result is not OUT:
+                if not isinstance(result, Record) and result is not TIER_OUT_OF_SERVICE:
                     retry_addresses.append(address)
 
             listing.attempts_left -= 1
@@ -135,7 +135,7 @@ class Walk:
             locations=unread,
             fetched=listing.fetched,
             then=on_read,
-            until=now + TIMEOUT_S,
+            until=now + DEFAULT_READ_TIMEOUT_S,
             metadata_only=listing.metadata_only,
         )
         self._reads.start(reading, now)
@@ -183,7 +183,7 @@ class Walk:
         listing.hot_slots = []
         listing.lower_tiers = []
         listing.unloaded = []
-        listing.end = END
+        listing.end = END_OF_SCAN
         entry_count = 0
         size_bytes = 0
         checked_key_count = 0
@@ -213,7 +213,7 @@ class Walk:
                 continue
 
             slot_start = slot << KEY_HASH_BITS
-            is_unloaded = slot in ledger.unloaded or slot in ledger.restoring
+            is_unloaded = slot in ledger.unloaded_slots or slot in ledger.restoring_slots
             is_in_lower_tiers = (
                 slot in store.packed.index.leaves or slot in ledger.index.leaves or is_unloaded
             )
@@ -290,16 +290,16 @@ class Walk:
 
         In any other slot, the page can simply take all keys of the hot tier that have the prefix.
         """
-        has_other_limits = listing.skips or listing.skipped_stems or listing.until != END
+        has_other_limits = listing.skips or listing.skipped_stems or listing.until != END_OF_SCAN
         if has_other_limits or not listing.metadata_only:
             return range(SLOTS)
 
         store = self._store
         ledger = store.ledger_index
-        slots = {listing.first >> KEY_HASH_BITS, *ledger.unloaded, *ledger.restoring}
+        slots = {listing.first >> KEY_HASH_BITS, *ledger.unloaded_slots, *ledger.restoring_slots}
         if store.packed.index.count:
             slots.update(store.packed.index.leaves)
-        if ledger.count or listing.with_copied or store.is_out_of_service(HOT):
+        if ledger.count or listing.include_hot_copies or store.is_out_of_service(HOT):
             slots.update(ledger.index.leaves)
         return slots
 
@@ -312,8 +312,8 @@ class Walk:
         if slot in store.packed.index.leaves:
             sources.append(store.packed.index.entries(slot, key_hashes, stems))
         if slot in store.ledger_index.index.leaves:
-            with_copied = listing.with_copied or store.is_out_of_service(HOT)
-            sources.append(store.ledger_index.rows(slot, key_hashes, with_copied, stems))
+            include_hot_copies = listing.include_hot_copies or store.is_out_of_service(HOT)
+            sources.append(store.ledger_index.rows(slot, key_hashes, include_hot_copies, stems))
 
         candidates = sources[0] if len(sources) == 1 else merge(*sources, key=itemgetter(0))
         first = next(candidates, None)
@@ -430,14 +430,16 @@ class Walk:
         store = self._store
         may_skip_failed_tiers = listing.may_skip_failed_tiers
         is_hot_out = bool(listing.hot_slots) and store.is_out_of_service(HOT)
-        if not may_skip_failed_tiers and (is_hot_out or OUT in listing.fetched.values()):
+        if not may_skip_failed_tiers and (
+            is_hot_out or TIER_OUT_OF_SERVICE in listing.fetched.values()
+        ):
             return None
 
         # Some slots' persistent entries cannot be listed until their index is loaded from the disk.
         may_skip_unloaded = may_skip_failed_tiers and store.is_out_of_service(COLD)
         if listing.unloaded and not may_skip_unloaded:
             store.ledger_index.request_loading(
-                store.ledger_index.unloaded.intersection(listing.unloaded)
+                store.ledger_index.unloaded_slots.intersection(listing.unloaded)
             )
             return None
         listing.hidden.update(listing.unloaded)
@@ -445,7 +447,7 @@ class Walk:
         keys = self._existing_hot_keys(listing, now)
         for slot, address in listing.lower_tiers:
             record = listing.fetched[address]
-            if record is OUT:
+            if record is TIER_OUT_OF_SERVICE:
                 listing.hidden.add(slot)
             elif record is None or isinstance(record, Unknown):
                 return None

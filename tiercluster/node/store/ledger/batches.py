@@ -84,7 +84,7 @@ class Commit(NamedTuple):
         parts: By file name, the part and whether its file is synced; None if it has gone.
         read: By id, the new usage statistics (`worths.py`) and eviction priority of each row that
             was read since the last commit.
-        spared: Slots whose hidden rows must stay.
+        protected_slots: Slots whose hidden rows must stay.
         expired_before: Rows that expired by then may be removed.
         max_bytes: Rows are evicted to stay within this size.
         evicts_below: Only rows below this `Rank` are evicted. It is the rank of the next part to
@@ -98,7 +98,7 @@ class Commit(NamedTuple):
         shrinks: Afterwards, give all free pages and the write-ahead log back to the file system.
         max_swept_bytes: The most bytes of hidden rows to remove; None for as many as a commit
             can.
-        yielding: The ids of rows to evict whatever their ranks, before any others.
+        rows_to_evict_first: The ids of rows to evict whatever their ranks, before any others.
         removals: The most rows and bytes to evict or sweep, beyond those added (`pace.py`).
     """
 
@@ -111,7 +111,7 @@ class Commit(NamedTuple):
     expiries: Mapping[int, float | None]
     parts: Mapping[str, tuple[PartRow, bool] | None]
     read: Mapping[int, tuple[int, float]]
-    spared: Sequence[int]
+    protected_slots: Sequence[int]
     expired_before: float
     max_bytes: int
     evicts_below: Sequence[float]
@@ -122,7 +122,7 @@ class Commit(NamedTuple):
     is_retry: bool = False
     shrinks: bool = False
     max_swept_bytes: int | None = None
-    yielding: Sequence[int] = ()
+    rows_to_evict_first: Sequence[int] = ()
     removals: tuple[int, int] = MAX_ROWS, MAX_ROWS * BYTES_PER_ROW
 
     def encode(self) -> tuple[bytes, tuple[bytes, ...]]:

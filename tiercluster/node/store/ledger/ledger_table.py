@@ -13,8 +13,9 @@ the next commit. Answers about dirty keys are held back (`writer.py`).
 A new process loads the index a few slots at a time. Changes to the slots that are still *unloaded*
 are *deferred*.
 
-A slot in ``wanted`` or ``deferred`` is always in ``unloaded``, and one in ``restoring`` is always
-in ``suspended``. See docs/internals/protocol.md#the-state-of-a-slot.
+A slot in ``wanted_slots`` or ``deferred_changes`` is always in ``unloaded_slots``, and one in
+``restoring_slots`` is always in ``suspended_slots``. See
+docs/internals/protocol.md#the-state-of-a-slot.
 """
 
 from __future__ import annotations
@@ -51,18 +52,18 @@ from .pace import RemovalPace
 from .suspended import Baseline, ChangedKeys, Suspension
 from .worths import ROW_BYTES, RowWorths, gain_of_worth, hits_of_worth, with_hits, worth_of
 
-MAX_PENDING_BYTES = 16 * 2**20  # further entries are displaced
+MAX_PENDING_BYTES = 16 * 2**20  # further entries stay unpersisted
 MAX_LAG_BYTES = MAX_PENDING_BYTES // 4  # above this, writers of new keys and backfills wait
-MAX_DISPLACED = 2**20  # keys; further entries are not persistent until they leave hot
+MAX_UNPERSISTED = 2**20  # keys; further entries are not persistent until they leave hot
 MAX_DEFERRED = 2**18  # keys; then the slots that are not read back yet are given up
 MAX_TOO_LARGE = 8192  # keys between two ticks; the other holders do not hear of further ones
-# Rows whose reads wait for the next commit; further ones keep their priorities.
+# LedgerKeys whose reads wait for the next commit; further ones keep their priorities.
 MAX_READ_ROWS = 8192
 PENDING_OVERHEAD_BYTES = 400  # of memory for a pending entry, beside its key and value
 ROW_OVERHEAD_BYTES = 120  # of the disk for a row, beside its key and value
 ROW_LOG_BYTES = 6 * 4096  # of SQLite's log for a new row: its pages, and those of a row that goes
 MIN_ROWS = 16  # see `max_rows`
-KEY_BYTES = 110  # of memory for a copy or a displaced key
+KEY_BYTES = 110  # of memory for a copy or an unpersisted key
 
 # The last bits of a row's number say how large it is at most: 512 B, 2 KiB, and so on to 8 MiB.
 _SIZE_BITS = 3
@@ -85,7 +86,7 @@ def _max_row_bytes(row_id: int) -> int:
     return 1 << (_SMALLEST_BITS + 2 * (row_id & _SIZE_MASK))
 
 
-def address_of(id: int) -> int:
+def address_of_row(id: int) -> int:
     """Convert a row id to the address by which reads locate entries.
 
     The address is negative, which tells it from that of an entry in a compressed block.
@@ -94,13 +95,13 @@ def address_of(id: int) -> int:
 
 
 def row_id_at(address: int) -> int:
-    """Convert an address back to a row id. This is the inverse of `address_of`."""
+    """Convert an address back to a row id. This is the inverse of `address_of_row`."""
     return -address // MAX_ENTRIES
 
 
 @dataclass(slots=True)
-class Cut:
-    """Rows of a cleared namespace that have left the index, but are still on the disk.
+class ClearedRows:
+    """LedgerKeys of a cleared namespace that have left the index, but are still on the disk.
 
     Attributes:
         released_count: How many of the leaf's first rows are already queued for deletion.
@@ -116,66 +117,68 @@ class Cut:
 
 
 @dataclass(slots=True)
-class Rows:
+class LedgerKeys:
     """Tells which keys the ledger may contain.
 
-    These are the keys in ``index``, and any key in the slots that are still ``unloaded``.
+    These are the keys in ``index``, and any key in the slots that are still ``unloaded_slots``.
     """
 
     index: PackedIndex
-    unloaded: set[int] = field(default_factory=set)
+    unloaded_slots: set[int] = field(default_factory=set)
     leftover_bytes: int = 0  # the disk space that a discarded ledger's files may still take
 
     def may_have(self, key: bytes, slot: int) -> bool:
-        return slot in self.unloaded or self.index.find(key, slot) is not None
+        return slot in self.unloaded_slots or self.index.find(key, slot) is not None
 
     def may_have_any(self, key_hashes: range, slots: Iterable[int]) -> bool:
         """Return whether any of these slots may have a row in this range of key hashes."""
         return any(
-            slot in self.unloaded or any(self.index.entries(slot, key_hashes)) for slot in slots
+            slot in self.unloaded_slots or any(self.index.entries(slot, key_hashes))
+            for slot in slots
         )
 
 
 class LedgerTable:
     """The in-memory index of the ledger, and the changes that are not on disk yet.
 
-    Times are in monotonic seconds, except in `Put` and ``expiries``, which use the ledger's clock.
+    Times are in monotonic seconds, except in `Put` and ``pending_expiries``, which use the ledger's
+    clock.
 
     Attributes:
         is_used: Whether this node has had a ledger or a persistent entry. If not, skip all calls.
         is_open: Whether new entries are taken; the writer decides.
         is_evicting: Whether a commit is under way that may remove live rows.
         has_kept_rows: Whether rows were suspended, and none have been discarded since.
-        commit: The number of the next commit. The next five attributes store, for each item, the
-            number of the commit that makes it durable.
-        dirty: The keys whose older values the disk may have.
-        cleared: The selectors of the deletes under which the disk may still have values.
-        expiries: By id, the new expiry of a row, or None to delete it.
-        gaps: The slots whose rows are to be hidden on the disk.
+        next_commit: The number of the next commit. The next five attributes store, for each item,
+            the number of the commit that makes it durable.
+        dirty_keys: The keys whose older values the disk may have.
+        cleared_selectors: The selectors of the deletes under which the disk may still have values.
+        pending_expiries: By id, the new expiry of a row, or None to delete it.
+        slots_to_hide: The slots whose rows are to be hidden on the disk.
         rows_to_evict_first: The ids of the extra copies that are to be evicted.
         durable_commit: The number of the last commit that the disk is known to have.
         awaited_commit: The last commit for which another node is delaying its answers.
-        suspended: By slot, the suspended rows.
-        restoring: Those slots whose rows only wait for `restorer.py`, the most urgent first.
+        suspended_slots: By slot, the suspended rows.
+        restoring_slots: Those slots whose rows only wait for `restorer.py`, the most urgent first.
         last_hiding_commit: The last commit that invalidates rows which were discarded without
             knowing their keys.
         last_unsuspend_commit: The first commit that records the latest end of a suspension.
-        pending: By id, the rows that the disk may lack.
-        read: By id, the new worth and eviction priority of the rows that were read.
-        deferred: The changes to slots whose index is not loaded yet: by slot and key, a new expiry,
-            or None for a write or delete.
-        wanted: The unloaded slots for which requests wait.
+        pending_rows: By id, the rows that the disk may lack.
+        read_rows: By id, the new worth and eviction priority of the rows that were read.
+        deferred_changes: The changes to slots whose index is not loaded yet: by slot and key, a new
+            expiry, or None for a write or delete.
+        wanted_slots: The unloaded slots for which requests wait.
         too_large: The keys, with their slots, that were too large to persist, until the other
             holders are told.
         discarded_rows: The rows that a discarded ledger may still have on disk, until the map has
             invalidated that ledger.
-        pace: How many rows the next commit may remove in the background.
+        removal_pace: How many rows the next commit may remove in the background.
         missing: The valuable rows and parts that may have been lost.
-        lifetime: Counts how often the ledger was discarded.
-        unloaded: The slots whose index has not been read back from the disk yet.
-        displaced: The persistent keys that still need a row, each with its number of hits.
+        discard_count: Counts how often the ledger was discarded.
+        unloaded_slots: The slots whose index has not been read back from the disk yet.
+        unpersisted_keys: The persistent keys that still need a row, each with its number of hits.
         last_row: The highest row number given out.
-        last_sent: The highest row number that the disk may have; at most ``last_row``.
+        last_sent_row: The highest row number that the disk may have; at most ``last_row``.
     """
 
     def __init__(self, budget: DiskBudget, hashes: KeyHashes) -> None:
@@ -187,60 +190,62 @@ class LedgerTable:
         self.is_open = False
         self.is_evicting = False
         self.has_kept_rows = False
-        self.lifetime = 0
+        self.discard_count = 0
 
         # Row numbers start above 0.
         self.last_row = 0
-        self.last_sent = 0
+        self.last_sent_row = 0
 
         # Commit numbers start at 1, so 0 comes before every commit.
-        self.commit = 1
+        self.next_commit = 1
         self.durable_commit = 0
         self.awaited_commit = 0
         self.last_hiding_commit = 0
         self.last_unsuspend_commit = 0
 
         # Changed keys and prefix deletes, each with the commit that will make it durable.
-        self.dirty: dict[bytes, int] = {}
-        self.cleared: dict[bytes, int] = {}
+        self.dirty_keys: dict[bytes, int] = {}
+        self.cleared_selectors: dict[bytes, int] = {}
 
         # The keys of persistent entries that have no row.
-        self.displaced: dict[bytes, int] = {}  # waiting for a row; each with its hit count
+        self.unpersisted_keys: dict[bytes, int] = {}  # waiting for a row; each with its hit count
         self.too_large: dict[bytes, int] = {}  # each with its slot
 
-        self.discarded_rows: Rows | None = None  # what a discarded ledger may still have on disk
+        self.discarded_rows: LedgerKeys | None = (
+            None  # what a discarded ledger may still have on disk
+        )
         self.missing = Missing(budget, hashes)
-        self.pace = RemovalPace()
+        self.removal_pace = RemovalPace()
         self.counts = Counter[str]()
         self._reset()
 
     def _reset(self) -> None:
         """Start with an empty index and no queued changes."""
-        self._rows = Rows(PackedIndex(_make_full_range_counter(), self._hashes))
+        self._rows = LedgerKeys(PackedIndex(_make_full_range_counter(), self._hashes))
         self.index = self._rows.index
         self.worths = RowWorths(self._budget.ranking)
-        self._hot_copies = defaultdict[int, dict[int, bytes]](
-            dict
-        )  # keys in hot, by slot and row id
+        self._hot_copies = defaultdict[int, dict[int, bytes]](dict)  # keys, by slot and row id
         self._hot_copy_count = 0
 
         # Changes that wait for the next commit.
-        self.pending: dict[int, Put] = {}  # new rows, by id
-        self.expiries: dict[int, tuple[int, float | None]] = {}  # row id -> (commit, new expiry)
-        self.gaps: dict[int, int] = {}  # slot to hide -> commit
+        self.pending_rows: dict[int, Put] = {}  # new rows, by id
+        self.pending_expiries: dict[
+            int, tuple[int, float | None]
+        ] = {}  # row id -> (commit, new expiry)
+        self.slots_to_hide: dict[int, int] = {}  # slot to hide -> commit
         self.rows_to_evict_first: dict[int, int] = {}  # row id -> commit
-        self.read: dict[int, tuple[int, float]] = {}  # row id -> (worth, eviction priority)
+        self.read_rows: dict[int, tuple[int, float]] = {}  # row id -> (worth, eviction priority)
 
         # The progress of loading the index after a restart.
-        self.unloaded = self._rows.unloaded
-        self.wanted: set[int] = set()
-        self.deferred = defaultdict[int, dict[bytes, float | None]](dict)
+        self.unloaded_slots = self._rows.unloaded_slots
+        self.wanted_slots: set[int] = set()
+        self.deferred_changes = defaultdict[int, dict[bytes, float | None]](dict)
         self._deferred_count = 0
         self._adopted_row_count = 0
 
-        # Rows that are hidden because this node may have missed writes.
-        self.suspended: dict[int, Suspension] = {}
-        self.restoring = OrderedDict[int, None]()
+        # LedgerKeys that are hidden because this node may have missed writes.
+        self.suspended_slots: dict[int, Suspension] = {}
+        self.restoring_slots = OrderedDict[int, None]()
 
         # An empty ledger takes no space, and has nothing to evict.
         self._budget.note_ledger(0)
@@ -248,10 +253,10 @@ class LedgerTable:
         self._budget.ranking.note_lowest_row(LAST)
 
     def number_commits_from(self, first: int) -> None:
-        self.commit = first
+        self.next_commit = first
 
     def begin_use(self) -> None:
-        """Start to track changes, because some member of the cluster has a persistent entry."""
+        """Start to track changes, because some node of the cluster has a persistent entry."""
         self.is_used = True
 
     def set_open(self, *, is_open: bool) -> None:
@@ -268,12 +273,12 @@ class LedgerTable:
         self.is_used = True
         self._adopted_row_count = row_count
         self.index.adopt({}, shift_s)
-        self.unloaded.update(range(SLOTS))
+        self.unloaded_slots.update(range(SLOTS))
 
         # Continue the earlier process's numbering, in which our own commit numbers mean nothing.
         self.last_row = found_ledger.last_row
-        self.last_sent = found_ledger.last_row
-        self.commit = found_ledger.commit + 1
+        self.last_sent_row = found_ledger.last_row
+        self.next_commit = found_ledger.commit + 1
         self.durable_commit = found_ledger.commit
         self.last_hiding_commit = 0
         self.awaited_commit = 0
@@ -287,7 +292,7 @@ class LedgerTable:
     def resume(self, durable: int, next_commit: int, slots: Iterable[SlotRows]) -> None:
         """Continue an adopted ledger where an earlier process has left it, with its index."""
         self.durable_commit = durable
-        self.commit = next_commit
+        self.next_commit = next_commit
         for rows in slots:
             self.add_loaded_slot(rows)
 
@@ -304,8 +309,10 @@ class LedgerTable:
             expiries: By row id, a new expiry, or None to delete the row.
             deferred: The same by key, for slots whose index was not loaded.
         """
-        self.gaps = dict.fromkeys(gaps, self.commit)
-        self.expiries = {row_id: (self.commit, expires) for row_id, expires in expiries.items()}
+        self.slots_to_hide = dict.fromkeys(gaps, self.next_commit)
+        self.pending_expiries = {
+            row_id: (self.next_commit, expires) for row_id, expires in expiries.items()
+        }
 
         for key, expires in deferred.items():
             if expires is None:
@@ -314,7 +321,7 @@ class LedgerTable:
                 self.set_expiry(key, slot_of(key), expires + self.index.shift_s)
 
         # The saved file has already made these changes durable, so no answer has to wait for them.
-        self.dirty = {}
+        self.dirty_keys = {}
 
     def abandon(self) -> None:
         """Discard the ledger's entries, because its disk was emptied or is no longer trusted."""
@@ -324,7 +331,7 @@ class LedgerTable:
         # Entries that are also in the hot tier survive, and are queued for the next ledger.
         for copies in self._hot_copies.values():
             for row_id, key in copies.items():
-                self.displace(key)
+                self.persist_later(key)
                 self.worths.remove(row_id)
 
         self.has_kept_rows = False
@@ -336,19 +343,19 @@ class LedgerTable:
             self.discarded_rows = self._rows
 
         self.is_open = False
-        self.lifetime += 1
-        self.last_hiding_commit = self.commit
+        self.discard_count += 1
+        self.last_hiding_commit = self.next_commit
         self._reset()
 
     def renumber_rows(self) -> None:
         """Give out row numbers from the start again. Call this only after `abandon`."""
-        self.last_row = self.last_sent = 0
+        self.last_row = self.last_sent_row = 0
 
-    def note_void(self) -> None:
+    def note_invalidated(self) -> None:
         """Stop waiting for the disk to remove old values, because the ledger is now invalid."""
         self.discarded_rows = None
-        self.dirty = {}
-        self.cleared = {}
+        self.dirty_keys = {}
+        self.cleared_selectors = {}
         self.awaited_commit = 0
 
     @property
@@ -370,9 +377,9 @@ class LedgerTable:
     def row_count(self) -> int:
         """The number of rows, which is an estimate while the index is being loaded.
 
-        It includes the rows of a `Cut` until they are released.
+        It includes the rows of a `ClearedRows` until they are released.
         """
-        return self.worths.count + ceil(self._adopted_row_count * len(self.unloaded) / SLOTS)
+        return self.worths.count + ceil(self._adopted_row_count * len(self.unloaded_slots) / SLOTS)
 
     @property
     def count(self) -> int:
@@ -382,7 +389,7 @@ class LedgerTable:
     @property
     def size_bytes(self) -> int:
         """The memory that this table uses, not counting the pending rows."""
-        keys = self._hot_copy_count + len(self.displaced)
+        keys = self._hot_copy_count + len(self.unpersisted_keys)
         return self.index.size_bytes + self.worths.count * ROW_BYTES + keys * KEY_BYTES
 
     # --- reading ----------------------------------------------------------------------------------
@@ -397,16 +404,20 @@ class LedgerTable:
         return self._rows.may_have(key, slot)
 
     def rows(
-        self, slot: int, key_hashes: range, with_copied: bool, stems: StemFilter | None = None
+        self,
+        slot: int,
+        key_hashes: range,
+        include_hot_copies: bool,
+        stems: StemFilter | None = None,
     ) -> Iterator[tuple[int, int, float]]:
         """Yield the key hash, address and expiry of the slot's rows in a range of key hashes.
 
-        Rows that have a copy in hot are skipped unless ``with_copied`` is set.
+        LedgerKeys that have a copy in hot are skipped unless ``include_hot_copies`` is set.
         """
         for key_hash, number, expires in self.index.entries(slot, key_hashes, stems):
             row_id = slot << ROW_BITS | number
-            if with_copied or not self.is_copied(row_id):
-                yield key_hash, address_of(row_id), expires
+            if include_hot_copies or not self.has_hot_copy(row_id):
+                yield key_hash, address_of_row(row_id), expires
 
     def find_manifests_and_namespace(
         self, namespace: range, slot: int, key_hashes: range
@@ -418,16 +429,16 @@ class LedgerTable:
         """
         for picked in self.index.pick(slot, key_hashes, MANIFEST_BIT, namespace):
             rows = (
-                (key_hash, address_of(slot << ROW_BITS | number), expires)
+                (key_hash, address_of_row(slot << ROW_BITS | number), expires)
                 for key_hash, number, expires in picked.entries
             )
             yield LeafMatches(picked.first_hash, picked.searched, rows)
 
-    def is_copied(self, id: int) -> bool:
+    def has_hot_copy(self, id: int) -> bool:
         """Return whether the row has a copy in the hot tier."""
         return id in self._hot_copies.get(id >> ROW_BITS, ())
 
-    def key_of_copy(self, id: int) -> bytes | None:
+    def key_of_hot_copy(self, id: int) -> bytes | None:
         """Return the key of a row that has a copy in hot; None for any other row."""
         copies = self._hot_copies.get(id >> ROW_BITS)
         return copies.get(id) if copies else None
@@ -438,12 +449,12 @@ class LedgerTable:
         Unlike `PackedEntries.locate`, this never returns GONE: only a read can tell that.
         """
         row_id = row_id_at(address)
-        block_number = 0 if row_id in self.pending else -row_id
+        block_number = 0 if row_id in self.pending_rows else -row_id
         return COLD, block_number, _max_row_bytes(row_id)
 
     def pending_record(self, address: int) -> Record:
         """Return the entry at this address, which must be waiting in memory for its commit."""
-        put = self.pending[row_id_at(address)]
+        put = self.pending_rows[row_id_at(address)]
         return Record(put.key, put.version, put.flags, put.value)
 
     def worth(self, key: bytes, slot: int) -> int:
@@ -463,15 +474,15 @@ class LedgerTable:
         row = self.find(key, slot)
         row_id = row[0] if row else 0  # no row has the id 0
         old_worth = self.worths.get(row_id)  # 0 if there is no row
-        known_hits = hits_of_worth(old_worth) if old_worth else self.displaced.get(key, 0)
+        known_hits = hits_of_worth(old_worth) if old_worth else self.unpersisted_keys.get(key, 0)
         if is_read:
             known_hits += 1
         new_worth = with_hits(old_worth, max(hits, known_hits))
 
         # An entry that still waits for its row keeps the count until it gets one.
         if not old_worth:
-            if key in self.displaced:
-                self.displaced[key] = hits_of_worth(new_worth)
+            if key in self.unpersisted_keys:
+                self.unpersisted_keys[key] = hits_of_worth(new_worth)
             return
         if new_worth == old_worth and not is_read:
             return
@@ -479,14 +490,14 @@ class LedgerTable:
         # Update the row in memory, and in the queue of new rows if it is still there.
         self.worths.change(row_id, new_worth)
         priority = self._compute_priority(key, self._hashes.hash_of(key), new_worth)
-        put = self.pending.get(row_id)
+        put = self.pending_rows.get(row_id)
         if put:
-            self.pending[row_id] = put._replace(worth=new_worth, priority=priority)
+            self.pending_rows[row_id] = put._replace(worth=new_worth, priority=priority)
 
         # Have the next commit update the row on the disk, unless too many updates are queued.
-        may_be_on_disk = (row_id & ROW_MASK) <= self.last_sent
-        if may_be_on_disk and (row_id in self.read or len(self.read) < MAX_READ_ROWS):
-            self.read[row_id] = new_worth, priority
+        may_be_on_disk = (row_id & ROW_MASK) <= self.last_sent_row
+        if may_be_on_disk and (row_id in self.read_rows or len(self.read_rows) < MAX_READ_ROWS):
+            self.read_rows[row_id] = new_worth, priority
 
     def _compute_priority(self, key: bytes, key_hash: int, worth: int) -> float:
         """Return the eviction priority for a row that is written or read now."""
@@ -518,7 +529,7 @@ class LedgerTable:
         row = self.find(record.key, slot) if may_have_row else None
         row_id, row_expiry = row or (None, UNCHECKED)
         if row_expiry == UNCHECKED:  # the key has no row, or only a hidden, outdated one
-            accepts_rows = self.is_open and slot not in self.unloaded
+            accepts_rows = self.is_open and slot not in self.unloaded_slots
             has_room = self.pending_bytes < MAX_PENDING_BYTES
             if row_id is not None:
                 self.forget(record.key, slot)
@@ -532,7 +543,7 @@ class LedgerTable:
             return True
 
         if row_id is None or not self.is_open:
-            self.displace(record.key)
+            self.persist_later(record.key)
             return False
         return True
 
@@ -566,7 +577,7 @@ class LedgerTable:
 
         ledger_expiry = expires - self.index.shift_s
         # Hot path: this runs for every persistent write, and keywords would be slower.
-        self.pending[row_id] = Put(
+        self.pending_rows[row_id] = Put(
             row_id,
             key_hash,
             check,
@@ -588,11 +599,11 @@ class LedgerTable:
         keys, self.too_large = self.too_large, {}
         return keys
 
-    def displace(self, key: bytes) -> None:
+    def persist_later(self, key: bytes) -> None:
         """Remember that a persistent entry has no row yet, so that it is written later."""
-        if len(self.displaced) < MAX_DISPLACED:
-            self.displaced.setdefault(key, 0)
-        elif key not in self.displaced:
+        if len(self.unpersisted_keys) < MAX_UNPERSISTED:
+            self.unpersisted_keys.setdefault(key, 0)
+        elif key not in self.unpersisted_keys:
             self.counts["not_persisted"] += 1
 
     def note_hot_copy_removed(self, key: bytes, slot: int) -> None:
@@ -602,7 +613,7 @@ class LedgerTable:
             row_id, _ = row
             self._drop_hot_copy(row_id)
 
-    def forget_copies(self, slots: Iterable[int]) -> None:
+    def forget_hot_copies(self, slots: Iterable[int]) -> None:
         """Forget which rows of these slots have copies in hot, as the copies are now unreadable."""
         for slot in self._hot_copies.keys() & slots:
             self._hot_copy_count -= len(self._hot_copies.pop(slot))
@@ -618,11 +629,11 @@ class LedgerTable:
 
     def commit_needed_for(self, keys: Sequence[bytes]) -> int:
         """Return the commit that makes the changes of these keys or selectors durable, or 0."""
-        if not (self.dirty or self.cleared):
+        if not (self.dirty_keys or self.cleared_selectors):
             return 0
 
-        commits = [self.dirty.get(key, 0) for key in keys]
-        for selector, commit in self.cleared.items():
+        commits = [self.dirty_keys.get(key, 0) for key in keys]
+        for selector, commit in self.cleared_selectors.items():
             if selector in keys or any(selects(selector, key) for key in keys):
                 commits.append(commit)
         return max(commits, default=0)
@@ -630,14 +641,16 @@ class LedgerTable:
     @property
     def last_needed_commit(self) -> int:
         """The commit that takes the last changed or hidden row off the disk; 0 if none is left."""
-        last = max((*self.dirty.values(), *self.cleared.values(), self.last_hiding_commit))
+        last = max(
+            (*self.dirty_keys.values(), *self.cleared_selectors.values(), self.last_hiding_commit)
+        )
         return last if last > self.durable_commit else 0
 
     def forget(self, key: bytes, slot: int) -> None:
         """Delete the key's row, because the key was overwritten or deleted."""
         if self.missing.slots:
             self.missing.note_changed(key, slot)
-        if self.unloaded or self.discarded_rows:
+        if self.unloaded_slots or self.discarded_rows:
             self._note_unindexed_change(key, slot, None)
 
         number = self.index.remove(key, slot)
@@ -651,7 +664,7 @@ class LedgerTable:
         # Locks, leases and catalog entries are exempt, as their old values do no harm. Otherwise,
         # counting a hit while the disk is failing would be enough to invalidate the ledger.
         if not is_bookkeeping(key):
-            self.dirty[key] = self.commit
+            self.dirty_keys[key] = self.next_commit
 
     def _queue_deletion(self, row_id: int) -> bool:
         """Queue the deletion of a row that has left the index. Return whether it may be on disk."""
@@ -659,14 +672,14 @@ class LedgerTable:
         self._drop_pending(row_id)
         self.worths.remove(row_id)
 
-        may_be_on_disk = row_id & ROW_MASK <= self.last_sent
+        may_be_on_disk = row_id & ROW_MASK <= self.last_sent_row
         if may_be_on_disk:
-            self.expiries[row_id] = self.commit, None
+            self.pending_expiries[row_id] = self.next_commit, None
         return may_be_on_disk
 
     def _drop_pending(self, row_id: int) -> None:
         """Take a row out of the queue for the next commit, if it is there, and free its memory."""
-        put = self.pending.pop(row_id, None)
+        put = self.pending_rows.pop(row_id, None)
         if put:
             self._budget.add_pending(-(len(put.key) + len(put.value) + PENDING_OVERHEAD_BYTES))
 
@@ -675,7 +688,7 @@ class LedgerTable:
 
         If the disk may have the old expiry, answers about the key wait for the next commit.
         """
-        if self.unloaded or self.discarded_rows:
+        if self.unloaded_slots or self.discarded_rows:
             self._note_unindexed_change(key, slot, expires)
 
         row = self.find(key, slot)
@@ -689,24 +702,24 @@ class LedgerTable:
             may_be_on_disk = self._queue_expiry(row_id, expires)
             if may_be_on_disk:
                 self._make_dirty(key)
-        elif slot in self.suspended:
+        elif slot in self.suspended_slots:
             # The row must not be restored later with its old expiry.
-            self.suspended[slot].changed.add_key(self._hashes.fingerprint_of(key))
+            self.suspended_slots[slot].changed.add_key(self._hashes.fingerprint_of(key))
             self._make_dirty(key)
-        elif row_id in self.expiries or slot in self.gaps:
+        elif row_id in self.pending_expiries or slot in self.slots_to_hide:
             # The row is hidden in memory, but not yet on the disk.
             self._make_dirty(key)
 
     def _queue_expiry(self, row_id: int, expires: float) -> bool:
         """Queue a row's new expiry for a commit. Return whether the disk may have the row."""
         ledger_expiry = expires - self.index.shift_s
-        put = self.pending.get(row_id)
+        put = self.pending_rows.get(row_id)
         if put:
-            self.pending[row_id] = put._replace(expires=ledger_expiry)
+            self.pending_rows[row_id] = put._replace(expires=ledger_expiry)
 
-        may_be_on_disk = row_id & ROW_MASK <= self.last_sent
+        may_be_on_disk = row_id & ROW_MASK <= self.last_sent_row
         if may_be_on_disk:
-            self.expiries[row_id] = self.commit, ledger_expiry
+            self.pending_expiries[row_id] = self.next_commit, ledger_expiry
         return may_be_on_disk
 
     def _note_unindexed_change(self, key: bytes, slot: int, expires: float | None) -> None:
@@ -715,8 +728,8 @@ class LedgerTable:
         That is possible while its slot's index is not loaded, or after the ledger was discarded.
         ``expires`` is a new expiry, or None for a write or delete.
         """
-        if slot in self.unloaded:
-            changes = self.deferred[slot]
+        if slot in self.unloaded_slots:
+            changes = self.deferred_changes[slot]
             if key not in changes:
                 self._deferred_count += 1
                 changes[key] = expires
@@ -736,7 +749,7 @@ class LedgerTable:
         """Whether so many changes await the index's loading that their slots must be discarded."""
         return self._deferred_count > MAX_DEFERRED
 
-    def clear(self, selector: bytes, slots: Sequence[int], is_whole: bool) -> list[Cut]:
+    def clear(self, selector: bytes, slots: Sequence[int], is_whole: bool) -> list[ClearedRows]:
         """Record that all keys with some prefix were deleted.
 
         The next commit makes the delete durable, by saving it in the ledger's header.
@@ -758,49 +771,50 @@ class LedgerTable:
             rows for rows in (self._rows, self.discarded_rows) if rows is not None
         ]
         if any(rows.may_have_any(key_hashes, slots) for rows in current_and_discarded_rows):
-            self.cleared[selector] = self.commit
+            self.cleared_selectors[selector] = self.next_commit
 
         if not is_whole:
             return []
 
-        # Cut the namespace out of each slot's index, in whole leaves, which is quick. The work for
-        # each single row is left to `release`, which the caller spreads over several turns.
+        # ClearedRows the namespace out of each slot's index, in whole leaves, which is quick. The
+        # work for each single row is left to `release`, which the caller spreads over several
+        # turns.
         return [
-            Cut(slot, leaf)
+            ClearedRows(slot, leaf)
             for slot in self.index.leaves.keys() & slots
             for leaf in self.index.cut(slot, key_hashes)
         ]
 
     @property
-    def has_enough_deletes(self) -> bool:
+    def is_delete_allowance_used(self) -> bool:
         """Whether background work must wait until the next commit is sent, to keep that one short.
 
         It does not wait for a disk that takes no commits.
         """
-        return self.pace.is_used_up and self.is_open and bool(self.expiries)
+        return self.removal_pace.is_used_up and self.is_open and bool(self.pending_expiries)
 
-    def release(self, cut: Cut, now: float, *, is_paced: bool = False) -> int:
+    def release(self, cut: ClearedRows, now: float, *, is_paced: bool = False) -> int:
         """Delete rows of a cleared namespace. Return how many were live and not in the hot tier.
 
         With ``is_paced``, the rows for which the next commit has no room stay in ``cut``.
         """
         live_count = 0
-        while not cut.is_released and not (is_paced and self.has_enough_deletes):
+        while not cut.is_released and not (is_paced and self.is_delete_allowance_used):
             row_id = _row_id(cut.slot, cut.leaf.locations[cut.released_count])
             expires = cut.leaf.expiries[cut.released_count]
             cut.released_count += 1
 
-            if not self.is_copied(row_id) and expires + self.index.shift_s > now:
+            if not self.has_hot_copy(row_id) and expires + self.index.shift_s > now:
                 live_count += 1
             if self._queue_deletion(row_id):
-                self.pace.note_queued(_max_row_bytes(row_id))
+                self.removal_pace.note_queued(_max_row_bytes(row_id))
         return live_count
 
     def forget_paced(self, key: bytes, slot: int) -> None:
-        """Like `forget`, for background work, which must wait while `has_enough_deletes`."""
+        """Like `forget`, for background work, which must wait while `is_delete_allowance_used`."""
         row = self.find(key, slot)
         if row is not None:
-            self.pace.note_queued(_max_row_bytes(row[0]))
+            self.removal_pace.note_queued(_max_row_bytes(row[0]))
         self.forget(key, slot)
 
     def discard(self, slot: int, address: int, key_hashes: range = ALL_KEY_HASHES) -> bool:
@@ -817,18 +831,18 @@ class LedgerTable:
             return False
 
         self._queue_expiry(row_id, UNCHECKED)
-        self.last_hiding_commit = self.commit
+        self.last_hiding_commit = self.next_commit
         self.worths.forget_version(row_id)
 
         key_in_hot = self._drop_hot_copy(row_id)
         if key_in_hot:
-            self.displace(key_in_hot)  # the copy in hot will get a new row
+            self.persist_later(key_in_hot)  # the copy in hot will get a new row
             return False
         return True
 
     def discard_paced(self, slot: int, address: int, key_hashes: range) -> bool:
-        """Like `discard`, for background work, which must wait while `has_enough_deletes`."""
-        self.pace.note_queued(_max_row_bytes(row_id_at(address)))
+        """Like `discard`, for background work, which must wait while `is_delete_allowance_used`."""
+        self.removal_pace.note_queued(_max_row_bytes(row_id_at(address)))
         return self.discard(slot, address, key_hashes)
 
     def discard_damaged(self, slot: int, address: int, key_hashes: range) -> bool:
@@ -844,7 +858,7 @@ class LedgerTable:
 
         self.counts["rows_damaged"] += 1
         leaf, position = row
-        if not self.is_copied(row_id):
+        if not self.has_hot_copy(row_id):
             self._note_missing(slot, leaf, position, leaf.expiries[position], Loss.DAMAGED)
         return self.discard(slot, address, key_hashes)
 
@@ -868,21 +882,23 @@ class LedgerTable:
         Returns:
             Those of the slots that may have rows.
         """
-        slots_with_rows = self.index.leaves.keys() | self.unloaded | self.suspended.keys()
+        slots_with_rows = (
+            self.index.leaves.keys() | self.unloaded_slots | self.suspended_slots.keys()
+        )
         hidden_slots = slots_with_rows & set(slots)
         if not hidden_slots:
             return hidden_slots
 
-        self.forget_copies(hidden_slots)
+        self.forget_hot_copies(hidden_slots)
         self._cancel_queued_changes(hidden_slots)
 
         for slot in hidden_slots:
-            self.suspended.pop(slot, None)
-            self.restoring.pop(slot, None)
+            self.suspended_slots.pop(slot, None)
+            self.restoring_slots.pop(slot, None)
             self.index.hide_until_checked(slot)
-            self.gaps[slot] = self.commit
-            self.last_hiding_commit = self.commit
-            self._deferred_count -= len(self.deferred.pop(slot, ()))
+            self.slots_to_hide[slot] = self.next_commit
+            self.last_hiding_commit = self.next_commit
+            self._deferred_count -= len(self.deferred_changes.pop(slot, ()))
         return hidden_slots
 
     def _cancel_queued_changes(self, slots: set[int]) -> None:
@@ -891,16 +907,16 @@ class LedgerTable:
         These changes could end up in the commit that hides the slots. The disk would then treat
         them as newer than the hiding, and their rows as current.
         """
-        for row_id, put in list(self.pending.items()):
+        for row_id, put in list(self.pending_rows.items()):
             slot = row_id >> ROW_BITS
             if slot in slots:
                 self.forget(put.key, slot)
                 self._queue_deletion(row_id)  # in case a prefix delete has cut it from the index
 
-        for row_id, (_, expires) in list(self.expiries.items()):
+        for row_id, (_, expires) in list(self.pending_expiries.items()):
             is_deletion = expires is None
             if row_id >> ROW_BITS in slots and not is_deletion:
-                del self.expiries[row_id]
+                del self.pending_expiries[row_id]
 
     def note_awaited(self, commit: int) -> None:
         """Record that another node delays its answers until this commit is on the disk."""
@@ -908,7 +924,7 @@ class LedgerTable:
 
     def delay_all_answers(self) -> None:
         """Delay the answers about all keys until the next commit is on the disk."""
-        self.cleared[b""] = self.commit
+        self.cleared_selectors[b""] = self.next_commit
 
     def confirm(self, slot: int, key_hashes: range, expiries: dict[int, float]) -> None:
         """Unhide the rows that the slot's owner says are current. Expiries are by address."""
@@ -930,24 +946,24 @@ class LedgerTable:
         in ``changed`` are already known to have changed, and are never restored.
         """
         # After a prefix delete, the disk may still have rows that have already left the index.
-        may_have_rows = slot in self.index.leaves or slot in self.unloaded or changed.prefixes
+        may_have_rows = slot in self.index.leaves or slot in self.unloaded_slots or changed.prefixes
         # Even an empty slot is suspended, because restoring it shows that it has lost nothing.
         is_ledger_active = self.is_used and self.is_open
         should_suspend = may_have_rows or is_ledger_active
         if not should_suspend:
             return
 
-        suspension = self.suspended.setdefault(slot, Suspension(baseline))
+        suspension = self.suspended_slots.setdefault(slot, Suspension(baseline))
         suspension.note(changed)
         self.has_kept_rows = True
-        self.restoring.pop(slot, None)
+        self.restoring_slots.pop(slot, None)
 
-        self.forget_copies((slot,))
+        self.forget_hot_copies((slot,))
         self._hide_suspended(slot)
 
     def _hide_suspended(self, slot: int) -> None:
         """Hide the rows of a suspended slot, and save their expiries for when they are restored."""
-        self.suspended[slot].save_expiries(self.index.leaves.get(slot, ()))
+        self.suspended_slots[slot].save_expiries(self.index.leaves.get(slot, ()))
         self.index.hide_until_checked(slot)
 
     def decide_on_suspended_rows(
@@ -956,16 +972,16 @@ class LedgerTable:
         """Decide on a slot's suspended rows, by the owner's log of changes.
 
         Args:
-            slot: A slot in ``suspended``.
+            slot: A slot in ``suspended_slots``.
             missed: The changes since the rows were suspended; None if the log may not have all.
             are_needed: The owner lacks entries. Otherwise a backfill keeps or brings all rows.
         """
-        if self.suspended[slot].decide_restoration(missed, are_needed=are_needed):
-            self.restoring[slot] = None
+        if self.suspended_slots[slot].decide_restoration(missed, are_needed=are_needed):
+            self.restoring_slots[slot] = None
 
     def restore_next(self, slot: int) -> None:
-        """Put a slot at the head of ``restoring``, because a request waits for its rows."""
-        self.restoring.move_to_end(slot, last=False)
+        """Put a slot at the head of ``restoring_slots``, because a request waits for its rows."""
+        self.restoring_slots.move_to_end(slot, last=False)
 
     def unhide_unchanged_rows(
         self,
@@ -976,12 +992,12 @@ class LedgerTable:
         """Unhide a slot's rows whose keys have not changed, and delete its other hidden rows.
 
         Args:
-            slot: A slot in ``restoring``.
+            slot: A slot in ``restoring_slots``.
             deleted_addresses: The rows that a prefix delete has removed.
             unverifiable_addresses: The rows that may have been deleted. They are not restored, and
                 count as lost unless another node has them.
         """
-        suspension = self.suspended[slot]
+        suspension = self.suspended_slots[slot]
         leaves = self.index.leaves.get(slot, ())
         deleted_numbers = {_row_number(row_id_at(address)) for address in deleted_addresses}
         unverifiable_numbers = {
@@ -996,7 +1012,7 @@ class LedgerTable:
             else:
                 leaf.expiries[position] = expires  # a real expiry makes the row visible again
 
-        del self.restoring[slot]
+        del self.restoring_slots[slot]
         self._delete_hidden_rows(slot)
 
     def delete_suspended_rows(self, slots: Iterable[int]) -> None:
@@ -1004,15 +1020,16 @@ class LedgerTable:
 
         Slots whose restoration is already scheduled are left alone.
         """
-        suspended_slots = self.suspended.keys() & slots
-        abandoned_slots = suspended_slots - self.restoring.keys()
+        suspended_slots = self.suspended_slots.keys() & slots
+        abandoned_slots = suspended_slots - self.restoring_slots.keys()
 
-        # Rows whose index is not in memory cannot be deleted one by one, so they are only hidden.
-        self.hide_as_unchecked(abandoned_slots & self.unloaded)
+        # LedgerKeys whose index is not in memory cannot be deleted one by one, so they are only
+        # hidden.
+        self.hide_as_unchecked(abandoned_slots & self.unloaded_slots)
 
-        loaded_slots = abandoned_slots - self.unloaded
+        loaded_slots = abandoned_slots - self.unloaded_slots
         for slot in loaded_slots:
-            suspension = self.suspended[slot]
+            suspension = self.suspended_slots[slot]
             if suspension.is_unverifiable:
                 # The slot's owner is missing entries, so these may have been the last copies.
                 leaves = self.index.leaves.get(slot, ())
@@ -1026,20 +1043,20 @@ class LedgerTable:
 
         Both changes reach the disk in the same commit.
         """
-        del self.suspended[slot]
-        self.last_unsuspend_commit = self.commit
+        del self.suspended_slots[slot]
+        self.last_unsuspend_commit = self.next_commit
         hidden_rows = self.index.unchecked(slot)
         if not hidden_rows:
             return
-        self.last_hiding_commit = self.commit
+        self.last_hiding_commit = self.next_commit
 
         # A node that has missed a large prefix delete would delete most rows in one huge commit.
         # Instead, it hides the slot on the disk, which then removes the rows at its own pace.
         row_count = sum(len(leaf.locations) for leaf in self.index.leaves[slot])
         are_most_rows_hidden = 2 * len(hidden_rows) > row_count
-        if self.has_enough_deletes and are_most_rows_hidden:
+        if self.is_delete_allowance_used and are_most_rows_hidden:
             self._hide_on_disk(slot)
-            # Rows with a queued change must still be deleted one by one. The disk would apply
+            # LedgerKeys with a queued change must still be deleted one by one. The disk would apply
             # that change after it has hidden the slot, and so make the row visible again.
             hidden_rows = [
                 (key_hash, number)
@@ -1051,14 +1068,14 @@ class LedgerTable:
             row_id = _row_id(slot, number)
             self.index.pop(slot, key_hash, number)
             if self._queue_deletion(row_id):
-                self.pace.note_queued(_max_row_bytes(row_id))
+                self.removal_pace.note_queued(_max_row_bytes(row_id))
 
     def _has_queued_change(self, row_id: int) -> bool:
-        return row_id in self.pending or row_id in self.expiries
+        return row_id in self.pending_rows or row_id in self.pending_expiries
 
     def _hide_on_disk(self, slot: int) -> None:
         """Have the next commit hide all rows of a slot, except those that are visible in memory."""
-        self.gaps[slot] = self.commit
+        self.slots_to_hide[slot] = self.next_commit
         for _, number, expires in self.index.entries(slot, ALL_KEY_HASHES):
             if expires != UNCHECKED:
                 self._queue_expiry(_row_id(slot, number), expires)
@@ -1067,13 +1084,13 @@ class LedgerTable:
 
     def request_loading(self, slots: Iterable[int]) -> None:
         """Have the index of these unloaded slots loaded first, because requests wait for it."""
-        self.wanted.update(slots)
+        self.wanted_slots.update(slots)
 
     def add_loaded_slot(self, rows: SlotRows) -> None:
         """Add a slot's index as read from the disk, and apply the changes deferred until now."""
         slot = rows.slot
-        self.unloaded.remove(slot)
-        self.wanted.discard(slot)
+        self.unloaded_slots.remove(slot)
+        self.wanted_slots.discard(slot)
 
         self.index.load(slot, rows.columns)
         self.worths.load(slot, rows.worths, rows.versions)
@@ -1081,12 +1098,12 @@ class LedgerTable:
             self._queue_deletion(row_id)
 
         # The slot may have been hidden before it was loaded.
-        if slot in self.gaps:
+        if slot in self.slots_to_hide:
             self.index.hide_until_checked(slot)
-        if slot in self.suspended:
+        if slot in self.suspended_slots:
             self._hide_suspended(slot)
 
-        for key, expires in self.deferred.pop(slot, {}).items():
+        for key, expires in self.deferred_changes.pop(slot, {}).items():
             self._deferred_count -= 1
             if expires is None:
                 self.forget(key, slot)
@@ -1095,7 +1112,7 @@ class LedgerTable:
 
     def unload(self) -> list[SlotRows]:
         """Drop the uncommitted rows, and export the index for the next process to load."""
-        for put in list(self.pending.values()):
+        for put in list(self.pending_rows.values()):
             self.forget(put.key, put.id >> ROW_BITS)
 
         return [
@@ -1107,7 +1124,7 @@ class LedgerTable:
                 worths=self.worths.column(slot),
             )
             for slot in range(SLOTS)
-            if slot not in self.unloaded
+            if slot not in self.unloaded_slots
         ]
 
     def _serialize_index(self, slot: int) -> list[bytes]:
@@ -1117,8 +1134,8 @@ class LedgerTable:
         ]
 
         # Save suspended rows with their real expiries. The ledger's header will hide them again.
-        if slot in self.suspended:
-            for leaf, position, expires in self.suspended[slot].unchanged_rows(leaves):
+        if slot in self.suspended_slots:
+            for leaf, position, expires in self.suspended_slots[slot].unchanged_rows(leaves):
                 leaf.expiries[position] = expires
 
         columns_by_leaf = [leaf.columns for leaf in leaves]
@@ -1132,25 +1149,25 @@ class LedgerTable:
         """
         puts: list[Put] = []
         remaining_bytes = max_bytes
-        for put in self.pending.values():
+        for put in self.pending_rows.values():
             is_full = remaining_bytes <= 0 or len(puts) >= max_rows
-            if is_full and _row_number(put.id) > self.last_sent:  # this row has never been sent
+            if is_full and _row_number(put.id) > self.last_sent_row:  # this row has never been sent
                 if puts:
-                    self.last_sent = max(self.last_sent, _row_number(puts[-1].id))
+                    self.last_sent_row = max(self.last_sent_row, _row_number(puts[-1].id))
                 return puts
 
             puts.append(put)
             remaining_bytes -= len(put.key) + len(put.value) + PENDING_OVERHEAD_BYTES
 
-        self.last_sent = self.last_row
+        self.last_sent_row = self.last_row
         return puts
 
     def note_commit_sent(self, read_count: int, *, may_evict: bool) -> None:
         """Record that a commit was sent, with the first ``read_count`` items of ``read``."""
-        self.commit += 1
-        self.read = dict(islice(self.read.items(), read_count, None))
+        self.next_commit += 1
+        self.read_rows = dict(islice(self.read_rows.items(), read_count, None))
         self.is_evicting = may_evict
-        self.pace.note_sent()
+        self.removal_pace.note_sent()
 
     def note_commit_answered(self) -> None:
         """Record that no commit is under way any more, whether it has succeeded or not."""
@@ -1160,22 +1177,30 @@ class LedgerTable:
         """Forget the pending changes that the commit sent last has made durable."""
         self.durable_commit = durable_commit
 
-        # Rows are sent in the order of their numbers, which are the low bits of their ids.
-        written_ids = [row_id for row_id in self.pending if row_id & ROW_MASK <= self.last_sent]
+        # LedgerKeys are sent in the order of their numbers, which are the low bits of their ids.
+        written_ids = [
+            row_id for row_id in self.pending_rows if row_id & ROW_MASK <= self.last_sent_row
+        ]
         for row_id in written_ids:
             self._drop_pending(row_id)
 
         # Keep only the changes that wait for a later commit.
-        self.dirty = {key: commit for key, commit in self.dirty.items() if commit > durable_commit}
-        self.cleared = {
-            prefix: commit for prefix, commit in self.cleared.items() if commit > durable_commit
+        self.dirty_keys = {
+            key: commit for key, commit in self.dirty_keys.items() if commit > durable_commit
         }
-        self.expiries = {
-            row_id: (commit, expires)
-            for row_id, (commit, expires) in self.expiries.items()
+        self.cleared_selectors = {
+            prefix: commit
+            for prefix, commit in self.cleared_selectors.items()
             if commit > durable_commit
         }
-        self.gaps = {slot: commit for slot, commit in self.gaps.items() if commit > durable_commit}
+        self.pending_expiries = {
+            row_id: (commit, expires)
+            for row_id, (commit, expires) in self.pending_expiries.items()
+            if commit > durable_commit
+        }
+        self.slots_to_hide = {
+            slot: commit for slot, commit in self.slots_to_hide.items() if commit > durable_commit
+        }
         self.rows_to_evict_first = {
             row_id: commit
             for row_id, commit in self.rows_to_evict_first.items()

@@ -25,7 +25,7 @@ from xxhash import xxh32_intdigest
 from tiercluster.cluster.protocol.messages import Flags, Kind, Retire
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.common.cold_messages import TIMEOUT_S
+from tiercluster.node.common.cold_messages import DEFAULT_READ_TIMEOUT_S
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
@@ -96,13 +96,13 @@ class Orphans(Job):
             return
 
         # The search runs faster for a while after the ledger has changed.
-        if self._last_seen_commit != ledger.commit:
-            self._last_seen_commit = ledger.commit
+        if self._last_seen_commit != ledger.next_commit:
+            self._last_seen_commit = ledger.next_commit
             self._changed_at = now
 
         # Changing a row while the ledger takes no commits would invalidate the ledger.
         may_retire = ledger.is_open and not store.is_frozen_for_shutdown
-        has_all_rows = bool(store.kept_slots) and not ledger.unloaded
+        has_all_rows = bool(store.kept_slots) and not ledger.unloaded_slots
         last_worked_at = self._task.now
         if may_retire and has_all_rows and now >= last_worked_at + self._pause_s(now):
             self._read_page(self._next_page(now), now)
@@ -173,7 +173,7 @@ class Orphans(Job):
             self._task.start(self._retire_orphans(rows), now)
 
         self._is_reading = True
-        self.block_reads.start(Reading(page, fetched, on_read, now + TIMEOUT_S), now)
+        self.block_reads.start(Reading(page, fetched, on_read, now + DEFAULT_READ_TIMEOUT_S), now)
 
     # --- judging ----------------------------------------------------------------------------------
 

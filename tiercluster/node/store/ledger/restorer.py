@@ -12,9 +12,9 @@ from __future__ import annotations
 from functools import partial
 
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.common.cold_messages import TIMEOUT_S
+from tiercluster.node.common.cold_messages import DEFAULT_READ_TIMEOUT_S
 from tiercluster.node.common.jobs import Job
-from tiercluster.node.store.entries.block_reads import PORTION_ENTRIES, BlockReads, Reading
+from tiercluster.node.store.entries.block_reads import ENTRIES_PER_TURN, BlockReads, Reading
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch, Unknown
 from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.operations.selectors import prefix_of
@@ -29,7 +29,8 @@ _NO_SLOT = -1
 class Restorer(Job):
     """Restores the suspended rows that are still current.
 
-    It works through the slots in `LedgerTable.restoring`, first those for which requests wait.
+    It works through the slots in `LedgerTable.restoring_slots`, first those for which requests
+    wait.
     """
 
     def __init__(self, store: EntryStore, reads: BlockReads) -> None:
@@ -44,7 +45,7 @@ class Restorer(Job):
 
     @property
     def is_busy(self) -> bool:
-        if not self._ledger_index.restoring:
+        if not self._ledger_index.restoring_slots:
             return False
         return self._store.is_disk_readable and not self._store.is_frozen_for_shutdown
 
@@ -74,12 +75,15 @@ class Restorer(Job):
         """
         ledger = self._ledger_index
         is_in_progress = (
-            self._slot in ledger.restoring and ledger.suspended[self._slot] is self._suspension
+            self._slot in ledger.restoring_slots
+            and ledger.suspended_slots[self._slot] is self._suspension
         )
         if not is_in_progress:
-            loaded_slots = (slot for slot in ledger.restoring if slot not in ledger.unloaded)
+            loaded_slots = (
+                slot for slot in ledger.restoring_slots if slot not in ledger.unloaded_slots
+            )
             self._slot = next(loaded_slots, _NO_SLOT)
-            self._suspension = ledger.suspended.get(self._slot)
+            self._suspension = ledger.suspended_slots.get(self._slot)
             self._heads_by_address = {}
         return self._suspension
 
@@ -96,12 +100,12 @@ class Restorer(Job):
 
         unread_rows: list[NeedsFetch] = []
         for hash_range in hash_ranges:
-            rows = self._ledger_index.rows(self._slot, hash_range, with_copied=True)
+            rows = self._ledger_index.rows(self._slot, hash_range, include_hot_copies=True)
             for _, address, expires in rows:
                 is_hidden = expires == UNCHECKED
                 if is_hidden and address not in self._heads_by_address:
                     unread_rows.append(NeedsFetch(self._slot, address))
-                    if len(unread_rows) == PORTION_ENTRIES:
+                    if len(unread_rows) == ENTRIES_PER_TURN:
                         return unread_rows
         return unread_rows
 
@@ -110,7 +114,9 @@ class Restorer(Job):
         fetched = Fetched()
         on_read = partial(self._store_heads, fetched)
         self._is_reading = True
-        self._reads.start(Reading(rows, fetched, on_read, now + TIMEOUT_S, metadata_only=True), now)
+        self._reads.start(
+            Reading(rows, fetched, on_read, now + DEFAULT_READ_TIMEOUT_S, metadata_only=True), now
+        )
 
     def _store_heads(self, fetched: Fetched, now: float) -> None:
         """Remember the heads that were read. Rows without a definite result will be read again."""

@@ -15,7 +15,8 @@ it.
     CAUGHT_UP <--a commit succeeds-- BEHIND <--the disk works again-- INVALID
 
 A map may also invalidate the header of a disk that works, and a new ledger has no header. Both are
-CAUGHT_UP. `RULES` says what each `LedgerState` allows. See docs/design/persistence.md#the-ledger.
+CAUGHT_UP. `RULES_BY_STATE` says what each `LedgerState` allows. See
+docs/design/persistence.md#the-ledger.
 
 A ledger with last copies stays FAILING for as long as the map shows its disk in service. Answers
 that depend on it wait or fail meanwhile.
@@ -36,7 +37,12 @@ from xxhash import xxh32_intdigest
 
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.common.cold_messages import TIMEOUT_S, ColdCommit, ColdLedgerDone, ColdLoad
+from tiercluster.node.common.cold_messages import (
+    DEFAULT_READ_TIMEOUT_S,
+    ColdCommit,
+    ColdLedgerDone,
+    ColdLoad,
+)
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
@@ -51,9 +57,15 @@ from tiercluster.node.store.background import (
     batch_limits_of,
     estimate_work_s,
 )
-from tiercluster.node.store.entries.block_reads import PORTION_ENTRIES
+from tiercluster.node.store.entries.block_reads import ENTRIES_PER_TURN
 from tiercluster.node.store.entries.cold_queue import SYNC_ALLOWANCE_S, ColdQueue, ColdResult
-from tiercluster.node.store.entries.entry_store import GRACE_S, EntryStore, Found, Keys, Unknown
+from tiercluster.node.store.entries.entry_store import (
+    REPLICA_EXPIRY_GRACE_S,
+    EntryStore,
+    Found,
+    Keys,
+    Unknown,
+)
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.operations.ranking import LAST, Rank, kept_tokens
 from tiercluster.tiermap import TierMap
@@ -76,10 +88,10 @@ MAX_RESTING_BYTES = 2**16  # with more changes pending, a commit may soon be due
 MAX_LAG_S = 0.6  # writers of new keys wait while a commit has been under way for longer
 EXTRA_TIME_PER_ROW_S = 0.0005  # added to a commit's deadline for each row
 PAUSE_S = 0.1  # after a failure
-TRIP_FAILURES = 3  # in a row; reads and probes may succeed on a disk whose syncs do not
+MAX_COMMIT_FAILURES = 3  # in a row; reads and probes may succeed on a disk whose syncs do not
 SWEEP_DELAY_S = 5.0  # expired rows wait this long, so that they are removed in batches
 SWEPT_BYTES = 2**18  # of given-up rows in one commit, while clients wait
-ROOMY_SHARE = 0.85  # of its room; a larger ledger sweeps at full speed
+NEARLY_FULL_SHARE = 0.85  # of its room; a larger ledger sweeps at full speed
 # A commit adds 1 / SHORT_DISK_COMMIT_DIVISOR of a disk that is short of space.
 SHORT_DISK_COMMIT_DIVISOR = 32
 COMMIT_DIVISOR = 10  # and this share of any other
@@ -129,7 +141,7 @@ class WriterRules(NamedTuple):
     writes_header: bool
 
 
-RULES: Mapping[LedgerState, WriterRules] = {
+RULES_BY_STATE: Mapping[LedgerState, WriterRules] = {
     LedgerState.VALID: WriterRules(is_trusted=True, takes_rows=True, writes_header=True),
     LedgerState.FAILING: WriterRules(is_trusted=True, takes_rows=False, writes_header=True),
     LedgerState.INVALID: WriterRules(is_trusted=False, takes_rows=False, writes_header=False),
@@ -204,7 +216,7 @@ class LedgerWriter(Job):
     def __post_init__(self) -> None:
         self._table = self.store.ledger_index
         self._budget = self.store.budget
-        self._displaced_throttle = self.background.throttle()
+        self._unpersisted_throttle = self.background.throttle()
         self._sweep_throttle = self.background.throttle()
         self._is_stopped = False
 
@@ -266,7 +278,7 @@ class LedgerWriter(Job):
         self._table.adopt(found_ledger, row_count, shift_s)
         self._found_commits = 0, 0
         self._header_map = header_map
-        self._committed_lifetime = self._table.lifetime
+        self._committed_lifetime = self._table.discard_count
         self.store.parts.resume_records()
 
     def stop(self) -> None:
@@ -277,7 +289,7 @@ class LedgerWriter(Job):
         table = self._table
         return (
             ("persistent_entries", table.row_count),
-            ("persistent_entries_waiting", len(table.pending) + len(table.displaced)),
+            ("persistent_entries_waiting", len(table.pending_rows) + len(table.unpersisted_keys)),
             ("not_persisted", table.counts["not_persisted"]),
             ("persistent_database_bytes", self._budget.ledger_bytes),
             ("persistent_database_commits", self.commits),
@@ -290,13 +302,13 @@ class LedgerWriter(Job):
     def commits_on_disk(self) -> tuple[int, int]:
         """The range of numbers that the disk's last commit may have; empty without a ledger."""
         if self._exists_on_disk:
-            return self._table.durable_commit, self._table.commit
+            return self._table.durable_commit, self._table.next_commit
         return self._found_commits
 
     @property
     def _exists_on_disk(self) -> bool:
         """Whether the current ledger was adopted from the disk, or has had a successful commit."""
-        return self._committed_lifetime == self._table.lifetime
+        return self._committed_lifetime == self._table.discard_count
 
     @property
     def state(self) -> LedgerState:
@@ -311,7 +323,7 @@ class LedgerWriter(Job):
 
     @property
     def _rules(self) -> WriterRules:
-        return RULES[self.state]
+        return RULES_BY_STATE[self.state]
 
     @property
     def _is_invalid(self) -> bool:
@@ -381,7 +393,10 @@ class LedgerWriter(Job):
         """Whether `tick` must run in each turn: something waits, or the state may be changing."""
         table = self._table
         is_awaited = (
-            self._held_answers or table.unloaded or table.displaced or self._is_peer_awaiting_commit
+            self._held_answers
+            or table.unloaded_slots
+            or table.unpersisted_keys
+            or self._is_peer_awaiting_commit
         )
         return bool(is_awaited) or self._is_failing or not table.is_open
 
@@ -408,14 +423,19 @@ class LedgerWriter(Job):
     def has_stale_rows(self) -> bool:
         """Whether the disk may still have entries that were changed or discarded in memory."""
         table = self._table
-        return self._exists_on_disk and bool(table.expiries or table.gaps or table.deferred)
+        return self._exists_on_disk and bool(
+            table.pending_expiries or table.slots_to_hide or table.deferred_changes
+        )
 
     @property
     def is_flushed(self) -> bool:
         """Whether the disk has all changes, and no command is under way."""
         table = self._table
         has_changes = (
-            table.pending or table.displaced or table.cleared or self.store.parts.unrecorded
+            table.pending_rows
+            or table.unpersisted_keys
+            or table.cleared_selectors
+            or self.store.parts.uncommitted_parts
         )
         return not (has_changes or self._is_command_running or self.has_stale_rows)
 
@@ -459,7 +479,7 @@ class LedgerWriter(Job):
         wait_until = origin.deadline or now + DEFAULT_HOLD_S
         if not is_needed_for_safety:
             # The delay only slows the writer down, so use at most half of its remaining time.
-            commit = self._table.commit
+            commit = self._table.next_commit
             wait_until = (now + wait_until) / 2
 
         _, _, body = answer
@@ -496,11 +516,13 @@ class LedgerWriter(Job):
             return False
 
         # Only requests about persistent keys are delayed.
-        return any(key in table.displaced or table.find(key, slot_of(key)) for key in origin.keys)
+        return any(
+            key in table.unpersisted_keys or table.find(key, slot_of(key)) for key in origin.keys
+        )
 
     def shrink(self) -> None:
         """Have the next commit give the room of all deleted rows back to the file system."""
-        self._shrink_commit = self._table.commit
+        self._shrink_commit = self._table.next_commit
 
     @property
     def is_shrinking(self) -> bool:
@@ -570,11 +592,11 @@ class LedgerWriter(Job):
             return
 
         # Retry the persistent entries that the ledger could not take at first.
-        if table.displaced and not self._is_fetching and now >= self._fetch_at:
+        if table.unpersisted_keys and not self._is_fetching and now >= self._fetch_at:
             if table.is_open:
-                self._fetch_displaced(now)
+                self._fetch_unpersisted(now)
             else:
-                self._prune_displaced(now)
+                self._prune_unpersisted(now)
 
         if self._held_answers:
             self._release_answers(now)
@@ -594,13 +616,15 @@ class LedgerWriter(Job):
         must_evict = self._budget.excess_bytes > 0 and self._is_too_large(now)
         # Changes to unloaded slots cannot be committed yet. A commit without them would have a
         # header that wrongly declares their old rows to be current.
-        may_commit = (COLD in health.writable or must_evict) and not table.deferred
-        may_load = bool(table.unloaded) and health.tiers[COLD].is_readable
+        may_commit = (COLD in health.writable or must_evict) and not table.deferred_changes
+        may_load = bool(table.unloaded_slots) and health.tiers[COLD].is_readable
 
         is_commit_next = may_commit and not (may_load and self._should_load_first)
         if is_commit_next and self._is_commit_due(now):
             self._commit(now)
-        elif may_load and (table.deferred or table.wanted or not self.store.is_frozen_for_shutdown):
+        elif may_load and (
+            table.deferred_changes or table.wanted_slots or not self.store.is_frozen_for_shutdown
+        ):
             self._load(now)
 
     @property
@@ -613,7 +637,7 @@ class LedgerWriter(Job):
         is_commit_needed = (
             self._rules.is_trusted or self._held_answers or self.store.is_frozen_for_shutdown
         )
-        return bool(self._table.wanted) or not is_commit_needed
+        return bool(self._table.wanted_slots) or not is_commit_needed
 
     def _enforce_limits(self) -> None:
         """Keep the ledger's bookkeeping within bounds.
@@ -623,7 +647,7 @@ class LedgerWriter(Job):
         """
         table = self._table
         if table.has_too_many_deferred_changes:
-            self.store.give_up_unloaded(list(table.deferred))
+            self.store.discard_unloaded_slots(list(table.deferred_changes))
 
         if table.last_row > MAX_ROW_NUMBER:  # row numbers are running out, so start a new ledger
             self.store.record_loss(None, "tier_lost", table.count)
@@ -632,12 +656,12 @@ class LedgerWriter(Job):
 
         is_waiting_for_commit = (
             table.discarded_rows
-            or table.dirty
-            or table.cleared
+            or table.dirty_keys
+            or table.cleared_selectors
             or table.awaited_commit > table.durable_commit
         )
         if is_waiting_for_commit and not self._rules.is_trusted:
-            table.note_void()
+            table.note_invalidated()
             self.on_settled()
 
     def _is_commit_due(self, now: float) -> bool:
@@ -645,9 +669,8 @@ class LedgerWriter(Job):
         if self._is_commit_urgent(now):
             return True
 
-        is_closing = (
-            self.store.is_frozen_for_shutdown
-        )  # the node is stopping, and takes no more changes
+        # The node is stopping, and takes no more changes.
+        is_closing = self.store.is_frozen_for_shutdown
         if now < self._sent_at + COMMIT_INTERVAL_S and not is_closing:
             return False
         if self._has_changes_to_commit():
@@ -658,9 +681,9 @@ class LedgerWriter(Job):
         """Return whether a commit is needed at once, without the usual wait for more changes."""
         table = self._table
         is_batch_full = (
-            len(table.pending) > table.max_rows
-            or len(table.expiries) > PORTION_ENTRIES
-            or table.has_enough_deletes
+            len(table.pending_rows) > table.max_rows
+            or len(table.pending_expiries) > ENTRIES_PER_TURN
+            or table.is_delete_allowance_used
             # Begin before writers have to wait, so that they can go on during the commit.
             or table.pending_bytes > min(MAX_LAG_BYTES // 2, self._max_put_bytes)
         )
@@ -679,23 +702,23 @@ class LedgerWriter(Job):
         table = self._table
 
         # Hit counts usually go along with other changes, but a process that only reads has none.
-        if table.read and self.store.is_frozen_for_shutdown:
+        if table.read_rows and self.store.is_frozen_for_shutdown:
             return True
         # Until the restoration of hidden rows is committed, a crash would hide them again.
         if table.last_unsuspend_commit > table.durable_commit:
             return True
         # A key can be dirty without any row in the index, if it changed before its slot was loaded.
-        if table.pending or table.cleared or table.dirty:
+        if table.pending_rows or table.cleared_selectors or table.dirty_keys:
             return True
 
         # The ledger also lists the parts of large values.
-        has_changed_parts = bool(self.store.parts.unrecorded)
+        has_changed_parts = bool(self.store.parts.uncommitted_parts)
         return self._is_header_provisional or has_changed_parts or self.has_stale_rows
 
     def _is_maintenance_due(self, now: float) -> bool:
         """Return whether to commit only to remove dead rows, or to record a jump of the clock."""
         first_expiry = self._last_result.earliest + self._table.index.shift_s
-        if first_expiry < now - GRACE_S - SWEEP_DELAY_S:
+        if first_expiry < now - REPLICA_EXPIRY_GRACE_S - SWEEP_DELAY_S:
             return True
         if self._has_rows_to_sweep and self._sweep_throttle.allows(now):
             return True
@@ -749,7 +772,9 @@ class LedgerWriter(Job):
         commit = self._build_commit(now)
 
         is_too_large = self._budget.ledger_bytes + table.pending_bytes > commit.max_bytes
-        table.note_commit_sent(len(commit.read), may_evict=is_too_large or bool(commit.yielding))
+        table.note_commit_sent(
+            len(commit.read), may_evict=is_too_large or bool(commit.rows_to_evict_first)
+        )
         self._sent_at = now
         self._wall_offset_s = self.wall.offset_s
 
@@ -772,19 +797,19 @@ class LedgerWriter(Job):
         ranking = self._budget.ranking
         puts = table.next_puts(self._max_put_bytes, table.max_rows)
         return Commit(
-            number=table.commit,
+            number=table.next_commit,
             is_new=not self._exists_on_disk,
             header=self._next_header(now),
             process=self.view.process_id,
             # The changes.
-            gaps=list(table.gaps),
+            gaps=list(table.slots_to_hide),
             puts=puts,
-            expiries={row_id: expires for row_id, (_, expires) in table.expiries.items()},
-            parts=parts.records_for_commit(table.commit),
-            read=dict(islice(table.read.items(), table.max_rows)),
+            expiries={row_id: expires for row_id, (_, expires) in table.pending_expiries.items()},
+            parts=parts.records_for_commit(table.next_commit),
+            read=dict(islice(table.read_rows.items(), table.max_rows)),
             # What the disk may remove.
-            spared=list(self.store.unchecked),
-            expired_before=now - GRACE_S - table.index.shift_s,
+            protected_slots=list(self.store.unchecked),
+            expired_before=now - REPLICA_EXPIRY_GRACE_S - table.index.shift_s,
             max_bytes=self._size_limit(is_growing=bool(puts)),
             evicts_below=parts.lowest_rank(now),
             oldest_newcomer=ranking.oldest_newcomer(
@@ -793,11 +818,11 @@ class LedgerWriter(Job):
             ranking=(ranking.clock, ranking.written, ranking.newest),
             kept_tokens=kept_tokens(self._budget.limit),
             max_rows=table.max_rows,
-            is_retry=table.commit > table.durable_commit + 1,
+            is_retry=table.next_commit > table.durable_commit + 1,
             shrinks=self.is_shrinking,
             max_swept_bytes=self._allot_sweep_bytes(now),
-            yielding=list(table.rows_to_evict_first),
-            removals=(table.pace.rows, table.pace.size_bytes),
+            rows_to_evict_first=list(table.rows_to_evict_first),
+            removals=(table.removal_pace.rows, table.removal_pace.size_bytes),
         )
 
     def _allot_sweep_bytes(self, now: float) -> int | None:
@@ -808,7 +833,7 @@ class LedgerWriter(Job):
         instead.
         """
         size_bytes = self._budget.ledger_bytes + self._table.pending_bytes
-        has_spare_room = size_bytes < ROOMY_SHARE * self._size_limit(is_growing=True)
+        has_spare_room = size_bytes < NEARLY_FULL_SHARE * self._size_limit(is_growing=True)
         needs_space = self.is_shrinking or not has_spare_room
         if needs_space or not self.background.has_clients(now):
             return None
@@ -844,7 +869,11 @@ class LedgerWriter(Job):
     def _load(self, now: float) -> None:
         """Ask the cold process for the index of the unloaded slots, the most urgent ones first."""
         table = self._table
-        slots = list(dict.fromkeys((*table.wanted, *table.deferred, *sorted(table.unloaded))))
+        slots = list(
+            dict.fromkeys(
+                (*table.wanted_slots, *table.deferred_changes, *sorted(table.unloaded_slots))
+            )
+        )
         self._send(partial(ColdLoad, slots=cbor2.dumps(slots)), now)
 
     def _send(
@@ -865,7 +894,7 @@ class LedgerWriter(Job):
         """
         table = self._table
         operation = self.recovery.operation(COLD, is_write=commit_number is not None, had_room=True)
-        lifetime_when_sent = table.lifetime
+        discard_count_when_sent = table.discard_count
         self._is_command_running = True
         self._overdue_at = now + (self.cold_queue.deadline_s + SYNC_ALLOWANCE_S) + extra_time_s
 
@@ -874,7 +903,8 @@ class LedgerWriter(Job):
             table.note_commit_answered()
             self._overdue_at = inf
 
-            is_same_ledger = table.lifetime == lifetime_when_sent  # it was not discarded meanwhile
+            # The ledger may have been discarded meanwhile.
+            is_same_ledger = table.discard_count == discard_count_when_sent
             if is_same_ledger and isinstance(outcome, Failure):
                 self._handle_failure(outcome, operation, now)
             elif is_same_ledger and isinstance(outcome, ColdLedgerDone):
@@ -899,7 +929,9 @@ class LedgerWriter(Job):
         self._failure_count += 1
         self._pause_until = now + PAUSE_S
 
-        is_broken = self._failure_count >= TRIP_FAILURES or failure.kind is FailureKind.CORRUPT
+        is_broken = (
+            self._failure_count >= MAX_COMMIT_FAILURES or failure.kind is FailureKind.CORRUPT
+        )
         is_in_service = self.store.is_disk_readable
         has_remedy = failure.kind in _FAILURES_WITH_REMEDY  # a full or read-only disk
         is_disk_at_fault = failure.counts
@@ -911,10 +943,10 @@ class LedgerWriter(Job):
     def _handle_committed(self, commit_number: int, result: Committed, now: float) -> None:
         """Record a successful commit, and drop the rows that it has removed from the index."""
         table = self._table
-        self._committed_lifetime = table.lifetime
+        self._committed_lifetime = table.discard_count
         self.commits += 1
         self._failure_count = 0
-        table.pace.note_committed(
+        table.removal_pace.note_committed(
             removed_rows=len(result.evicted) + len(result.swept),
             freed_bytes=self._last_result.size_bytes - result.size_bytes,
             took_s=now - self._sent_at,
@@ -982,7 +1014,7 @@ class LedgerWriter(Job):
             return False
         if position_in_hot and store.hot.policy.read_counts[position_in_hot] and not is_extra_copy:
             store.hot.policy.read_counts[position_in_hot] = 0
-            self._table.displace(key_in_hot)  # it will be written to the ledger again
+            self._table.persist_later(key_in_hot)  # it will be written to the ledger again
             return False
         if not (is_live or position_in_hot):  # the row was already dead, so nothing is lost
             return False
@@ -1001,7 +1033,7 @@ class LedgerWriter(Job):
 
     # --- unpersisted entries ----------------------------------------------------------------------
 
-    def _fetch_displaced(self, now: float) -> None:
+    def _fetch_unpersisted(self, now: float) -> None:
         """Read a batch of persistent entries that have no row yet, to add them to the ledger.
 
         They went to other tiers because the ledger could not take them when they were written.
@@ -1013,38 +1045,42 @@ class LedgerWriter(Job):
         # Only the backlog of a disk outage is throttled as background work. Entries that are
         # waiting because of a burst of writes are the clients' own work.
         is_throttled = self._has_backlog and not self.store.is_frozen_for_shutdown
-        if is_throttled and not self._displaced_throttle.allows(now):
+        if is_throttled and not self._unpersisted_throttle.allows(now):
             return
         limits = (
-            self._displaced_throttle.batch_limits(now)
+            self._unpersisted_throttle.batch_limits(now)
             if is_throttled
             else batch_limits_of(is_small=False)
         )
 
-        keys = [(key, slot_of(key)) for key in islice(table.displaced, limits.entries)]
-        on_read = partial(self._persist_displaced, keys)
+        keys = [(key, slot_of(key)) for key in islice(table.unpersisted_keys, limits.entries)]
+        on_read = partial(self._persist_fetched, keys)
         self._is_fetching = True
         query = Query(
-            keys, act=on_read, origin=None, until=now + TIMEOUT_S, max_bytes=limits.size_bytes
+            keys,
+            on_outcomes=on_read,
+            origin=None,
+            until=now + DEFAULT_READ_TIMEOUT_S,
+            max_bytes=limits.size_bytes,
         )
         self.lookup.run(query, now)
 
-    def _prune_displaced(self, now: float) -> None:
+    def _prune_unpersisted(self, now: float) -> None:
         """Drop some keys from the queue of entries to persist, if their entries no longer exist.
 
         During a long outage of the disk, the queue would otherwise take memory from the hot tier.
         """
-        displaced = self._table.displaced
+        unpersisted_keys = self._table.unpersisted_keys
         self._has_backlog = True
         self._fetch_at = now + PAUSE_S
 
         # Keys that still exist move to the end of the queue, so the next call checks others.
-        for key in list(islice(displaced, PORTION_ENTRIES)):
-            hits = displaced.pop(key)
+        for key in list(islice(unpersisted_keys, ENTRIES_PER_TURN)):
+            hits = unpersisted_keys.pop(key)
             if self.store.tier_of(key, slot_of(key), now) != GONE:
-                displaced[key] = hits
+                unpersisted_keys[key] = hits
 
-    def _persist_displaced(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
+    def _persist_fetched(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
         """Queue persistent entries that were waiting in other tiers for the next commit.
 
         ``outcomes`` has the result of reading each of the ``keys``. An entry that is gone, or no
@@ -1054,23 +1090,25 @@ class LedgerWriter(Job):
         self._is_fetching = False
 
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
-            hits = table.displaced.pop(key)
+            hits = table.unpersisted_keys.pop(key)
             if isinstance(outcome, Unknown):  # the entry could not be read, so try again later
-                table.displaced[key] = hits
+                table.unpersisted_keys[key] = hits
                 continue
             if not (isinstance(outcome, Found) and outcome.flags & PERSISTENT):
                 continue
 
             if self._has_backlog:
-                self._displaced_throttle.spend(estimate_work_s(len(outcome.value), entries=1), now)
+                self._unpersisted_throttle.spend(
+                    estimate_work_s(len(outcome.value), entries=1), now
+                )
             is_in_hot = outcome.tier_index == HOT
             is_in_ledger = table.persist(outcome.record(key), slot, outcome.expires, is_in_hot)
             if is_in_ledger:
                 self.store.packed.forget(key, slot)  # warm and the log no longer need the entry
             table.note_hits(key, slot, hits)
 
-        if not table.displaced:
+        if not table.unpersisted_keys:
             self._has_backlog = False
-        made_no_progress = all(key in table.displaced for key, _ in keys)
+        made_no_progress = all(key in table.unpersisted_keys for key, _ in keys)
         if made_no_progress:
             self._fetch_at = now + PAUSE_S

@@ -199,7 +199,7 @@ class Collector:
 
         # These values have been checked now, so take them off the queue of deleted keys.
         for value in likely_garbage:
-            self.table.deleted.pop(value, None)
+            self.table.deleted_values.pop(value, None)
         if sample:
             self._record_sample(sample)
         return live_values
@@ -229,7 +229,7 @@ class Collector:
     def _likely_garbage(self) -> Iterator[LargeValue]:
         """Yield the values whose keys this node has seen deleted, or being overwritten."""
         table = self.table
-        yield from islice(table.deleted, MAX_SUSPECTS)
+        yield from islice(table.deleted_values, MAX_SUSPECTS)
         replaced_values = [
             table.values[upload.previous]
             for upload in self._newest_uploads()
@@ -310,7 +310,7 @@ class Collector:
 
     def _end_values_with_lost_parts(self, parts: list[Part]) -> Steps[None]:
         """Search the cluster for these parts, and mark a value as lost if one is nowhere."""
-        lost_parts = yield from self.find_parts_on_no_member(
+        lost_parts = yield from self.find_parts_on_no_node(
             parts, (PartState.ABSENT, PartState.NO_DISK)
         )
         for part in lost_parts:
@@ -332,7 +332,7 @@ class Collector:
         """
         has_ended = self.table.is_dead
         parts_to_search = [part for part in parts if not has_ended(part.id)]
-        parts_found_nowhere = yield from self.find_parts_on_no_member(
+        parts_found_nowhere = yield from self.find_parts_on_no_node(
             parts_to_search, (PartState.ABSENT,)
         )
         is_own_disk_usable = self.files.takes_parts
@@ -342,7 +342,7 @@ class Collector:
             if has_ended(part.id) or (is_own_disk_usable and part in parts_found_nowhere)
         ]
 
-    def find_parts_on_no_member(
+    def find_parts_on_no_node(
         self, parts: list[Part], absent_states: Container[int]
     ) -> Steps[list[Part]]:
         """Ask all nodes for these parts, and return those that none of them has.

@@ -17,7 +17,7 @@ from tiercluster.cluster.protocol.messages import UNBOUND, PartState, Sender
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.rights import Right
 from tiercluster.node.common.cold_messages import (
-    SILENT_S,
+    MAX_DISK_SILENCE_S,
     ColdCutChannels,
     ColdListParts,
     ColdMovePart,
@@ -31,7 +31,12 @@ from tiercluster.node.common.tasks import Done
 from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.failover.disk_activity import MAX_SILENCE_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
-from tiercluster.node.store.entries.cold_queue import GIVEN_UP, TRANSFER_S, ColdQueue, ColdResult
+from tiercluster.node.store.entries.cold_queue import (
+    SLOW_COMMAND_TIMEOUT_S,
+    TIMED_OUT,
+    ColdQueue,
+    ColdResult,
+)
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.operations.parts import Part, read_part
 from tiercluster.tiermap import Loss
@@ -92,7 +97,7 @@ class PartFiles:
 
     @property
     def placement(self) -> PartPlacement:
-        """Says which members should store each part under the current tier map."""
+        """Says which nodes should store each part under the current tier map."""
         if self._placement is None or self._placement.map is not self.view.map:
             self._placement = PartPlacement(self.view.map)
         return self._placement
@@ -138,7 +143,7 @@ class PartFiles:
             now: The monotonic time.
         """
         silent_s = self.cold_queue.silent_s(now)
-        if silent_s < SILENT_S or not self.is_readable:
+        if silent_s < MAX_DISK_SILENCE_S or not self.is_readable:
             return None
         if silent_s < max(compute_time_s, patience_s, MAX_SILENCE_S):
             return PartState.BUSY
@@ -226,7 +231,7 @@ class PartFiles:
         if command.ticket:  # the bytes go over a channel, not through this process
             self._has_channels = True
 
-        patience_s = TRANSFER_S if command.ticket else SILENT_S
+        patience_s = SLOW_COMMAND_TIMEOUT_S if command.ticket else MAX_DISK_SILENCE_S
         request_id = self.cold_queue.transfer(command, finish, now, patience_s)
         needed_right = Right.WRITE if is_write else Right.READ
         self.running_transfers[request_id] = RunningTransfer(sender, needed_right, held_part.part)
@@ -276,7 +281,7 @@ class PartFiles:
             self.discard_damaged([held_part])
         elif failure.counts:
             self._table.note_reads(are_failing=True)
-        if failure is not GIVEN_UP:
+        if failure is not TIMED_OUT:
             self.recovery.failed(COLD, failure, now, operation)
 
     def discard_damaged(self, damaged: Iterable[HeldPart]) -> None:
@@ -340,7 +345,9 @@ class PartFiles:
                 self._table.request_listing()  # a later listing will find the files that are left
 
         self.running_unlink_count += 1
-        self.cold_queue.submit(partial(ColdRemoveParts, names=names), finish, now, TRANSFER_S)
+        self.cold_queue.submit(
+            partial(ColdRemoveParts, names=names), finish, now, SLOW_COMMAND_TIMEOUT_S
+        )
 
     def _sync_files(self, now: float) -> None:
         """Flush newly written files to the disk, a few at a time, until none is left.
@@ -365,7 +372,9 @@ class PartFiles:
             self._sync_files(now)
 
         names = " ".join([held_part.part.name for held_part in batch])
-        self.cold_queue.submit(partial(ColdSyncParts, names=names), finish, now, TRANSFER_S)
+        self.cold_queue.submit(
+            partial(ColdSyncParts, names=names), finish, now, SLOW_COMMAND_TIMEOUT_S
+        )
 
     def _list_directory(self, now: float) -> None:
         """List the directory to delete unknown files, and request a check for missing ones."""

@@ -51,7 +51,7 @@ SORT_BATCH_VALUES = 2048  # at once, by `parts_by_priority`
 SORTED_VALUES_PER_PAUSE = 4
 
 _NEVER = -inf  # one object for all parts
-_NOT_SENT = 0  # in `PartTable.unrecorded`: no commit has included the change yet
+_NOT_SENT = 0  # in `PartTable.uncommitted_parts`: no commit has included the change yet
 
 
 @dataclass(slots=True, eq=False)
@@ -358,8 +358,8 @@ class PartTable:
         dead_values: The dead values, whose files stay until their last readers finish or the space
             is needed.
         files_to_unlink: The names of the files that the cold process has yet to be told to remove.
-        unrecorded: The parts whose changes the ledger lacks, each with the number of the commit
-            that writes the change, or 0. Empty if there is no ledger.
+        uncommitted_parts: The parts whose changes the ledger lacks, each with the number of the
+            commit that writes the change, or 0. Empty if there is no ledger.
         unsynced: The stored parts that a power cut may tear, the oldest first. Empty if there is no
             ledger.
         are_reads_failing: A read has failed or hung since the last successful transfer.
@@ -402,15 +402,15 @@ class PartTable:
         self.extra_copies = OrderedDict[HeldPart, None]()
         self.unfinished_uploads = saved.unfinished
         self.with_stored_manifest: set[LargeValue] = set()
-        self.deleted: dict[LargeValue, None] = {}
+        self.deleted_values: dict[LargeValue, None] = {}
         self.dead_values = saved.totals.dead_values
         self.files_to_unlink: list[str] = []
 
         # The ledger's record of the parts.
-        self.unrecorded: dict[Part, int] = {}
+        self.uncommitted_parts: dict[Part, int] = {}
         self.unsynced: dict[HeldPart, None] = {}
         self._is_recorded = False
-        self._differing = saved.differing
+        self._mismatched_parts = saved.differing
 
         # The eviction order. Recently written values (newcomers) go last, the oldest of them first.
         # The others are in a heap of (priority, id), whose priorities may be outdated.
@@ -540,7 +540,7 @@ class PartTable:
         del self.arriving[held_part]
         self.unverified[held_part] = None
         if self._is_recorded:
-            self.unrecorded[held_part.part] = _NOT_SENT
+            self.uncommitted_parts[held_part.part] = _NOT_SENT
             self.unsynced[held_part] = None
 
     def mark_unverified(self, parts: Iterable[HeldPart]) -> None:
@@ -559,7 +559,7 @@ class PartTable:
     def end_lease(self, value: LargeValue) -> None:
         """End the lease that came with the value's parts, also for the next process."""
         if value.lease_s and self._is_recorded:
-            self.unrecorded |= {held_part.part: _NOT_SENT for held_part in value.parts}
+            self.uncommitted_parts |= {held_part.part: _NOT_SENT for held_part in value.parts}
         value.lease_s = 0.0
 
     def note_entries(
@@ -576,7 +576,7 @@ class PartTable:
         """Have the garbage collector check the deleted key's large value next, if it had one."""
         value_id = self._newest_id_by_key.get(key)
         if value_id:
-            self.deleted[self.values[value_id]] = None
+            self.deleted_values[self.values[value_id]] = None
 
     def note_read(self, value: LargeValue, now: float) -> None:
         """Count a client's read of the value on this node."""
@@ -637,7 +637,7 @@ class PartTable:
 
         # The ledger, the replicator and the cold process each have to learn of the removal.
         if self._is_recorded and held_part.is_stored:
-            self.unrecorded[part] = _NOT_SENT
+            self.uncommitted_parts[part] = _NOT_SENT
         self._on_removal(held_part)
         self.files_to_unlink.append(part.name)
 
@@ -650,7 +650,7 @@ class PartTable:
         del self.values[value.id]
         self.with_stored_manifest.discard(value)
         self.unfinished_uploads.pop(value, None)
-        self.deleted.pop(value, None)
+        self.deleted_values.pop(value, None)
         self.dead_values.pop(value, None)
         self._newcomers.pop(value, None)
         if self._newest_id_by_key.get(value.key) == value.id:
@@ -794,7 +794,7 @@ class PartTable:
     def begin_records(self) -> None:
         """Queue all parts for the first commit of a new ledger, and track their changes."""
         self._is_recorded = True
-        self.unrecorded = {}
+        self.uncommitted_parts = {}
         self.queue_for_ledger(
             part for part, held_part in self.held_parts.items() if held_part.is_stored
         )
@@ -802,18 +802,21 @@ class PartTable:
     def resume_records(self) -> None:
         """Queue the parts in which an adopted ledger differs from the table, and track changes."""
         self._is_recorded = True
-        self.queue_for_ledger(self._differing)
-        self._differing = []
+        self.queue_for_ledger(self._mismatched_parts)
+        self._mismatched_parts = []
 
     def parts_with_unsettled_records(self) -> list[Part]:
         """Return the parts whose records in the ledger may differ from those of `saved`."""
         dead_parts = [held_part for value in self.dead_values for held_part in value.parts]
-        return [*self.unrecorded, *(held_part.part for held_part in (*self.unsynced, *dead_parts))]
+        return [
+            *self.uncommitted_parts,
+            *(held_part.part for held_part in (*self.unsynced, *dead_parts)),
+        ]
 
     def queue_for_ledger(self, parts: Iterable[Part]) -> None:
         """Queue these parts for the ledger's next commit, and sync the files that exist."""
         for part in parts:
-            self.unrecorded[part] = _NOT_SENT
+            self.uncommitted_parts[part] = _NOT_SENT
             if part in self.held_parts:
                 self.unsynced[self.held_parts[part]] = None
 
@@ -823,10 +826,10 @@ class PartTable:
         Returns:
             By file name, the part's record and whether its file is synced; None for a removed part.
         """
-        self.unrecorded = dict.fromkeys(self.unrecorded, commit)
+        self.uncommitted_parts = dict.fromkeys(self.uncommitted_parts, commit)
 
-        records = dict.fromkeys([part.name for part in self.unrecorded])
-        for part in self.unrecorded:
+        records = dict.fromkeys([part.name for part in self.uncommitted_parts])
+        for part in self.uncommitted_parts:
             held_part = self.held_parts.get(part)
             if held_part and held_part.is_stored:
                 is_synced = held_part not in self.unsynced
@@ -835,15 +838,15 @@ class PartTable:
 
     def note_records_committed(self, commit: int) -> None:
         """Forget the changes of parts that this commit has made durable."""
-        self.unrecorded = {
-            part: sent_in for part, sent_in in self.unrecorded.items() if sent_in != commit
+        self.uncommitted_parts = {
+            part: sent_in for part, sent_in in self.uncommitted_parts.items() if sent_in != commit
         }
 
     def note_synced(self, held_part: HeldPart) -> None:
         """Record that the part's file was flushed to the disk, and queue that for the ledger."""
         if held_part in self.unsynced:
             del self.unsynced[held_part]
-            self.unrecorded[held_part.part] = _NOT_SENT
+            self.uncommitted_parts[held_part.part] = _NOT_SENT
 
     def row_of(self, held_part: HeldPart) -> PartRow:
         """Return what is saved of a part for a restart: `Part.pack`, its rank and its lease."""

@@ -61,7 +61,7 @@ from tiercluster.tiermap import Member, Tier
 from .files import PartFiles
 from .part_table import HeldPart, LargeValue, PartTable, disk_bytes_of
 
-ROUND_PARTS = 64
+PARTS_PER_ROUND = 64
 PARTS_QUEUED_PER_TURN = 512  # the parts queued as unverified in one turn, after a new map
 MAX_COPIES = 2  # under way
 MAX_SMALL_COPIES = 8  # on a node without clients; their time goes into waiting, not into bytes
@@ -69,7 +69,7 @@ WORK_PER_FILE_S = 0.002  # the work of copying a part, beside that for its bytes
 RETRY_S = 0.2  # after a round without progress
 WRITER_HEAD_START_S = 0.5  # after a part has come: its writer is probably sending the other copies
 NEW_PART_AGE_S = 2.0  # after which a part that is still unverified is reported
-MAX_STAND_INS = 2  # members after the holders that are asked for a copy which one of those lacks
+MAX_STAND_INS = 2  # nodes after the holders that are asked for a copy which one of those lacks
 MAX_SENT_HITS = 2**31 - 1
 
 _FULL_STATES = PartState.NO_ROOM, PartState.OVER_QUOTA
@@ -171,7 +171,7 @@ class Replicator:
     files: PartFiles
     peers: PeerRequests
     usual_holders: UsualHolders
-    rule: SecondCopies
+    copy_rules: SecondCopies
     background: BackgroundBudget
 
     def __post_init__(self) -> None:
@@ -201,7 +201,7 @@ class Replicator:
 
         # Parts for which no node has room.
         self._retry_states: dict[HeldPart, _RetryState] = {}  # written by `_set_retry_state`
-        self.stranded = 0  # how many of those are STRANDED
+        self.stranded_count = 0  # how many of those are STRANDED
         self.keeps_last_copies = False  # this node is stopping, and a valuable part found no room
 
     # --- what others want to know -----------------------------------------------------------------
@@ -227,7 +227,7 @@ class Replicator:
         That is found out only once the tier map says that the disk is leaving. Until then all files
         count.
         """
-        return self.pending + self.stranded if self._is_leaving else len(self.table)
+        return self.pending + self.stranded_count if self._is_leaving else len(self.table)
 
     @property
     def pending(self) -> int:
@@ -319,7 +319,7 @@ class Replicator:
         self._awaited_holders = ()
         self._queued_copies = {}
         self._retry_states = {}
-        self.stranded = 0
+        self.stranded_count = 0
         self.keeps_last_copies = False
 
         self._next_round_at = 0.0
@@ -402,7 +402,9 @@ class Replicator:
         )
         queues = (retries, unverified, self._rechecks)
         return list(
-            dict.fromkeys(held_part for queue in queues for held_part in islice(queue, ROUND_PARTS))
+            dict.fromkeys(
+                held_part for queue in queues for held_part in islice(queue, PARTS_PER_ROUND)
+            )
         )
 
     def forget(self, held_part: HeldPart) -> None:
@@ -417,16 +419,16 @@ class Replicator:
     def _set_retry_state(self, held_part: HeldPart, retry_state: _RetryState | None) -> None:
         """Set a part's retry state, or clear it with None.
 
-        This also updates ``stranded``, the number of parts that no other node will take.
+        This also updates ``stranded_count``, the number of parts that no other node will take.
         """
         old_state = self._retry_states.pop(held_part, _UNTRIED)
         if old_state.stage is _SearchStage.STRANDED:
-            self.stranded -= 1
+            self.stranded_count -= 1
 
         if retry_state is not None:
             self._retry_states[held_part] = retry_state
             if retry_state.stage is _SearchStage.STRANDED:
-                self.stranded += 1
+                self.stranded_count += 1
 
     # --- verifying --------------------------------------------------------------------------------
 
@@ -480,7 +482,7 @@ class Replicator:
         return FindParts(tuple([part.pack() for part in parts]), Use.NONE, hit_counts)
 
     def _verify(self, batch: list[HeldPart]) -> Steps[None]:
-        """Find out which members have these parts, and start to send the missing copies."""
+        """Find out which nodes have these parts, and start to send the missing copies."""
         table = self.table
         placement = self.files.placement
         self._requeue(batch)
@@ -557,7 +559,7 @@ class Replicator:
         is_retry = held_part in self._retry_states and not self._is_leaving
 
         self._record_copy_count(held_part, placement, states)
-        if slot_of_part(held_part.part) in self.rule.extra_slots:
+        if slot_of_part(held_part.part) in self.copy_rules.extra_slots:
             table.extra_copies[held_part] = None
 
         if table.is_dead(held_part.part.id):  # a dead value needs no copies
@@ -583,7 +585,7 @@ class Replicator:
         # for the regular round, or writes and hits would keep the shard ticking.
         now = self._task.now
         is_repair = held_part in unverified and not held_part.is_active(now, NEW_PART_AGE_S)
-        has_backlog = max(len(unverified), len(self._rechecks)) >= ROUND_PARTS
+        has_backlog = max(len(unverified), len(self._rechecks)) >= PARTS_PER_ROUND
         if is_repair or has_backlog:
             self._next_round_at = 0.0
 
@@ -685,14 +687,14 @@ class Replicator:
         due_receivers = [node for node in receivers if not self._postpone_copy(node, part)]
         for node in due_receivers:
             if self._can_send(states[node, part]):
-                eviction_limit = self.rule.evicts(node, slot_of_part(part), self._task.now)
+                eviction_limit = self.copy_rules.evicts(node, slot_of_part(part), self._task.now)
                 self._queued_copies[node, held_part] = eviction_limit
         return not due_receivers
 
     def _queue_last_copy(self, held_part: HeldPart, targets: list[str], states: States) -> bool:
         """Queue a copy of a part that only this leaving node has. Return True if all is done.
 
-        For a valuable part, members are first asked to use only the room that they can spare. If
+        For a valuable part, nodes are first asked to use only the room that they can spare. If
         all refuse, this node insists, and they may evict as they would for a write.
         """
         part = held_part.part
@@ -704,7 +706,7 @@ class Replicator:
             return False
 
         if not self._may_force_eviction(held_part):
-            eviction_limit = self.rule.evicts(receiver, slot_of_part(part), self._task.now)
+            eviction_limit = self.copy_rules.evicts(receiver, slot_of_part(part), self._task.now)
         elif stops_with_disk(self.view.me):  # the part will come back with this node's disk
             eviction_limit = Evicts.CHEAP
         else:

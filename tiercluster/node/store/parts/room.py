@@ -49,7 +49,7 @@ from .replicator import Replicator
 
 MAX_COLLECTION_WAIT_S = 0.5  # the longest that a writer waits for the collector
 MAX_LOADING_WAIT_S = 5.0  # and before that, for the ledger to be read back
-POLL_S = 1.0  # a writer that waits for room asks again within this time
+WRITER_POLL_INTERVAL_S = 1.0  # a writer that waits for room asks again within this time
 MAX_WAITING = 1024  # parts
 # Ranking a namespace's values is slow, so a quota evicts at least this fraction (1 / n) at once.
 EVICTION_BATCH_DIVISOR = 64
@@ -107,7 +107,7 @@ class Room:
         """
         budget = self._budget
         needed_bytes = disk_bytes_of(part)
-        budget.borrow(more_bytes=needed_bytes)
+        budget.grow_to_fit(more_bytes=needed_bytes)
 
         # The space that existing files and the ledger may take, once this part is added.
         room_bytes = budget.max_ranked_bytes(value.size_bytes + needed_bytes) - needed_bytes
@@ -137,7 +137,7 @@ class Room:
         if budget.part_bytes > max_file_bytes or budget.used_bytes + needed_bytes > budget.limit:
             # The ledger or the log must shrink first, so ask them for the space.
             budget.request_space(needed_bytes, value.size_bytes + needed_bytes)
-            self._reserved_until = now + POLL_S
+            self._reserved_until = now + WRITER_POLL_INTERVAL_S
             return PartState.BUSY
 
         # The part fits, so withdraw any earlier request for space.
@@ -215,7 +215,7 @@ class Room:
         """Return the leading values that are to be evicted before something of this rank."""
         return list(takewhile(lambda value: value.rank < rank, values))
 
-    def lend(self, max_bytes: int) -> None:
+    def allow_growth_to(self, max_bytes: int) -> None:
         """Let the disk tier temporarily grow to ``max_bytes``, or end that allowance with 0.
 
         The supervisor ends the allowance as soon as the small entries have moved to other nodes. If
@@ -226,13 +226,13 @@ class Room:
         has_parts = len(self._table) > 0
         self._is_loan_ending = max_bytes == 0 and has_parts and needs_extra_space
         if not self._is_loan_ending:
-            budget.lend(max_bytes)
+            budget.allow_growth_to(max_bytes)
 
     def end_loan_if_due(self, replicator: Replicator) -> None:
-        """End the allowance of extra space (see `lend`), once the parts have moved elsewhere."""
+        """End the allowance of extra space, once the parts have moved elsewhere."""
         if self._is_loan_ending and not (self.view.map.old_ring or replicator.missing):
             self._is_loan_ending = False
-            self._budget.lend(0)
+            self._budget.allow_growth_to(0)
 
     def _remove_dead_values(self, max_bytes: int) -> bool:
         """Remove dead large values, even if being read, until the rest fit in ``max_bytes``.
@@ -252,7 +252,8 @@ class Room:
         full.
         """
         first_asked_at, last_asked_at = self._requests_for_room.pop(part, (now, now))
-        if now >= last_asked_at + POLL_S:  # the earlier request was abandoned, so start again
+        if now >= last_asked_at + WRITER_POLL_INTERVAL_S:
+            # The earlier request was abandoned, so start again.
             first_asked_at = now
         self._requests_for_room[part] = first_asked_at, now
         if len(self._requests_for_room) > MAX_WAITING:

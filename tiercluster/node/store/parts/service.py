@@ -104,7 +104,8 @@ class _TransferRequest(NamedTuple):
 class PartService(Job):
     """Serves the requests about parts of large values, and runs their background work.
 
-    It passes ``owner_of`` on to `Collector`, and ``usual_holders`` and ``rule`` to `Replicator`.
+    It passes ``owner_of`` on to `Collector`, and ``usual_holders`` and ``copy_rules`` to
+    `Replicator`.
     """
 
     def __init__(
@@ -116,7 +117,7 @@ class PartService(Job):
         outbox: Outbox,
         owner_of: Callable[[int], str],
         usual_holders: UsualHolders,
-        rule: SecondCopies,
+        copy_rules: SecondCopies,
         background: BackgroundBudget,
     ) -> None:
         table = store.parts
@@ -124,7 +125,7 @@ class PartService(Job):
         self._store = store
         self._files = files
         self._outbox = outbox
-        self._copy_rules = rule
+        self._copy_rules = copy_rules
         self._background = background
 
         self.replicator = Replicator(
@@ -133,7 +134,7 @@ class PartService(Job):
             files=files,
             peers=peers,
             usual_holders=usual_holders,
-            rule=rule,
+            copy_rules=copy_rules,
             background=background,
         )
         table.watch_removals(self.replicator.forget)
@@ -148,7 +149,7 @@ class PartService(Job):
             missing=store.missing,
         )
         self.extras = ExtraCopies(
-            store, rule, on_parts_gone=lambda ids: self.room.request_new_copies(ids)
+            store, copy_rules, on_parts_gone=lambda ids: self.room.request_new_copies(ids)
         )
         self.room: Room = Room(
             view=view,

@@ -36,15 +36,15 @@ class LogTable:
     """The in-memory table of the log's blocks. The log's total sizes are in the `DiskBudget`.
 
     Attributes:
-        first: The serial of the first block here. Evicted blocks are removed in batches.
-        oldest: The first serial that the store has not evicted; at least ``first``.
+        first_serial: The serial of the first block here. Evicted blocks are removed in batches.
+        oldest_serial: The first serial that the store has not evicted; at least ``first_serial``.
         clock_hand: The next block to scan for entries to save from eviction (`SecondChance`);
-            between ``oldest`` and `end`.
+            between ``oldest_serial`` and `end`.
         ahead_bytes: The size of the blocks from the clock hand on.
         count: The number of live entries.
         has_leftovers: Whether the store may still have blocks from before `clear`.
-        live: For each block, a bit for each entry that is alive.
-        read: For each block, a bit for each entry that has been read.
+        live_masks: For each block, a bit for each entry that is alive.
+        read_masks: For each block, a bit for each entry that has been read.
         disk_bytes: Each block's size on the disk.
         unpacked_kib: Each block's unpacked size.
         counts: Each block's number of entries, dead or alive.
@@ -53,20 +53,20 @@ class LogTable:
     def __init__(self, budget: DiskBudget) -> None:
         """Create an empty table."""
         self._budget = budget
-        self.first = 1
-        self.oldest = 1
+        self.first_serial = 1
+        self.oldest_serial = 1
         self.clock_hand = 1
         self.ahead_bytes = 0
         self.count = 0
         self.has_leftovers = False
 
         # These arrays have one item for each block. A mask has one bit for each entry of the block.
-        self.live = array("Q")  # the mask of live entries
-        self.read = array("Q")  # the mask of entries that have been read
+        self.live_masks = array("Q")  # the mask of live entries
+        self.read_masks = array("Q")  # the mask of entries that have been read
         self.disk_bytes = array("I")
         self.unpacked_kib = array("H")
         self.counts = array("B")  # the number of entries
-        self.large = array("Q")  # the mask of unusually large entries
+        self.large_masks = array("Q")  # the mask of unusually large entries
         self.large_shares = array("B")  # their share of the block's bytes, in 256ths
         self.versions = array("Q")  # the version of the first entry
 
@@ -87,8 +87,8 @@ class LogTable:
     @property
     def _columns(self) -> tuple[array[int], ...]:
         """The arrays that have one item for each block."""
-        sizes = self.disk_bytes, self.unpacked_kib, self.counts, self.large, self.large_shares
-        return self.live, self.read, self.versions, *sizes
+        sizes = self.disk_bytes, self.unpacked_kib, self.counts, self.large_masks, self.large_shares
+        return self.live_masks, self.read_masks, self.versions, *sizes
 
     @property
     def _runs(self) -> tuple[array[int], ...]:
@@ -98,7 +98,7 @@ class LogTable:
     @property
     def end(self) -> int:
         """The serial that the next block written to the disk log will get."""
-        return self.first + len(self.live)
+        return self.first_serial + len(self.live_masks)
 
     @property
     def table_bytes(self) -> int:
@@ -113,7 +113,7 @@ class LogTable:
         """A lower bound on the numbers of the blocks on the disk; 0 if there are none."""
         if not self.run_numbers:
             return 0
-        return self.run_numbers[0] + max(0, self.oldest - self.run_serials[0])
+        return self.run_numbers[0] + max(0, self.oldest_serial - self.run_serials[0])
 
     def position_of(self, number: int) -> int:
         """Return the block's position in this table; negative if it is not on the disk."""
@@ -124,7 +124,7 @@ class LogTable:
         offset = number - self.run_numbers[run]
         if offset >= self.run_sizes[run]:
             return -1
-        return self.run_serials[run] + offset - self.first
+        return self.run_serials[run] + offset - self.first_serial
 
     def reserve(self, count: int) -> int:
         """Allocate serials for ``count`` new blocks, and return the first.
@@ -153,18 +153,18 @@ class LogTable:
 
         The block has no live entries until `add` is called.
         """
-        self.disk_bytes[serial - self.first] = HEADER_BYTES + size_bytes
+        self.disk_bytes[serial - self.first_serial] = HEADER_BYTES + size_bytes
         self.ahead_bytes += HEADER_BYTES + size_bytes
 
     def add(self, number: int, serial: int, block: Block) -> None:
         """Record a block that has been written to the disk, with its live entries."""
-        position = serial - self.first
-        self.live[position] = block.live
-        self.read[position] = block.read
+        position = serial - self.first_serial
+        self.live_masks[position] = block.live
+        self.read_masks[position] = block.read
         self.counts[position] = block.count
         self.unpacked_kib[position] = block.raw_bytes // 1024 + 1
         self.versions[position] = block.version
-        self.large[position] = block.large
+        self.large_masks[position] = block.large
         self.large_shares[position] = block.large_share
         self._update_live_totals(position, block.live, sign=1)
 
@@ -181,7 +181,9 @@ class LogTable:
 
     def knows_versions(self, serial: int) -> bool:
         """Return whether the versions of all entries in this block are known without a read."""
-        return self.counts[serial - self.first] == 1 or self._cached_versions_offset(serial) > 0
+        return (
+            self.counts[serial - self.first_serial] == 1 or self._cached_versions_offset(serial) > 0
+        )
 
     def _cached_versions_offset(self, serial: int) -> int:
         """Return where the block's versions begin in its group's array; 0 if they are unknown."""
@@ -194,12 +196,12 @@ class LogTable:
         if offset:
             return self._cached_versions[serial // GROUP_BLOCKS][offset + ordinal]
         if ordinal == 0:  # the version of a block's first entry is always known
-            return self.versions[serial - self.first]
+            return self.versions[serial - self.first_serial]
         return 0
 
     def learn_versions(self, serial: int, versions: list[int]) -> None:
         """Cache the versions of a block's entries, until eviction or `forget_versions`."""
-        if serial < self.oldest or self._cached_versions_offset(serial):
+        if serial < self.oldest_serial or self._cached_versions_offset(serial):
             return
 
         group_number = serial // GROUP_BLOCKS
@@ -228,9 +230,9 @@ class LogTable:
 
     def release(self, position: int, bits: int) -> int:
         """Mark the block's entries in this bit mask as dead, and return how many were alive."""
-        live_bits = self.live[position] & bits
+        live_bits = self.live_masks[position] & bits
         if live_bits:
-            self.live[position] ^= live_bits
+            self.live_masks[position] ^= live_bits
             self._update_live_totals(position, live_bits, sign=-1)
         return live_bits.bit_count()
 
@@ -241,7 +243,7 @@ class LogTable:
         """
         self.count += sign * bits.bit_count()
 
-        large_bits = self.large[position]
+        large_bits = self.large_masks[position]
         # The large entries' share of the block is stored in 256ths.
         all_large_bytes = self.disk_bytes[position] * self.large_shares[position] // 256
         small_count = self.counts[position] - large_bits.bit_count()
@@ -257,29 +259,31 @@ class LogTable:
         """Advance the clock hand, which looks for entries to save from eviction, to this serial."""
         if serial > self.clock_hand:
             self.ahead_bytes -= sum(
-                self.disk_bytes[self.clock_hand - self.first : serial - self.first]
+                self.disk_bytes[self.clock_hand - self.first_serial : serial - self.first_serial]
             )
             self.clock_hand = serial
 
     def rewind(self) -> None:
         """Move the clock hand back to the oldest block, so that all blocks are examined again."""
         self.ahead_bytes += sum(
-            self.disk_bytes[self.oldest - self.first : self.clock_hand - self.first]
+            self.disk_bytes[
+                self.oldest_serial - self.first_serial : self.clock_hand - self.first_serial
+            ]
         )
-        self.clock_hand = self.oldest
+        self.clock_hand = self.oldest_serial
 
-    def evict(self, oldest: int) -> int:
+    def evict(self, oldest_serial: int) -> int:
         """Forget the evicted blocks before this serial. Return their number of live entries."""
-        self.advance_clock_hand(oldest)
-        positions = range(self.oldest - self.first, oldest - self.first)
+        self.advance_clock_hand(oldest_serial)
+        positions = range(self.oldest_serial - self.first_serial, oldest_serial - self.first_serial)
         live_count = 0
         for position in positions:
-            if self.live[position]:
-                live_count += self.release(position, self.live[position])
-        self.oldest = max(self.oldest, oldest)
+            if self.live_masks[position]:
+                live_count += self.release(position, self.live_masks[position])
+        self.oldest_serial = max(self.oldest_serial, oldest_serial)
 
         # Deleting from the arrays is slow, so wait until many of their blocks have been evicted.
-        are_many_evicted = positions.stop > len(self.live) // EVICTION_ZONE_DIVISOR
+        are_many_evicted = positions.stop > len(self.live_masks) // EVICTION_ZONE_DIVISOR
         self._drop_evicted(with_columns=are_many_evicted)
         return live_count
 
@@ -291,26 +295,26 @@ class LogTable:
         """
         evicted_run_count = 0
         for first_serial, block_count in zip(self.run_serials, self.run_sizes, strict=True):
-            if first_serial + block_count > self.oldest:
+            if first_serial + block_count > self.oldest_serial:
                 break
             evicted_run_count += 1
         for column in self._runs:
             del column[:evicted_run_count]
 
         self._set_segments(
-            [(serial, size) for serial, size in self._segments if serial >= self.oldest]
+            [(serial, size) for serial, size in self._segments if serial >= self.oldest_serial]
         )
 
         if with_columns:
             for column in self._columns:
-                del column[: self.oldest - self.first]
-            self.first = self.oldest
-            self.forget_versions(before=self.oldest)
+                del column[: self.oldest_serial - self.first_serial]
+            self.first_serial = self.oldest_serial
+            self.forget_versions(before=self.oldest_serial)
 
     def clear(self) -> None:
         """Forget all blocks, because the store was emptied or is no longer trusted."""
-        self.has_leftovers |= self.oldest < self.end
-        self.oldest = self.clock_hand = self.end
+        self.has_leftovers |= self.oldest_serial < self.end
+        self.oldest_serial = self.clock_hand = self.end
         self._drop_evicted(with_columns=True)
         self.ahead_bytes = 0
         self.count = 0
@@ -324,7 +328,7 @@ class LogTable:
         """Return the counters to save for a restart, in the order of the stored format."""
         budget = self._budget
         sizes = budget.log_bytes, budget.live_log_bytes, self.ahead_bytes
-        serials = self.first, self.oldest, self.clock_hand
+        serials = self.first_serial, self.oldest_serial, self.clock_hand
         return [*sizes, budget.longest_write_bytes, self._segments, self.count, *serials]
 
     def restore(self, figures: Sequence[Any], columns: Iterable[tuple[str, array[int]]]) -> None:
@@ -333,7 +337,7 @@ class LogTable:
             setattr(self, name, column)
         size_bytes, live_bytes, self.ahead_bytes, longest_bytes, segments, self.count = figures[:6]
         self._budget.reset_log(size_bytes, live_bytes, longest_bytes)
-        self.first, self.oldest, self.clock_hand = figures[6:]
+        self.first_serial, self.oldest_serial, self.clock_hand = figures[6:]
         self._set_segments(segments)
 
     # --- a full log -------------------------------------------------------------------------------
@@ -345,7 +349,7 @@ class LogTable:
         return min(max(_segment_bytes(room), self._budget.longest_write_bytes), room // 8)
 
     @property
-    def due_bytes(self) -> int:
+    def bytes_due_for_scan(self) -> int:
         """The bytes of old blocks to scan for entries worth saving, before writes evict them."""
         # The scan must stay ahead by one write and one segment, because the disk evicts a whole
         # segment at a time. Old segments keep their size when the log's limit is lowered, so they
@@ -389,7 +393,7 @@ class LogTable:
 
         A write would otherwise evict entries for which the disk has room.
         """
-        return self.clock_hand < self.end and self.due_bytes > 0 and not self.is_crowded
+        return self.clock_hand < self.end and self.bytes_due_for_scan > 0 and not self.is_crowded
 
 
 def _segment_bytes(room_bytes: int) -> int:

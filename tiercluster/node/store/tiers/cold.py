@@ -73,7 +73,8 @@ class DiskBudget:
     Each of these reports its own sizes here. All sizes are in bytes.
 
     Attributes:
-        capacity: The tier's current size limit. `lend` can raise it, and a full disk lowers it.
+        capacity: The tier's current size limit. `allow_growth_to` can raise it, and a full disk
+            lowers it.
         largest: The size of the largest entry that the tier takes.
         headroom_bytes: The space that the tier leaves free in its file system.
         ranking: The order in which rows and parts are evicted.
@@ -115,7 +116,9 @@ class DiskBudget:
         self._space_bytes = sys.maxsize  # that the file system leaves the tier
         self._loan_limit = 0  # the capacity that the present loan allows
         self._highest_loan_limit = 0  # the most that any loan has allowed
-        self._borrowed_capacity = 0  # the capacity that the last `borrow` reached within the loan
+        self._borrowed_capacity = (
+            0  # the capacity that the last `grow_to_fit` reached within the loan
+        )
 
     @property
     def is_shrunk(self) -> bool:
@@ -180,7 +183,7 @@ class DiskBudget:
 
     # --- loans ------------------------------------------------------------------------------------
 
-    def lend(self, max_bytes: int) -> None:
+    def allow_growth_to(self, max_bytes: int) -> None:
         """Allow the capacity to grow with the content, beyond the configured size.
 
         Args:
@@ -188,18 +191,18 @@ class DiskBudget:
         """
         self._loan_limit = max_bytes
         self._highest_loan_limit = max(max_bytes, self._highest_loan_limit)
-        self.borrow()
+        self.grow_to_fit()
 
     def cover_adopted_content(self) -> None:
         """Raise the capacity to cover the content that was adopted from the previous process.
 
-        The upper bound is the largest size that `lend` has ever allowed, even if that allowance has
-        ended.
+        The upper bound is the largest size that `allow_growth_to` has ever allowed, even if that
+        allowance has ended.
         """
         self.capacity = max(self.capacity, min(self._highest_loan_limit, self.used_bytes))
 
-    def borrow(self, more_bytes: int = 0) -> None:
-        """Raise the capacity to fit the content plus ``more_bytes``, as far as `lend` allows."""
+    def grow_to_fit(self, more_bytes: int = 0) -> None:
+        """Raise the capacity to fit the content plus ``more_bytes``, as far as is allowed."""
         was_disk_full = self.capacity < self._borrowed_capacity  # a full disk lowers the capacity
         if was_disk_full:
             self._loan_limit = 0
@@ -210,11 +213,11 @@ class DiskBudget:
         self._borrowed_capacity = min(self.capacity, self._loan_limit)
 
     @property
-    def is_in_debt(self) -> bool:
-        """Whether the capacity is still raised, though the permission for that (`lend`) ended."""
+    def is_over_allowed_size(self) -> bool:
+        """Whether the capacity is still raised, though it is no longer allowed to grow."""
         return self.capacity > self.configured_bytes and not self._loan_limit
 
-    def repay(self) -> None:
+    def shrink_toward_configured_size(self) -> None:
         """Lower a temporarily raised capacity by one step toward the configured size.
 
         Call this only while the log is idle: all dead entries are released, the entries saved from
@@ -236,7 +239,7 @@ class DiskBudget:
         return self.part_bytes + self.ledger_bytes
 
     @property
-    def is_shared(self) -> bool:
+    def has_parts_or_rows(self) -> bool:
         """Whether parts or rows use, or wait for, some of the disk's space."""
         return bool(self.part_bytes or self.requested_bytes or self.ledger_bytes)
 
@@ -300,7 +303,7 @@ class DiskBudget:
 
         Lowering the limit in one step would evict the oldest blocks with all their live entries.
         """
-        if not self.is_shared:
+        if not self.has_parts_or_rows:
             return self.limit
         return max(self.log_target, min(self.log_bytes, self.limit))
 

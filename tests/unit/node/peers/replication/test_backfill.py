@@ -17,13 +17,13 @@ from tiercluster.node.peers.replication.backfill import MAX_AHEAD_BYTES, OUTAGE_
 from tiercluster.node.peers.replication.temporary_replicas import EXPECTED_BACKFILL_S, RESTART_S
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import tiering
-from tiercluster.node.store.entries.block_reads import PORTION_BYTES
+from tiercluster.node.store.entries.block_reads import BYTES_PER_TURN
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.operations.selectors import Selection
 from tiercluster.tiermap import TIERS, AdminState, DrainMode, Health, NodeState, ReasonCode, Tier
 from tiercluster.values.serialization import PERSISTENT
 
-MAX_SENT_BYTES = MAX_AHEAD_BYTES + PORTION_BYTES + MiB
+MAX_SENT_BYTES = MAX_AHEAD_BYTES + BYTES_PER_TURN + MiB
 
 
 def backfilled(

@@ -223,7 +223,7 @@ def test_entries_that_were_offered_and_then_lost_are_sent_after_all() -> None:
     cluster.start()
     cluster.tick()
     log = cluster["n1"].shard.store.log
-    assert log.evict(log.oldest + 3) == 3
+    assert log.evict(log.oldest_serial + 3) == 3
     cluster.holds = lambda message: message.kind is Kind.BACKFILL
     cluster.run_until_stable()
     assert "n1" in cluster.incomplete

@@ -46,7 +46,7 @@ def copied(cluster: Cluster) -> int:
 def test_an_idle_cluster_copies_without_a_rest(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(background, "PORTION_ENTRIES", 2)
+    monkeypatch.setattr(background, "ENTRIES_PER_TURN", 2)
     unplace_n2(cluster)
     cluster.tick(0.001, 2)
     assert copied(cluster) == COUNT
@@ -57,7 +57,7 @@ def test_copies_go_on_slowly_while_either_node_has_clients(
     cluster: Cluster, busy: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # This limits the first step, before the receiver has spoken.
-    monkeypatch.setattr(background, "PORTION_ENTRIES", 2)
+    monkeypatch.setattr(background, "ENTRIES_PER_TURN", 2)
     unplace_n2(cluster)
     serve_for_two_seconds(cluster, busy)
     assert 3 <= copied(cluster) <= 6

@@ -63,7 +63,7 @@ class Node:
 
     @property
     def may_restore(self) -> bool:
-        suspension = self.store.ledger_index.suspended.get(self.slot)
+        suspension = self.store.ledger_index.suspended_slots.get(self.slot)
         return suspension is not None and not suspension.changed.has(self.key, self.hashed)
 
     def logs_key_for(self, node: str) -> bool:

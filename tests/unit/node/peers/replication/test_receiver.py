@@ -31,7 +31,7 @@ from tiercluster.node.common.effects import Origin, ToPeer
 from tiercluster.node.peers.replication.receiver import REQUEST_AGAIN_S, REQUEST_SOON_S
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.store.changes import COUNTED
-from tiercluster.node.store.entries.entry_store import GRACE_S
+from tiercluster.node.store.entries.entry_store import REPLICA_EXPIRY_GRACE_S
 from tiercluster.tiermap import Health, MapState, Member, NodeState, Tier, TierMap
 
 N1, N2, N4 = (Member(f"n{i}", "a:1", incarnation=f"i{i}", since_version=1) for i in (1, 2, 4))
@@ -145,7 +145,7 @@ def test_puts_drops_and_touches_are_applied() -> None:
     world.take(3, [b], kind=OpKind.TOUCH, versions=(1,), ttls=(1.0,))
     world.now += 1.1
     assert world.value(b) is None
-    world.tick(GRACE_S / 2)
+    world.tick(REPLICA_EXPIRY_GRACE_S / 2)
     world.take(4, [b], kind=OpKind.TOUCH, versions=(1,))  # the owner took it in time
     assert world.value(b) == b"v"
 

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.node.engines_world import Cluster
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.ledger.ledger_table import address_of
+from tiercluster.node.store.ledger.ledger_table import address_of_row
 from tiercluster.tiermap import NodeState
 
 from .persistent_values import HOUR, SIZE, named, total, write
@@ -45,7 +45,7 @@ def test_a_read_that_meets_the_first_eviction_of_a_small_disk_asks_the_large_one
     found = store.ledger_index.find(name, slot)
     assert found
     store.ledger_index.is_evicting = True
-    store.discard(slot, address_of(found[0]))
+    store.discard(slot, address_of_row(found[0]))
     assert cluster.get(name)
 
 

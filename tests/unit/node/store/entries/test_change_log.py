@@ -10,7 +10,12 @@ from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import Departure
 from tiercluster.node.store.entries import change_log
 from tiercluster.node.store.entries.change_log import MAX_CHANGES, MAX_EVENTS, ChangeLog, SlotLog
-from tiercluster.node.store.ledger.suspended import MAX_PREFIXES, Baseline, ChangedKeys, Suspension
+from tiercluster.node.store.ledger.suspended import (
+    MAX_PREFIXES,
+    Baseline,
+    ChangedKeys,
+    Suspension,
+)
 from tiercluster.node.store.tables.key_hashes import KeyHashes
 from tiercluster.values.keys import namespaced_key
 

@@ -14,7 +14,7 @@ from tests.unit.node.shard_world import settings as node_settings
 from tiercluster.cluster.protocol.messages import Delete, Get, Incr, Status, Store, Stored
 from tiercluster.node import memory_budget
 from tiercluster.node.common.cold_messages import (
-    SILENT_S,
+    MAX_DISK_SILENCE_S,
     ColdActivity,
     ColdClose,
     ColdDied,
@@ -26,7 +26,7 @@ from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.common.tier_index import COLD
 from tiercluster.node.failover.disk_activity import MAX_OPERATION_S, MAX_SILENCE_S, DiskActivity
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.entries.block_reads import PORTION_ENTRIES
+from tiercluster.node.store.entries.block_reads import ENTRIES_PER_TURN
 from tiercluster.node.store.entries.cold_queue import MAX_BATCH_ENTRIES, MAX_READS_IN_FLIGHT
 from tiercluster.operations.operations import UNSTORED, Mode
 from tiercluster.tiermap import Tier
@@ -72,7 +72,9 @@ def test_a_read_that_is_stuck_on_an_idle_disk_misses_although_the_disk_is_alive(
     assert (failed_reads(world), trips(world)) == (0, [])
 
 
-@pytest.mark.parametrize(("has_last_copies", "limit_s"), [(False, SILENT_S), (True, MAX_SILENCE_S)])
+@pytest.mark.parametrize(
+    ("has_last_copies", "limit_s"), [(False, MAX_DISK_SILENCE_S), (True, MAX_SILENCE_S)]
+)
 def test_reads_of_a_silent_disk_miss_long_before_it_is_taken_out(
     has_last_copies: bool, limit_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,7 +181,7 @@ def test_the_reads_of_one_request_go_to_the_disk_in_one_message() -> None:
 def test_a_request_for_thousands_of_entries_on_disk_gets_them_all(
     portion_s: float, deadline_s: float, portions: int
 ) -> None:
-    world, count = only(Tier.COLD), 20 * PORTION_ENTRIES
+    world, count = only(Tier.COLD), 20 * ENTRIES_PER_TURN
     keys = tuple(map(key, range(count)))
     world.ask(Store(0, keys, (1,) * count, bytes(count), (None,)), b"v" * count)
     world.hold_cold = True
@@ -189,7 +191,7 @@ def test_a_request_for_thousands_of_entries_on_disk_gets_them_all(
         world.shard.cold_answer(ColdActivity(portion_s), world.now)
         world.tick(portion_s)
         world.release_cold(MAX_READS_IN_FLIGHT)
-    assert world.answers[rid][2] == b"v" * portions * PORTION_ENTRIES
+    assert world.answers[rid][2] == b"v" * portions * ENTRIES_PER_TURN
     assert world.now - began == pytest.approx(max(portions, 1) * portion_s)
     # A leak would show only after thousands of such requests.
     assert world.shard._reads._waiting == world.shard._reads._held_bytes == 0  # noqa: SLF001
@@ -287,8 +289,8 @@ def test_a_silent_disk_is_reported_as_stuck_until_it_answers() -> None:
     world.hold_cold = True
     world.send(Get((key(0),)))
     assert not dict(world.shard.stats(world.now).counters)["disk_stuck"]
-    assert dict(world.shard.stats(world.now + SILENT_S).counters)["disk_stuck"]
-    world.work(SILENT_S, 125e6)
+    assert dict(world.shard.stats(world.now + MAX_DISK_SILENCE_S).counters)["disk_stuck"]
+    world.work(MAX_DISK_SILENCE_S, 125e6)
     assert not dict(world.shard.stats(world.now).counters)["disk_stuck"]
 
 
@@ -300,7 +302,7 @@ def test_a_late_commit_is_reported_as_stuck_only_if_the_disk_does_nothing_else(
     world = on_disk(1)
     world.hold_cold = True
     world.shard.cold_queue.submit(ColdClose, lambda answer, now: None, world.now, math.inf)
-    world.work(SILENT_S + 1, bytes_per_s)
+    world.work(MAX_DISK_SILENCE_S + 1, bytes_per_s)
     assert dict(world.shard.stats(world.now).counters)["disk_stuck"] == int(is_stuck)
 
 
@@ -329,7 +331,7 @@ def test_no_writer_waits_for_a_silent_disk_while_memory_can_take_its_value() -> 
     for n in range(75):
         rid = world.send(Store(0, (key(n),), (30_000,), b"\0", (None,)), noise(n)[:30_000])
     assert rid not in world.answers
-    world.tick(SILENT_S + 0.1)
+    world.tick(MAX_DISK_SILENCE_S + 0.1)
     assert world.send(Store(0, (key(99),), (1,), b"\0", (None,)), b"v") in world.answers
 
 
@@ -405,12 +407,12 @@ def test_a_large_value_on_its_way_to_the_disk_holds_up_no_other_write() -> None:
 
 @pytest.mark.slow
 def test_bulk_reads_stay_queued_for_as_long_as_the_disk_answers() -> None:
-    world, count = only(Tier.COLD), 25 * PORTION_ENTRIES
+    world, count = only(Tier.COLD), 25 * ENTRIES_PER_TURN
     keys = tuple(map(key, range(count)))
     world.ask(Store(0, keys, (1,) * count, bytes(count), (None,)), b"v" * count)
     world.hold_cold = True
     *patient, hurried = (
-        Get(keys[at : at + PORTION_ENTRIES]) for at in range(0, count, PORTION_ENTRIES)
+        Get(keys[at : at + ENTRIES_PER_TURN]) for at in range(0, count, ENTRIES_PER_TURN)
     )
     rids = [world.send(asked, deadline=world.now + 30) for asked in patient]
     last = world.send(hurried, deadline=world.now + 1)
@@ -418,7 +420,7 @@ def test_bulk_reads_stay_queued_for_as_long_as_the_disk_answers() -> None:
         assert last not in world.answers
         world.work(0.25)
         world.release_cold(MAX_READS_IN_FLIGHT)
-    assert [len(world.answers[rid][2]) for rid in (*rids, last)] == [PORTION_ENTRIES] * 25
+    assert [len(world.answers[rid][2]) for rid in (*rids, last)] == [ENTRIES_PER_TURN] * 25
 
 
 def test_blocks_that_wait_for_the_disk_exceed_warm_only_up_to_a_limit(
@@ -448,7 +450,7 @@ def test_a_read_leaves_no_reference_cycle_behind() -> None:
         assert all(world.answers[rid][2] == b"v" for rid in rids)
         world.hold_cold = True
         world.send(Get((key(0),)))
-        world.tick(SILENT_S + 0.1, 2)  # given up
+        world.tick(MAX_DISK_SILENCE_S + 0.1, 2)  # given up
         assert gc.collect() == 0
     finally:
         gc.enable()

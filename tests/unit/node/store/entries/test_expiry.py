@@ -7,7 +7,7 @@ import pytest
 from tests.unit.node.shard_world import ShardUnderTest, fill, key, noise, only
 from tiercluster.cluster.protocol.messages import DeletePrefix, Touch
 from tiercluster.node.store.entries.sweep import ExpirySweep
-from tiercluster.node.store.entries.verbs import LAST
+from tiercluster.node.store.entries.verbs import NO_NEXT_CURSOR
 from tiercluster.tiermap import Tier
 
 
@@ -77,7 +77,7 @@ def test_a_touched_entry_outlives_the_expiry_of_its_block(later: int) -> None:
 def test_a_touched_entry_counts_when_its_prefix_is_deleted() -> None:
     world = touched_in_warm(0)
     steps = [world.ask(DeletePrefix(key("ke"), 0))]
-    while steps[-1].cursor != LAST:
+    while steps[-1].cursor != NO_NEXT_CURSOR:
         steps.append(world.ask(DeletePrefix(key("ke"), steps[-1].cursor)))
     assert sum(step.count for step in steps) == 1
 

@@ -61,9 +61,9 @@ def divided(cold: FakeCold, count: int, shards: int, is_loan_over: bool = False)
     stop(world)
     world.config = settings(2 * MiB, 2 * MiB, 128 * MiB // shards)
     world.shard = world.start("boot-2")
-    world.shard.store.budget.lend(128 * MiB)
+    world.shard.store.budget.allow_growth_to(128 * MiB)
     if is_loan_over:
-        world.shard.store.budget.lend(0)
+        world.shard.store.budget.allow_growth_to(0)
     world.use_map()
     world.shard.startup.adopt(cold.opened(), range(SLOTS), world.now)
     for number in range(count):
@@ -84,7 +84,7 @@ def test_a_disk_that_is_divided_among_shards_shrinks_and_keeps_what_is_alive(
     world = divided(cold, count, shards)
     for number in range(count // 3 * 2 // 4 * 4, count, 4):
         world.store(number, noise(number, SIZE))
-    world.shard.store.budget.lend(0)
+    world.shard.store.budget.allow_growth_to(0)
     world.tick(0.01, 100)
     stop(world)
     assert cold.block_log.size_bytes <= 128 * MiB // shards

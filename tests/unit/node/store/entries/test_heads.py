@@ -41,31 +41,31 @@ def log_with(directory: Path, *records: Record) -> BlockLog:
     return log
 
 
-def read(log: BlockLog, *, heads: bool) -> Record | None:
-    blocks, _ = log.read([1], heads=heads)
+def read(log: BlockLog, *, metadata_only: bool) -> Record | None:
+    blocks, _ = log.read([1], metadata_only=metadata_only)
     log.close()
-    return record_of(*Packer().cut(blocks, [0], heads))
+    return record_of(*Packer().cut(blocks, [0], metadata_only))
 
 
 def test_the_log_reads_only_the_start_of_a_large_block_for_its_head(tmp_path: Path) -> None:
     log = log_with(tmp_path, RECORD)
-    assert read(log, heads=False) == RECORD
+    assert read(log, metadata_only=False) == RECORD
     with open(path_of(str(tmp_path), log.segments[0]), "r+b") as file:
         file.truncate(HEADER.size + MAX_PREAMBLE_BYTES)
-    assert read(log, heads=True) == RECORD._replace(value=HEAD)
-    assert read(log, heads=False) is None
+    assert read(log, metadata_only=True) == RECORD._replace(value=HEAD)
+    assert read(log, metadata_only=False) is None
 
 
 def test_a_long_block_of_several_entries_is_read_whole(tmp_path: Path) -> None:
     records = Record(b"\0a", 1, RAW, LARGE[:8000]), Record(b"\0b", 2, RAW, LARGE[-8000:])
-    assert read(log_with(tmp_path, *records), heads=True) == Record(b"\0a", 1, RAW, b"")
+    assert read(log_with(tmp_path, *records), metadata_only=True) == Record(b"\0a", 1, RAW, b"")
 
 
 def test_a_head_that_is_damaged_or_of_another_store_is_not_read(tmp_path: Path) -> None:
     log = log_with(tmp_path, RECORD)
-    assert read(BlockLog(str(tmp_path), 2, Faults(print), log.segments), heads=True) is None
+    assert read(BlockLog(str(tmp_path), 2, Faults(print), log.segments), metadata_only=True) is None
     damaged = Packer().pack([RECORD]).replace(b"key", b"kay", 1)
-    assert isinstance(Packer().unpack(damaged, heads=True), Failure)
+    assert isinstance(Packer().unpack(damaged, metadata_only=True), Failure)
 
 
 def test_the_longest_front_fits_the_start_that_is_read() -> None:

@@ -32,7 +32,7 @@ from tiercluster.node.common.cold_messages import ColdRead
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import clears, sweep, verbs
 from tiercluster.node.store.entries.sweep import RESCAN_INTERVAL_S
-from tiercluster.node.store.entries.walk import PAGE
+from tiercluster.node.store.entries.walk import PAGE_ENTRIES
 from tiercluster.node.store.tiers import hot
 from tiercluster.operations.selectors import EVERYTHING, Selection
 from tiercluster.tiermap import TIERS, AdminState, Tier
@@ -78,11 +78,11 @@ def test_a_scan_gives_each_key_of_its_prefix_once() -> None:
 @pytest.mark.parametrize("tier", TIERS)
 def test_a_slot_with_very_many_keys_is_given_in_pages(tier: Tier) -> None:
     world = only(tier)
-    keys = tuple(key(f"{{tag}}{number}") for number in range(2 * PAGE + 10))
+    keys = tuple(key(f"{{tag}}{number}") for number in range(2 * PAGE_ENTRIES + 10))
     world.ask(Store(0, keys, (0,) * len(keys), bytes(len(keys)), (None,)))
     pages = all_pages(world, b"\0", 1)
     assert sorted(k for p in pages for k in p.keys) == sorted(keys)
-    assert max(len(p.keys) for p in pages) <= PAGE + 1
+    assert max(len(p.keys) for p in pages) <= PAGE_ENTRIES + 1
 
 
 @pytest.fixture
@@ -105,7 +105,7 @@ def test_a_page_of_a_crowded_slot_hashes_few_keys_and_misses_none_that_moves(
     keys, cursor, random = list[bytes](), 0, Random(1)
     while cursor >= 0:
         hash_of.reset_mock()
-        page = world.ask(Scan(b"\0", cursor, PAGE))
+        page = world.ask(Scan(b"\0", cursor, PAGE_ENTRIES))
         assert isinstance(page, Page)
         assert hash_of.call_count < 60
         keys, cursor = keys + list(page.keys), page.cursor
@@ -154,7 +154,7 @@ def test_a_key_that_leaves_hot_while_its_page_waits_for_the_disk_is_listed(what:
         world.recover(tier)
     world.store("k", b"v", ttl=0.1)
     world.hold_cold = True
-    rid = world.send(Scan(b"\0", 0, PAGE))
+    rid = world.send(Scan(b"\0", 0, PAGE_ENTRIES))
     if what == "drained":
         world.set_tier(Tier.HOT, admin=AdminState.DRAINING)
         world.tick(times=3)

@@ -229,14 +229,14 @@ def test_a_long_request_leaves_its_demotions_to_the_next_tick() -> None:
 def test_a_disk_that_was_lent_room_returns_to_its_size_and_keeps_what_is_alive() -> None:
     world = ShardUnderTest(node_settings(cold=4 * MiB), is_alone=True)
     budget = world.shard.store.budget
-    budget.lend(16 * MiB)
+    budget.allow_growth_to(16 * MiB)
     fill(world, 400)
     world.set_tier(Tier.COLD)
     assert budget.capacity > budget.log_bytes > 8 * MiB
     for number in range(400):
         if number % 10:
             world.delete(number)
-    budget.lend(0)
+    budget.allow_growth_to(0)
     for number in range(1000):
         world.store(f"busy {number % 80}", noise(number))
         world.tick()

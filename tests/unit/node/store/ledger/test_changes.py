@@ -18,7 +18,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdCommit, ColdLoad
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, MAX_SILENCE_S, DiskActivity
-from tiercluster.node.store.ledger.ledger_table import address_of
+from tiercluster.node.store.ledger.ledger_table import address_of_row
 from tiercluster.operations.selectors import Selection
 from tiercluster.tiermap import DiskReadOnly, Tier
 
@@ -195,7 +195,9 @@ def test_a_touch_waits_for_the_removal_of_a_row_that_was_given_up() -> None:
     node.wait(0.5)
     node.fail(Tier.COLD)
     entries, slot = node.core.engine.store, slot_of(K)
-    entries.discard(slot, address_of(entries.ledger_index.find(K, slot)[0]))  # hot still has a copy
+    entries.discard(
+        slot, address_of_row(entries.ledger_index.find(K, slot)[0])
+    )  # hot still has a copy
     node.call(*CHANGES["touch"][0])
     assert after_crash(node) is None
 

@@ -236,7 +236,7 @@ def test_entries_beyond_the_pending_ones_follow_later_or_are_counted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ledger_table, "MAX_PENDING_BYTES", 1)
-    monkeypatch.setattr(ledger_table, "MAX_DISPLACED", 2)
+    monkeypatch.setattr(ledger_table, "MAX_UNPERSISTED", 2)
     node = filled(1)
     node.hangs = (ColdCommit,)
     for name in "abcd":
@@ -351,7 +351,7 @@ def test_only_so_many_reads_are_remembered(monkeypatch: pytest.MonkeyPatch) -> N
     node.start()
     assert all(map(node.get, range(4)))
     node.wait(0.2)
-    assert len(node.core.engine.store.ledger_index.read) == 2
+    assert len(node.core.engine.store.ledger_index.read_rows) == 2
 
 
 def test_only_so_many_keys_that_are_too_large_wait_to_be_reported(

@@ -44,7 +44,7 @@ def test_entries_come_to_a_returned_disk_slowly_under_load_and_at_once_for_a_sto
 def test_under_load_a_commit_sweeps_little_unless_the_room_is_needed(
     roomy_share: float, most: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(writer, "ROOMY_SHARE", roomy_share)
+    monkeypatch.setattr(writer, "NEARLY_FULL_SHARE", roomy_share)
     node = Node()
     keep_busy(node)
     node.hangs = (ColdCommit,)

@@ -132,11 +132,11 @@ def test_expired_rows_leave_a_few_at_a_time(node: WatchedNode) -> None:
 def test_a_lowered_quota_waits_for_a_slow_disk(
     node: WatchedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(quotas, "STEP_US", 60)  # so that a step evicts six rows
+    monkeypatch.setattr(quotas, "WORK_PER_TURN_US", 60)  # so that a step evicts six rows
     node.hangs = (ColdCommit,)
     node.commit(LimitNamespace, namespace=b"", limit_bytes=500)
     node.wait(0.9)
-    assert len(node.core.engine.store.ledger_index.expiries) <= 2 * ALLOWED_ROWS
+    assert len(node.core.engine.store.ledger_index.pending_expiries) <= 2 * ALLOWED_ROWS
     node.resume()
     node.wait(10)
     assert node.count("persistent_entries") < 10

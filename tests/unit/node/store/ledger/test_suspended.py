@@ -35,7 +35,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Node:
 
 
 def restore(node: Node) -> list[bytes | None]:
-    node.core.engine.store.ledger_index.restoring.update(dict.fromkeys(SLOTS))
+    node.core.engine.store.ledger_index.restoring_slots.update(dict.fromkeys(SLOTS))
     node.wait(0.5)
     return [*map(node.get, NAMES)]
 
@@ -73,6 +73,6 @@ def test_one_turn_restores_a_limited_number_of_rows(
 ) -> None:
     monkeypatch.setattr(restorer, "ROWS_PER_TURN", 2)
     engine = node.core.engine
-    engine.store.ledger_index.restoring.update(dict.fromkeys(SLOTS))
+    engine.store.ledger_index.restoring_slots.update(dict.fromkeys(SLOTS))
     engine.jobs.tick(node.now)
-    assert tuple(engine.store.ledger_index.restoring) == SLOTS[1:]
+    assert tuple(engine.store.ledger_index.restoring_slots) == SLOTS[1:]

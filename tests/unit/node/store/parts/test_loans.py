@@ -23,7 +23,7 @@ def test_the_hand_comes_to_rest_in_the_room_that_files_leave(shards: int, dead_b
     budget.live_log_bytes = 1000
     budget.log_bytes = 1000 + dead_bytes
     budget.part_bytes = budget.capacity - budget.log_share()
-    assert log.due_bytes <= 0
+    assert log.bytes_due_for_scan <= 0
 
 
 @pytest.mark.slow

@@ -97,7 +97,7 @@ CHANGES = {
 def test_all_parts_find_their_places_in_several_rounds_after(
     three: Nodes, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
-    monkeypatch.setattr(replicator, "ROUND_PARTS", 3)
+    monkeypatch.setattr(replicator, "PARTS_PER_ROUND", 3)
     monkeypatch.setattr(replicator, "MAX_FOUND_PARTS", 1)
     three.set("k", WIDE)
     three.wait(SOON_S)
@@ -362,7 +362,7 @@ def test_a_drain_reports_the_parts_that_it_finds_damaged(make: Make) -> None:
 
 @pytest.fixture
 def short_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replicator, "ROUND_PARTS", 1)
+    monkeypatch.setattr(replicator, "PARTS_PER_ROUND", 1)
     monkeypatch.setattr(replicator.Replicator, "recheck", lambda self, value: None)  # it is rare
 
 
@@ -533,7 +533,7 @@ def test_new_holders_get_the_best_parts_first_even_in_the_middle_of_a_pass(
     three: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(part_table, "SORT_BATCH_VALUES", 2)
-    monkeypatch.setattr(replicator, "ROUND_PARTS", 0)
+    monkeypatch.setattr(replicator, "PARTS_PER_ROUND", 0)
     for number in range(5):
         three.set(f"k{number}", value(number, 12 * PIECE))
     table = three.table("n1")

@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.memory_parts import PIECE, SOON_S, Make, Nodes, value
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.common.cold_messages import UNASKED, ColdFailed, ColdSpace
+from tiercluster.node.common.cold_messages import NO_REQUEST_ID, ColdFailed, ColdSpace
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import RunProbe
 from tiercluster.node.common.tasks import Steps
@@ -294,7 +294,7 @@ def test_a_full_file_system_costs_files(make: Make) -> None:
     node.step(ColdSpace(used_bytes(one)))
     one.wait(0.5)
     assert one.count("large_values_evicted") == 1
-    node.step(ColdFailed(UNASKED, Failure(FailureKind.NO_SPACE, "full"), 0.0))
+    node.step(ColdFailed(NO_REQUEST_ID, Failure(FailureKind.NO_SPACE, "full"), 0.0))
     one.wait(0.5)
     assert one.count("large_values_evicted") == 1
 
@@ -345,7 +345,10 @@ def test_an_eviction_waits_some_time_for_the_manifests_to_be_read_back(
     one.wait(SOON_S)
     delete(one, "dead")
     monkeypatch.setattr(LedgerWriter, "_load", lambda *_: None)
-    unloaded, until = one.cluster["n1"].core.engine.store.ledger_index.unloaded, one.now + loading_s
+    unloaded, until = (
+        one.cluster["n1"].core.engine.store.ledger_index.unloaded_slots,
+        one.now + loading_s,
+    )
     unloaded.add(slot_of(b"\0dead"))
     one.before = lambda operation: one.now > until and unloaded.clear()
     fill(one, "new", 1)
