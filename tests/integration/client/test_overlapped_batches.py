@@ -51,7 +51,11 @@ def cached(client: Client, monkeypatch: pytest.MonkeyPatch) -> Any:
 
     Script.computed = []
     Script.before_fourth_batch = lambda: None
-    return client.batched(batch_size=BATCH_SIZE, untracked=["Script"], watch=False)(double)
+    cached = client.batched(batch_size=BATCH_SIZE, untracked=["Script"], watch=False)(double)
+
+    cached([-1 - item for item in ITEMS])  # Only a request on an open connection returns early.
+    Script.computed = []
+    return cached
 
 
 def recomputed(cached: Any) -> list[int]:

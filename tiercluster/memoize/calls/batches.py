@@ -600,8 +600,7 @@ class BatchedCalls(CachedCalls):
         return all_rows
 
     def _prepare_next_batch(self, job: _Job) -> Procedure[None]:
-        """Before a batch is stored, make the requests that would otherwise have to wait for it."""
-        yield from job.overlap.finish()
+        """Before a quick batch is stored, take the claims that would have to wait for that."""
         if job.is_quick and job.started_count < len(job.missing_keys):
             yield from ignoring_bugs(self._claim_ahead(job), self.caveats)
 

@@ -1,11 +1,12 @@
 """Lets a node store one batch of results while the client computes the next.
 
-    client   compute 1 | send 1 | compute 2 | read reply 1 | send 2 | compute 3 | read reply 2 ...
-    node                        | store 1   |                       | store 2   |
+    client   compute 1 | send 1 | compute 2 | send 2 | read reply 1 | compute 3 | send 3 ...
+    node                        | store 1            | store 2                           | ...
 
 A batch's results are completely sent before the next batch runs, so a crash in that batch does not
 lose them. Only reading the reply is put off. To that end, the procedure that stores the results
-yields `Suspend`, and is continued later.
+yields `Suspend`, and is continued later. The next batch is sent on a second connection before that
+reply is read, so that the node never has to wait for the client.
 """
 
 from __future__ import annotations
@@ -23,24 +24,23 @@ class Overlap:
         self._suspended: Procedure[None] | None = None
 
     def run(self, batch: Procedure[None]) -> Procedure[None]:
-        """Run a batch until it ends or is suspended. It must call `finish` before it stores."""
+        """Run a batch until it ends or is suspended, and then finish the previous batch."""
         is_suspended = yield from until_suspended(batch)
-        if is_suspended:
-            self._suspended = batch
+        previous_batch = self._suspended
+        self._suspended = batch if is_suspended else None
+        yield from self._finish(previous_batch)
 
-    def finish(self) -> Procedure[None]:
-        """Run the suspended batch to its end, if there is one."""
-        batch, self._suspended = self._suspended, None
+    def _finish(self, batch: Procedure[None] | None) -> Procedure[None]:
         if batch is not None:
             yield from ignoring_bugs(batch, self._caveats)
 
     def finish_after(self, procedure: Procedure[None]) -> Procedure[None]:
-        """Run a procedure, and then call `finish`, even if the procedure has raised."""
+        """Run a procedure, and then finish the last batch, even if the procedure has raised."""
         try:
             yield from procedure
         except GeneratorExit:  # no further steps will be run
             raise
         except BaseException:
-            yield from self.finish()
+            yield from self._finish(self._suspended)
             raise
-        yield from self.finish()
+        yield from self._finish(self._suspended)
