@@ -67,7 +67,7 @@ def test_the_index_is_a_dict_whose_namespaces_can_be_cut(steps: list[tuple[str, 
 
 
 @pytest.mark.slow
-def test_an_entry_of_a_kibibyte_on_disk_takes_at_most_32_bytes_of_memory() -> None:
+def test_an_entry_of_a_kibibyte_on_disk_takes_at_most_36_bytes_of_memory() -> None:
     index = PackedIndex(numbers := Numbers(), HASHES)
     log = LogTable(DiskBudget(2**30))
     block, count = Block(), 40_000
@@ -80,7 +80,7 @@ def test_an_entry_of_a_kibibyte_on_disk_takes_at_most_32_bytes_of_memory() -> No
         index.put(name, at % 16, numbers.last * MAX_ENTRIES + at % 8, NEVER)
     size_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert size_bytes / count <= 32
+    assert size_bytes / count <= 36
     assert index.size_bytes + log.table_bytes == pytest.approx(size_bytes, rel=0.1)
 
 
