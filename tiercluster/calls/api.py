@@ -379,7 +379,7 @@ class Api:
     def valid_entries(self, read: GetOp, until: float) -> Procedure[dict[int, Envelope]]:
         """Return the entries of a completed read that no tag has invalidated, by key index.
 
-        Placeholders for results that are being computed are left out. This neither checks whether a
+        The claims of results that are being computed are left out. This neither checks whether a
         cached result's inputs have changed, nor downloads large values.
         """
         entries: dict[int, Envelope] = {}

@@ -60,8 +60,8 @@ class DeferredResult:
     Attributes:
         size_bytes: The size of the serialized result.
         cost_s: How long the result took to compute.
-        store_id: The identity of the store in which the key was reserved (claimed) for the result.
-        store: Stores the result if that reservation still holds, and returns whether it did.
+        store_id: The identity of the store in which the key was claimed for the result.
+        store: Stores the result if that claim still holds, and returns whether it did.
         end: Called when the result has been stored or discarded.
         tries: The number of attempts to store the result so far.
     """

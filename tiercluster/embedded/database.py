@@ -91,7 +91,7 @@ class Database:
         state: The cache's global state, as this process last read or wrote it.
         pending_hits: The hit counts that no transaction has saved yet, by the entry's position.
         flush_hits_at: When those counts get a transaction of their own, on the cache's clock.
-        own_claims: The headers of placeholders that this process has stored, by key. They are as
+        own_claims: The headers of claims that this process has stored, by key. They are as
             the commit ``own_claims_commit`` has left them, which saves reading them again.
         log_limit_bytes: The size of the write-ahead log that triggers a checkpoint.
         is_disk_nearly_full: Whether little space was free at the last `adjust_log_limit`.

@@ -157,8 +157,8 @@ class EmbeddedStore(Store):
         deleted_count = yield from _delete_matching_keys(selection, on_deleted)
 
         # Make a second pass if all selected keys share one slot, as those of one cached call
-        # do. A running call may move its placeholder once within that slot, and so escape one pass:
-        # 1. Our first batch ends before the placeholder.
+        # do. A running call may move its claim once within that slot, and so escape one pass:
+        # 1. Our first batch ends before the claim.
         # 2. The function moves it to an earlier key, and sees that it has not been deleted.
         # 3. We continue after the new key, so the function's result would survive the delete.
         is_single_slot = len(slots_with(selection.prefix)) == 1

@@ -143,7 +143,7 @@ def _split_into_batches(operation: Operation, max_bytes: float = inf) -> Iterato
 def _handle_get(engine: Engine, operation: GetOp, timeout_s: float) -> None:
     """Read the values of the operation's keys, in batches.
 
-    On a miss, the operation may ask to claim its key: to store a placeholder, which the caller will
+    On a miss, the operation may ask to claim its key: to store an entry, which the caller will
     replace with the value that it computes.
     """
     total_bytes = 0
@@ -163,7 +163,7 @@ def _handle_get(engine: Engine, operation: GetOp, timeout_s: float) -> None:
 
     if operation.claim and operation.datas[0] is None:
         claim_key = partial(_claim_key, operation.keys[0], operation.claim)
-        with suppress(Overloaded):  # The read succeeds even if the placeholder cannot be stored.
+        with suppress(Overloaded):  # The read succeeds even if the claim cannot be stored.
             operation.claimed = engine.write_without_sync(claim_key, timeout_s)
 
 
@@ -208,7 +208,7 @@ def _read_batch(operation: GetOp, start: int, database: Database) -> tuple[int, 
 
 
 def _claim_key(key: bytes, token: int, transaction: Transaction) -> int:
-    """Store a placeholder for a result that the caller will compute, and return its version.
+    """Store a claim for a result that the caller will compute, and return its version.
 
     Return 0 instead if the key, or the key of another variant of the same call, has an entry.
     """
@@ -286,10 +286,10 @@ def _store_batch(operation: StoreOp, batch: slice, transaction: Transaction) -> 
         ttl_s = operation.ttls[index] if operation.ttls else operation.ttl
         expires_at = transaction.expiry_time(ttl_s)
         old_header = old_headers.get(key)
-        is_placeholder = is_claim(value, flags)
+        is_claim_entry = is_claim(value, flags)
 
         if not is_condition_met:
-            if old_header is not None and not is_compare_and_set and is_placeholder:
+            if old_header is not None and not is_compare_and_set and is_claim_entry:
                 # Protect the old entry from eviction. The caller is about to compute a result,
                 # which it can store only by replacing that entry.
                 transaction.pin(old_header, until=expires_at)
@@ -298,11 +298,11 @@ def _store_batch(operation: StoreOp, batch: slice, transaction: Transaction) -> 
 
         if old_header is not None:
             transaction.remove(old_header, by_version=is_compare_and_set)
-        elif not is_placeholder:
+        elif not is_claim_entry:
             # Make sure that the key really has no entry, and that a corrupt index hides none.
             verify_index_near(transaction.database, key)
 
-        if is_placeholder:
+        if is_claim_entry:
             versions.append(transaction.add_claim(key, value, expires_at))
             continue
 

@@ -18,7 +18,7 @@ from xxhash import xxh3_64_digest
 # - An entry's position is the number of bytes written before it, so new rows are always appended.
 # - Eviction priorities are in a separate table, `ranks`, so that counting a hit does not rewrite
 #   the value. An entry without a rank is not meant to be evicted.
-# - A claim is a placeholder for a result that is being computed. The index keeps claims together,
+# - A claim stands in for a result that is being computed. The index keeps claims together,
 #   so that a batch of claims changes only a few pages.
 SCHEMA: Final = (
     b"CREATE TABLE state (packed BLOB)",

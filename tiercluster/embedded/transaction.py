@@ -1,5 +1,7 @@
 """Changes the entries in a local cache's SQLite database, in transactions.
 
+A *claim* is an entry that reads as a miss, and stands in for a result that is being computed.
+
 Everything here may raise `CorruptionError`, OSError and the errors of sqlite3.
 """
 
@@ -123,7 +125,7 @@ class Transaction:
         state.last_version = max(state.last_version, unix_microseconds)
 
     def _take_own_claims(self) -> None:
-        """Take over the placeholders that this process knows, unless another has committed since.
+        """Take over the claims that this process knows, unless another has committed since.
 
         They go back only after the commit, so a transaction that fails forgets them.
         """
@@ -173,16 +175,15 @@ class Transaction:
             return
         self._removed_by_position[header.position] = header
 
-        # A claim is a placeholder for a result that is being computed. When its owner removes it,
-        # that invalidates nothing, so a power cut may undo the removal.
-        is_placeholder = is_claim(header.value_prefix, header.flags)
-        is_releasing_claim = by_version and is_placeholder
+        # When its owner removes a claim, that invalidates nothing, so a power cut may undo it.
+        is_claim_entry = is_claim(header.value_prefix, header.flags)
+        is_releasing_claim = by_version and is_claim_entry
         if not is_releasing_claim:
             self._make_removal_durable(header.key)
 
-        if is_placeholder:
+        if is_claim_entry:
             self._own_claims.pop(header.key, None)
-        else:  # A placeholder has no rank.
+        else:  # A claim has no rank.
             self._removed_ranks.append((header.position,))
 
         if header.file_bytes:
@@ -274,14 +275,14 @@ class Transaction:
                 key,
             )
         )
-        self._new_entry_rows.append(_build_entry_row(header, body, manifest, is_placeholder=False))
+        self._new_entry_rows.append(_build_entry_row(header, body, manifest, is_claim_entry=False))
         self._add_eviction_rank(header, disk_bytes, cost_s)
         if attachment is not None:
             self._add_attachment(header, attachment)
         return header.version
 
-    def add_claim(self, key: bytes, placeholder: bytes, expires_at: float) -> int:
-        """Store the placeholder for a result that is being computed, and return its version.
+    def add_claim(self, key: bytes, claim: bytes, expires_at: float) -> int:
+        """Store the claim of a result that is being computed, and return its version.
 
         It gets no rank for eviction, because it must stay until its result has been computed.
         """
@@ -289,7 +290,7 @@ class Transaction:
         state.last_version += 1
         if expires_at > self.now:
             position = state.written_bytes + 1
-            row_bytes = _estimate_row_bytes(key, placeholder)
+            row_bytes = _estimate_row_bytes(key, claim)
             state.written_bytes += row_bytes
             self._new_row_bytes += row_bytes
             header = new_header(
@@ -298,15 +299,15 @@ class Transaction:
                     state.last_version,
                     expires_at,
                     ENVELOPE,
-                    len(placeholder),
-                    xxh3_64_intdigest(placeholder),
+                    len(claim),
+                    xxh3_64_intdigest(claim),
                     0,  # It has neither files
                     False,  # nor an attachment.
-                    placeholder,
+                    claim,
                     key,
                 )
             )
-            row = _build_entry_row(header, placeholder, manifest=None, is_placeholder=True)
+            row = _build_entry_row(header, claim, manifest=None, is_claim_entry=True)
             self._new_entry_rows.append(row)
             self._new_claims[key] = header
         return state.last_version
@@ -343,7 +344,7 @@ class Transaction:
             key=attachment.key,
         )
         self._new_entry_rows.append(
-            _build_entry_row(header, attachment.value, manifest=None, is_placeholder=False)
+            _build_entry_row(header, attachment.value, manifest=None, is_claim_entry=False)
         )
         row_bytes = _estimate_row_bytes(attachment.key, attachment.value)
         self.state.written_bytes += row_bytes
@@ -538,7 +539,7 @@ def _estimate_row_bytes(key: bytes, body: bytes) -> int:
 
 
 def _build_entry_row(
-    header: EntryHeader, body: bytes, manifest: Manifest | None, *, is_placeholder: bool
+    header: EntryHeader, body: bytes, manifest: Manifest | None, *, is_claim_entry: bool
 ) -> tuple[object, ...]:
     """Return the column values with which to insert one entry into the table ``entries``.
 
@@ -548,7 +549,7 @@ def _build_entry_row(
     file_id = manifest.id if manifest else 0  # The INSERT statement turns 0 into NULL.
     return (
         header.position,
-        1 if is_placeholder else 0,
+        1 if is_claim_entry else 0,
         bytearray(header.key),
         header.expires_at,
         file_id,

@@ -6,7 +6,9 @@
 A *row* is one item's part of the function's result; see `rows`. A call that cannot be split safely
 runs whole, and neither reads nor stores anything. The items of a batch are claimed and stored
 together, by the same `CacheFill` as a single call's result. A quick batch takes one round trip,
-because its keys were claimed with those of other batches. See docs/design/calls.md#batches.
+because its keys were claimed with those of other batches, and the next batch does not wait for it
+(`overlap`). Like a single call, an item may have several *variants*: results for different files or
+environments. See docs/design/calls.md#batches.
 """
 
 from __future__ import annotations
@@ -775,7 +777,7 @@ class BatchedCalls(CachedCalls):
         if has_misses:
             yield from self._variants.detect_variants(calls)
 
-        # A call that has missed may have a result under one of its alternative keys (variants).
+        # A call that has missed may have a usable result in another variant.
         if self._keys.scheme.searches_all_variants:
             missed_calls = [call for call in calls if call.key not in into]
             variant_values = yield from self._read_variants(missed_calls)
@@ -784,7 +786,7 @@ class BatchedCalls(CachedCalls):
         return len(into) - size_before
 
     def _read_variants(self, calls: list[Call]) -> Procedure[dict[Key, Any]]:
-        """Return the usable results under the calls' alternative keys, by the calls' main keys."""
+        """Return the usable results in the calls' other variants, by the calls' own keys."""
         choices = yield from self._variants.choose(calls)
         return {
             call.key: choice.cached.value
@@ -892,7 +894,7 @@ class BatchedCalls(CachedCalls):
         mode = job.mode
 
         # An item may have a result that is wrong here, but right for other files or another
-        # environment. Choose an alternative key (variant) that does not overwrite it.
+        # environment. Choose a variant that does not overwrite it.
         if mode == switches.ON and self._keys.scheme.searches_all_variants:
             choices = yield from self._variants.choose(item_calls)
             item_calls = [choice.call for choice in choices]
@@ -901,7 +903,7 @@ class BatchedCalls(CachedCalls):
         sample: list[int] = []  # the indexes of the rows with records, if not all rows have one
         result_rows: list[Row] = []
 
-        # `CacheFill` reserves the keys, calls this, and then stores the results that it returns.
+        # `CacheFill` claims the keys, calls this, and then stores the results that it returns.
         def compute(item_metadata: Sequence[Metadata | None]) -> Procedure[RunResults]:
             run = yield from self._run_batch(batch, whole_call, item_calls)
             result_rows.extend(run.rows)
@@ -1011,7 +1013,7 @@ class BatchedCalls(CachedCalls):
         Args:
             run: The rows and measurements of the batch.
             item_calls: A call for each item, with its key.
-            item_metadata: The metadata for each item; None if its key could not be reserved.
+            item_metadata: The metadata for each item; None if its key could not be claimed.
             job: The state of the user's whole call.
         """
         batch_size = len(item_calls)

@@ -9,7 +9,9 @@ The methods are generators that yield their I/O steps, so that sync and async cl
 
 A result outlives its TTL only by the seconds of the ``stale`` option.
 
-A miss first goes through `single_flight`, so that only one caller computes.
+A miss first goes through `single_flight`, so that only one caller computes. A call may have several
+results, its *variants*, for different files or environments. A script may also have results under a
+*former name*, from before its project was renamed, because keys contain that name.
 """
 
 from __future__ import annotations
@@ -446,8 +448,8 @@ class CachedCalls:
         api = self._api
         deadline = first_read_deadline(api)
 
-        # After a miss, the key is reserved for our result. `claim.fetch` does that in the same
-        # request as the read. But it is too early to reserve the key if another caller may win
+        # After a miss, the key is claimed for our result. `claim.fetch` does that in the same
+        # request as the read. But it is too early to claim the key if another caller may win
         # the lock, or if the key may still change because the function imports more modules.
         claim = Claim(api, call.key)
         fetch: Fetch = api.fetch if self._lock or call.awaited_modules else claim.fetch
@@ -558,7 +560,7 @@ class CachedCalls:
 
         Args:
             call: The call, with the key that has just missed.
-            claim: Our reservation of that key, if the read has made one.
+            claim: Our claim of that key, if the read has made one.
             started_at: The monotonic time at which the call began.
             deadline: If the first read has taken until this time, the lock is skipped.
         """
@@ -569,8 +571,7 @@ class CachedCalls:
             record_files(call_with_imports.keyed_paths)
             return (yield from self._get_or_compute(call_with_imports, started_at))
 
-        # A call can have several results (variants), for different files or environments. The
-        # store lets a read reserve the key only if there are none.
+        # The store lets a read claim the key only if the call has no other variant.
         may_have_variants = not claim.is_owned
         if may_have_variants:
             choice = yield from self._choose_variant(call, claim)
@@ -611,20 +612,19 @@ class CachedCalls:
         return extended_call
 
     def _choose_variant(self, call: Call, claim: Claim) -> Procedure[Choice]:
-        """After a miss, look among the call's other results for one that is usable here.
+        """After a miss, look among the call's other variants for one that is usable here.
 
-        A call can have several results (variants), for different files or environments. If none
-        is usable, the returned `Choice` says under which key to store a new one.
+        If there is none, the returned `Choice` says under which key to store a new result.
         """
-        # The read that missed has also tried to reserve the key, except with a lock or while the
-        # key may still change. The store refuses that reservation if the call has a variant.
-        has_tried_to_reserve_key = not (self._lock or call.awaited_modules)
-        was_reservation_refused = has_tried_to_reserve_key and not claim.has_failed
+        # The read that missed has also tried to claim the key, except with a lock or while the
+        # key may still change. The store refuses that claim if the call has a variant.
+        has_tried_to_claim = not (self._lock or call.awaited_modules)
+        was_claim_refused = has_tried_to_claim and not claim.has_failed
 
-        if not has_tried_to_reserve_key:
+        if not has_tried_to_claim:
             yield from self._variants.detect_variants([call])
 
-        (choice,) = yield from self._variants.choose([call], force_search=was_reservation_refused)
+        (choice,) = yield from self._variants.choose([call], force_search=was_claim_refused)
         return choice
 
     def _compute_missing(
@@ -757,7 +757,7 @@ class CachedCalls:
     def _recompute(self, call: Call, *, delete_other_versions: bool = False) -> Procedure[Any]:
         """Run the function and replace the call's result, so that no older result can survive.
 
-        Another run of the same call may have begun earlier, and still be going on. It has reserved
+        Another run of the same call may have begun earlier, and still be going on. It has claimed
         a key for its result, and deleting that key prevents it from storing anything. But its key
         can change on the way, for example if the function writes one of its own input files. In
         that case, all keys for these arguments are deleted.
@@ -790,8 +790,8 @@ class CachedCalls:
     ) -> Procedure[None]:
         """After a refresh, delete the old results that it has not overwritten.
 
-        An old result remains if the new one could not be stored. A call may also have further
-        results (variants) for other files or environments, which are just as outdated.
+        An old result remains if the new one could not be stored. The call's other variants are
+        just as outdated.
         """
         other_variant_keys = [
             key for call in calls for key in self._variants.keys_of_later_variants(call)
@@ -880,7 +880,6 @@ class CachedCalls:
         min_unused_seconds = period("older_than", older_than)
         count = yield from self._prune_under_current_name(min_unused_seconds, is_dry=is_dry)
 
-        # Keys contain the project's name, so results from before a renaming are pruned separately.
         former_names = yield from self._former_names.find()
         for former_function in self._as_previously_named(former_names):
             count += yield from former_function.prune(older_than, is_dry=is_dry)
@@ -905,7 +904,6 @@ class CachedCalls:
             yield from self._call_tags.invalidate_after(self._api, self._clear_results(), None)
             yield from self._catalog.clear()
 
-            # Keys contain the project's name, so results from before a renaming have other keys.
             former_names = yield from self._former_names.revoke_other_copies()
             for former_function in self._as_previously_named(former_names):
                 yield from former_function.clear()

@@ -180,7 +180,7 @@ class CallLoader:
     ) -> Procedure[Storable | Outcome]:
         """Run the function, and return its result as a `Storable` unless it must stay uncached.
 
-        ``metadata`` is None if the key could not be reserved, or the tags could not be read.
+        ``metadata`` is None if the key could not be claimed, or the tags could not be read.
         """
         are_inputs_unchanged = self._is_key_still_valid(lock_state)
         run = begin_run(self._keys, self._context.trust.libraries, self.call)

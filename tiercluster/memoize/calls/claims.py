@@ -1,18 +1,18 @@
-"""Reserves (*claims*) a cache key while its value is computed, so no invalidation is undone.
+"""Claims a cache key while its value is computed, so that no invalidation is undone.
 
-Before computing, a caller *claims* the key: it notes the version of the key's entry, and if there
-is no entry, adds a placeholder that reads as a miss. The result is stored by compare-and-set on
-that version. Without a claim, an invalidation could be undone:
+To *claim* a key, a caller notes the version of the key's entry. If there is no entry, the caller
+first adds a *claim entry*, which reads as a miss and holds a random *token*. The result is stored
+by compare-and-set on the noted version. Without a claim, an invalidation could be undone:
 
 1. A caller misses, and its function reads the old price.
 2. Another caller changes the price and invalidates the key, which holds nothing yet.
 3. The first caller stores the old price, for a whole TTL.
 
-With a claim, step 2 deletes the placeholder and step 3 fails, as it does if the placeholder is lost
-in any other way. Callers that miss at the same time share one claim. Claims are the leases of
+With a claim, step 2 deletes the claim entry and step 3 fails, as it does if that entry is lost in
+any other way. Callers that miss at the same time share one claim entry. Claims are the leases of
 R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1.
 
-    UNCLAIMED --fetch, take--> REQUESTED --our placeholder was stored--> OWNED
+    UNCLAIMED --fetch, take--> REQUESTED --our claim entry was stored--> OWNED
                                    |-----`take` finds an entry---------> SHARED
                                    '-----anything else-----------------> UNCLAIMED
 
@@ -22,7 +22,7 @@ R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1.
 Claims are taken, stored and withdrawn in bulk: those of a batch together, and that of a single call
 as a list of one. The read by which a single call misses usually makes its claim (`Claim.fetch`),
 and quick batches take theirs several batches ahead (`EarlyClaims`).
-Nodes pin a placeholder against eviction, and also the entry that makes its ADD fail.
+Nodes pin a claim entry against eviction, and also the entry that makes its ADD fail.
 """
 
 from __future__ import annotations
@@ -75,26 +75,26 @@ class State(Enum):
     """The state of a claim; see the diagram in the module's docstring."""
 
     UNCLAIMED = auto()
-    REQUESTED = auto()  # our placeholder may have been stored
-    OWNED = auto()  # the claimed entry is our placeholder, so we must remove it
-    SHARED = auto()  # it is another caller's placeholder, or an earlier result
+    REQUESTED = auto()  # our claim entry may have been stored
+    OWNED = auto()  # the key holds our claim entry, so we must remove it
+    SHARED = auto()  # it holds another caller's claim entry, or an earlier result
     STORED = auto()  # our result has replaced the claimed entry
     REJECTED = auto()  # our result was refused, because the key had changed
 
 
 _TAKEN = (State.OWNED, State.SHARED)
-_MAY_HAVE_PLACEHOLDER = (State.REQUESTED, State.OWNED)
+_MAY_HAVE_CLAIM_ENTRY = (State.REQUESTED, State.OWNED)
 
 
 class Claim:
     """One caller's claim of a key. Only this module changes its attributes.
 
     Attributes:
-        token: Tells our placeholder from those of other callers.
+        token: Tells our claim entry from those of other callers.
         version: The version of the claimed entry.
         store_id: The identity of the store that has given that version.
         has_failed: Whether the read of `fetch` has failed.
-        is_contended: Whether the shared entry is the placeholder of another caller.
+        is_contended: Whether the shared entry is the claim entry of another caller.
     """
 
     state = State.UNCLAIMED
@@ -113,7 +113,7 @@ class Claim:
 
     @property
     def is_owned(self) -> bool:
-        """Whether the key holds our own placeholder."""
+        """Whether the key holds our own claim entry."""
         return self.state is State.OWNED
 
     @property
@@ -122,34 +122,34 @@ class Claim:
         return self.state in _TAKEN
 
     def fetch(self, read: GetOp) -> Procedure[dict[int, Metadata]]:
-        """Read the key like `Api.fetch`. On a miss, the same request stores our placeholder.
+        """Read the key like `Api.fetch`. On a miss, the same request stores our claim entry.
 
-        The store adds the placeholder only if the call has no result at all, not even for other
+        The store adds the claim entry only if the call has no result at all, not even for other
         input files.
         """
-        read.claim = self.token  # asks the store to add a placeholder with this token on a miss
+        read.claim = self.token  # asks the store to add a claim entry with this token on a miss
         self.state = State.REQUESTED
         try:
             return (yield from self._api.fetch(read))
         except (GeneratorExit, TierclusterError):
-            # No request can be sent now, or it would fail too. Any placeholder is left to expire.
+            # No request can be sent now, or it would fail too. Any claim entry is left to expire.
             self.has_failed = True
             raise
         except BaseException:
-            # The caller was interrupted, so remove the placeholder. The reason may be that the
+            # The caller was interrupted, so remove the claim entry. The reason may be that the
             # cluster hangs, so try only briefly.
             yield from with_deadline(monotonic() + INTERRUPTED_S, withdraw([self]))
             raise
         finally:
             self.state = State.UNCLAIMED
-            placeholder_version = read.claimed  # 0 unless the store has added our placeholder
-            if placeholder_version:
-                _record_placeholder_versions([self], read, [placeholder_version])
+            claimed_version = read.claimed  # 0 unless the store has added our claim entry
+            if claimed_version:
+                _record_claimed_versions([self], read, [claimed_version])
 
     def move_to(self, key: Key, *, is_exclusive: bool) -> Procedure[bool]:
-        """Reserve another key instead of the current one, and return whether that succeeded.
+        """Claim another key instead of the current one, and return whether that succeeded.
 
-        It fails if the old key has been invalidated since it was reserved. The new key is reserved
+        It fails if the old key has been invalidated since it was claimed. The new key is claimed
         before the old one is checked, so that no invalidation can slip in between.
         """
         delete_old_if_unchanged = DeleteOp((self.encoded_key,), self.version)
@@ -201,7 +201,7 @@ def _keys_of(claims: Sequence[Claim]) -> list[bytes]:
 def take(api: Api, claims: Sequence[Claim], *, is_exclusive: bool = False) -> Procedure[None]:
     """Claim the keys, so that any later invalidation makes `store` fail.
 
-    A claim is not taken if the store fails, has no room for a placeholder, or the key keeps
+    A claim is not taken if the store fails, has no room for a claim entry, or the key keeps
     changing between two requests.
 
     Args:
@@ -220,7 +220,7 @@ def take(api: Api, claims: Sequence[Claim], *, is_exclusive: bool = False) -> Pr
 
 
 def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) -> Procedure[None]:
-    """Reserve each key by adding a placeholder, or else by noting the version of its entry.
+    """Claim each key by adding a claim entry, or else by noting the version of its entry.
 
     An existing entry may be deleted between those two steps, so they are tried several times. A
     claim stays in the state REQUESTED until one of them has succeeded.
@@ -229,7 +229,7 @@ def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) ->
         pending = _in_state(State.REQUESTED, claims)
         if not pending:
             return
-        yield from _write_placeholders(Mode.ADD, pending)
+        yield from _write_claim_entries(Mode.ADD, pending)
 
         with_existing_entry = _in_state(State.REQUESTED, pending)
         if not with_existing_entry:
@@ -284,13 +284,13 @@ def take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
 
 
 def _take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
-    """Store a placeholder for each claim under one of the unused keys that its call can have."""
+    """Store a claim entry for each claim under one of the unused keys that its call can have."""
     remaining = claims
     for _ in range(CLAIM_TRIES):
         yield from _request_free_variants(api, remaining)
         with_free_key = _in_state(State.REQUESTED, remaining)
         if with_free_key:
-            yield from _write_placeholders(Mode.ADD, with_free_key)
+            yield from _write_claim_entries(Mode.ADD, with_free_key)
 
         # A claim is still REQUESTED if another caller has taken its free key first. Try another.
         remaining = _in_state(State.REQUESTED, remaining)
@@ -325,30 +325,30 @@ def find_intact(claims: Sequence[Claim]) -> Procedure[set[Claim]]:
     return intact
 
 
-def _build_placeholder_write(mode: Mode, claims: Sequence[Claim], ttl_s: float) -> OnceStoreOp:
-    placeholders = [claim_placeholder(claim.token) for claim in claims]
-    write = OnceStoreOp(mode, _keys_of(claims), placeholders, _FLAGS * len(claims), ttl_s)
+def _build_claim_write(mode: Mode, claims: Sequence[Claim], ttl_s: float) -> OnceStoreOp:
+    claim_entries = [claim_placeholder(claim.token) for claim in claims]
+    write = OnceStoreOp(mode, _keys_of(claims), claim_entries, _FLAGS * len(claims), ttl_s)
     write.each_expected = [claim.version for claim in claims]
     write.is_fill = True
     return write
 
 
-def _write_placeholders(mode: Mode, claims: Sequence[Claim]) -> Procedure[None]:
-    """Write the placeholders that reserve these keys, by add or compare-and-set (``mode``).
+def _write_claim_entries(mode: Mode, claims: Sequence[Claim]) -> Procedure[None]:
+    """Write a claim entry under each key, by add or compare-and-set (``mode``).
 
     A claim whose conditional write is refused stays in the state REQUESTED.
     """
-    write = _build_placeholder_write(mode, claims, CLAIM_S)
+    write = _build_claim_write(mode, claims, CLAIM_S)
     try:
         yield write
     finally:  # one node's failure does not undo what the others have acknowledged
-        _record_placeholder_versions(claims, write, write.versions)
+        _record_claimed_versions(claims, write, write.versions)
 
 
-def _record_placeholder_versions(
+def _record_claimed_versions(
     claims: Sequence[Claim], operation: Operation, versions: Sequence[int]
 ) -> None:
-    """Update claims from their placeholders' versions: 0 if refused, UNSTORED for lack of room."""
+    """Update claims from their claim entries' versions: 0 if refused, UNSTORED for lack of room."""
     owned = State.OWNED  # Hot path: looking up a member of an enum is slow.
     for claim, version in zip(claims, versions, strict=True):
         claim.store_id = operation.store_id
@@ -360,7 +360,7 @@ def _record_placeholder_versions(
 
 
 def _share_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
-    """Reserve keys by noting the versions of their entries, for a later compare-and-set."""
+    """Claim keys by noting the versions of their entries, for a later compare-and-set."""
     peek = PeekOp(_keys_of(claims), with_heads=True)
     yield peek
 
@@ -397,10 +397,10 @@ def _is_expiring_with_lost_parts(api: Api, key: Key, peek: PeekOp, index: int) -
 
 
 def _claim_unusable_entries(claims: Sequence[Claim]) -> Procedure[None]:
-    """Reserve keys that hold an entry which we cannot use, such as one with an invalidated tag.
+    """Claim keys that hold an entry which we cannot use, such as one with an invalidated tag.
 
     Our result will be stored by compare-and-set on the version of that entry, so the entry has to
-    exist until then. If it may expire earlier, it is replaced with our own placeholder. Otherwise
+    exist until then. If it may expire earlier, it is replaced with our own claim entry. Otherwise
     it stays, because other clients may still be able to use it.
     """
     read = GetOp(_keys_of(claims), meta=True)
@@ -413,19 +413,19 @@ def _claim_unusable_entries(claims: Sequence[Claim]) -> Procedure[None]:
             continue
 
         claim.version = entry.version
-        if _may_stay_in_place(entry.ttl, is_placeholder=is_claim(entry.data, entry.flags)):
-            claim.state = State.SHARED  # reserved by its version, without a placeholder of ours
+        if _may_stay_in_place(entry.ttl, is_claim_entry=is_claim(entry.data, entry.flags)):
+            claim.state = State.SHARED  # claimed by its version, without a claim entry of ours
         else:
             expiring_soon.append(claim)
 
     if expiring_soon:
-        yield from _write_placeholders(Mode.CAS, expiring_soon)
+        yield from _write_claim_entries(Mode.CAS, expiring_soon)
 
 
-def _may_stay_in_place(ttl_s: float | None, *, is_placeholder: bool) -> bool:
-    """Return whether an entry with this remaining TTL lasts long enough to reserve its key by."""
-    if is_placeholder:
-        # Another caller is computing, and began before us. Replacing its placeholder would stop it
+def _may_stay_in_place(ttl_s: float | None, *, is_claim_entry: bool) -> bool:
+    """Return whether an entry with this remaining TTL lasts long enough to serve as a claim."""
+    if is_claim_entry:
+        # Another caller is computing, and began before us. Replacing its claim entry would stop it
         # from storing its result, so less time is enough here.
         return _outlasts_computation(ttl_s)
     return ttl_s is None or ttl_s >= CLAIM_S
@@ -607,19 +607,19 @@ def withdraw_on_error(claims: Sequence[Claim], procedure: Procedure[T]) -> Proce
 
 
 def withdraw(claims: Sequence[Claim]) -> Procedure[None]:
-    """Remove our placeholders that no result has replaced; otherwise they would stay for CLAIM_S.
+    """Remove our claim entries that no result has replaced; otherwise they would stay for CLAIM_S.
 
     The store's errors are ignored, so that they cannot hide the function's result or exception.
     """
-    ours = [claim for claim in claims if claim.state in _MAY_HAVE_PLACEHOLDER]
+    ours = [claim for claim in claims if claim.state in _MAY_HAVE_CLAIM_ENTRY]
     for chunk in in_chunks(ours):
         with suppress(TierclusterError):  # the claims will expire
-            yield from with_one_timeout(_remove_placeholders(chunk))
+            yield from with_one_timeout(_remove_claim_entries(chunk))
         _set_state(State.UNCLAIMED, chunk)
 
 
-def _find_own_placeholders(claims: Sequence[Claim]) -> Procedure[None]:
-    """After an interrupted request, mark the claims as OWNED whose placeholders it did store."""
+def _find_own_claim_entries(claims: Sequence[Claim]) -> Procedure[None]:
+    """After an interrupted request, mark the claims as OWNED whose claim entries it did store."""
     peek = PeekOp(_keys_of(claims), with_heads=True)
     yield peek
     for claim, header, version in zip(claims, peek.heads, peek.versions, strict=True):
@@ -628,15 +628,15 @@ def _find_own_placeholders(claims: Sequence[Claim]) -> Procedure[None]:
             claim.state = State.OWNED
 
 
-def _remove_placeholders(claims: Sequence[Claim]) -> Procedure[None]:
-    """Remove the placeholders that reserve these keys, unless a result has replaced them."""
+def _remove_claim_entries(claims: Sequence[Claim]) -> Procedure[None]:
+    """Remove our claim entries, unless a result has replaced them."""
     interrupted = _in_state(State.REQUESTED, claims)
     if interrupted:
-        yield from _find_own_placeholders(interrupted)
+        yield from _find_own_claim_entries(interrupted)
 
-    # Overwrite the placeholders with a TTL of 0 instead of deleting them. A bulk delete cannot
+    # Overwrite the claim entries with a TTL of 0 instead of deleting them. A bulk delete cannot
     # check each key's version, so it might remove a result. Also, a delete makes a node with a
     # failing disk discard all the persistent entries on that disk.
     owned = _in_state(State.OWNED, claims)
     if owned:
-        yield _build_placeholder_write(Mode.CAS, owned, ttl_s=0.0)
+        yield _build_claim_write(Mode.CAS, owned, ttl_s=0.0)

@@ -51,7 +51,7 @@ class ResultWriter(NamedTuple):
         may_sync_later: bool = False,
         may_suspend: bool = False,
     ) -> Procedure[None]:
-        """Store the results of one request, each only if its key is still reserved for it."""
+        """Store the results of one request, each only if its key is still claimed for it."""
         yield from self._persist_tag_tokens(writes)
 
         entries = [write.entry for write in writes]

@@ -1,7 +1,11 @@
-"""Fills the cache after a miss: claims (reserves) keys, runs the function, and stores results.
+"""Fills the cache after a miss: claims keys, runs the function, and stores results.
 
     claim the keys --> read the tags' tokens --> compute --> store each result with its record
                                                                '--not stored--> withdraw its claim
+
+Each tag has a random *token*, which changes when the tag is invalidated. A result's *trace* lists
+the inputs that a later hit must check, and its *record* describes it in listings and explanations.
+If another caller is computing the same result, a *backup claim* holds a further variant of the key.
 
 A failure of the cluster, at any of these steps, only leaves the result uncached. But if an outage
 begins after the first two, a costly result is kept, and stored under its claim when that is over.
@@ -176,7 +180,7 @@ class CacheFill:
         self._frame: _Frame | None = None  # of the packed row that was encoded last
 
     def run(self, compute: Computation) -> Procedure[list[Outcome]]:
-        """Reserve the keys, compute the results, and store those that were not invalidated."""
+        """Claim the keys, compute the results, and store those that were not invalidated."""
         outcomes = yield from claims.withdraw_on_error(self._claims, self._run(compute))
 
         unstored_indexes = [
@@ -198,7 +202,7 @@ class CacheFill:
         return None not in metadata
 
     def _run(self, compute: Computation) -> Procedure[list[Outcome]]:
-        """Reserve the keys, run the function, and store its results. Return each call's outcome."""
+        """Claim the keys, run the function, and store its results. Return each call's outcome."""
         metadata = yield from self._prepare()
         results = yield from self._compute(partial(self._compute_as_heir, compute), metadata)
 
@@ -259,7 +263,7 @@ class CacheFill:
     # --- before the run ---------------------------------------------------------------------------
 
     def _prepare(self) -> Procedure[list[Metadata | None]]:
-        """Reserve the keys and read their tags, so that an invalidation during the run is noticed.
+        """Claim the keys and read their tags, so that an invalidation during the run is noticed.
 
         Return the metadata to store with each call's result, or None where either step failed.
         """
@@ -280,7 +284,7 @@ class CacheFill:
         return [metadata_by_index.get(index) for index in range(len(self._calls))]
 
     def _take_claims(self) -> Procedure[list[int]]:
-        """Reserve the calls' keys, and return the indexes of the calls for which that worked."""
+        """Claim the calls' keys, and return the indexes of the calls for which that worked."""
         holds_lock = self._lock_state.is_exclusive
         yield from claims.take(self._api, self._claims, is_exclusive=holds_lock)
 
@@ -290,7 +294,7 @@ class CacheFill:
         for index in claimed_indexes:
             claim = self._claims[index]
             if holds_lock or claim.is_owned:
-                # If the reserved entry were evicted during the run, we could not store the result.
+                # If the claimed entry were evicted during the run, we could not store the result.
                 self._lock_state.keys_to_keep_alive.append(claim.encoded_key)
             elif claim.is_contended and can_use_other_keys:
                 # Another caller is computing under this key, so our result may need another one.
@@ -302,10 +306,10 @@ class CacheFill:
     def _compute_with_backup_claims(
         self, computation: Procedure[RunResults]
     ) -> Procedure[RunResults]:
-        """Compute results whose keys another caller has reserved, with a backup key for each.
+        """Compute results whose keys another caller has claimed, with a backup key for each.
 
         That caller may read other files than we do, or fail and give up the key. Our result then
-        goes under the backup key. That key is reserved before the function runs, so that an
+        goes under the backup key. That key is claimed before the function runs, so that an
         invalidation during the run applies to it, too.
         """
         yield from claims.take_free_variants(self._api, list(self._backup_claims.values()))
@@ -336,7 +340,7 @@ class CacheFill:
         return updated_results
 
     def _results_with_backup_key(self, results: RunResults) -> dict[int, Storable]:
-        """Return, by index, the storable results for which a backup key could be reserved."""
+        """Return, by index, the storable results for which a backup key could be claimed."""
         selected = {}
         for index, backup in self._backup_claims.items():
             result = results[index]
@@ -347,9 +351,9 @@ class CacheFill:
     def _select_needing_backup(
         self, results: dict[int, Storable]
     ) -> Procedure[dict[int, Storable]]:
-        """Select the results that cannot be stored under the key that another caller reserved.
+        """Select the results that cannot be stored under the key that another caller claimed.
 
-        We may use that key only if the reservation still stands, and our result is good for the
+        We may use that key only if the claim still stands, and our result is good for the
         other caller, too. That is certain only if it depends on no files or variables, which may
         differ there.
         """
@@ -410,8 +414,8 @@ class CacheFill:
                     writes.append(write)
                     continue
 
-                # The key is no longer the one that we reserved, because the function wrote a file
-                # that is part of it. The result can be stored only if the new key can be reserved.
+                # The key is no longer the one that we claimed, because the function wrote a file
+                # that is part of it. The result can be stored only if the new key can be claimed.
                 moved_call = yield from self._move_claim(claim, result.call)
                 if moved_call is None:
                     outcomes[index] = Outcome(result.value, Status.NOT_STORED)
@@ -439,7 +443,7 @@ class CacheFill:
         return choice.call if has_moved else None
 
     def _encode(self, index: int, result: Storable) -> Procedure[EncodedResult]:
-        """Serialize a result, with its trace: the list of inputs that a later hit must check."""
+        """Serialize a result together with its trace."""
         codec = self._api.values
         value = result.value
         content = result.value
@@ -483,7 +487,7 @@ class CacheFill:
     def _complete_trace(
         self, result: Storable, pickle_inputs: tuple[Input, ...], *, has_project_path: bool
     ) -> Metadata:
-        """Return a result's metadata with the final, signed list of inputs that a hit must check.
+        """Return a result's metadata with its final, signed trace.
 
         Args:
             result: The result, with the inputs that were recorded during its run.
@@ -535,7 +539,7 @@ class CacheFill:
         return EncodedResult(index, entry, result.metadata, size_bytes, record)
 
     def _build_record(self, result: Storable, size_bytes: int) -> Record:
-        """Build the record that describes a result in listings and explanations."""
+        """Build a result's record for the catalog."""
         preview = ""
         if self._context.has_previews:
             preview = preview_arguments(result.call, self._context.hidden_types)
