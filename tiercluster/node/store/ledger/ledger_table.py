@@ -53,7 +53,7 @@ from .suspended import Baseline, ChangedKeys, Suspension
 from .worths import ROW_BYTES, RowWorths, gain_of_worth, hits_of_worth, with_hits, worth_of
 
 MAX_PENDING_BYTES = 16 * 2**20  # further entries stay unpersisted
-MAX_LAG_BYTES = MAX_PENDING_BYTES // 4  # above this, writers of new keys and backfills wait
+MAX_LAG_BYTES = MAX_PENDING_BYTES // 2  # above this, writers of new keys and backfills wait
 MAX_UNPERSISTED = 2**20  # keys; further entries are not persistent until they leave hot
 MAX_DEFERRED = 2**18  # keys; then the slots that are not read back yet are given up
 MAX_TOO_LARGE = 8192  # keys between two ticks; the other holders do not hear of further ones
