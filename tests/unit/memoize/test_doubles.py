@@ -64,8 +64,18 @@ def test_the_patches_of_pytest_count(cache: Client, monkeypatch: pytest.MonkeyPa
     with monkeypatch.context() as patch:
         patch.setattr(binascii, "hexlify", fake)
         assert cached() == b"FAKE"
-    assert cached.explain().changed == ("presence of a patch of hexlify",)
+    assert not cached.explain()
     assert cached() == b"61"
+
+
+@pytest.mark.usefixtures("noticed")
+def test_a_mock_is_called_although_the_program_or_another_test_has_a_result(cache: Client) -> None:
+    cached = cache.cached(ask)
+    assert cached() == b"61"
+    for answer in (b"FIRST", b"SECOND"):
+        with mock.patch("binascii.hexlify", return_value=answer):
+            assert cached() == answer
+    assert cached.explain()
 
 
 @pytest.mark.parametrize("double", [fake, mock.MagicMock(return_value=b"FAKE")])

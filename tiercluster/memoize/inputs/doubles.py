@@ -2,20 +2,26 @@
 
 A key covers a mock that the function names. But a test may also replace something deep inside a
 library, such as the method that sends a request. So a result is stored with the names of all
-doubles that were in place, and is a hit only where they are.
+doubles that were in place, and is a hit only where they are. During tests, a key also identifies
+the objects that were patched in, so that a test gets no result from before its mock existed.
 """
 
 from __future__ import annotations
 
 import gc
+import secrets
 import sys
+from collections.abc import Iterator
+from inspect import getattr_static
 from typing import Any, Final, NamedTuple
 from weakref import ref
 
+from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.origins import globals_in
 from tiercluster.values.classes import class_named, package_of
 
 ANY: Final = "a test"  # stands for the doubles that cannot be listed, such as plain assignments
+MAX_REPLACEMENTS: Final = 1024  # that keep their tokens; an older one gets a new token
 
 
 class _SearchResult(NamedTuple):
@@ -26,31 +32,47 @@ class _SearchResult(NamedTuple):
 
 
 _last_searches: dict[str, _SearchResult] = {}  # by the name of the class
+# By the id of each patched-in object, which is kept alive so that its id is not reused.
+_tokens = Recent[int, tuple[object, str]](MAX_REPLACEMENTS)
 
 
 def in_place() -> set[str]:
     """Return a description of each patched attribute, plus `ANY` if tests are running."""
-    patched_attributes = _attributes_patched_by_mock()
-
-    # pytest also uses `MonkeyPatch` on its own classes. Those patches are skipped, but they show
-    # that pytest is running.
-    monkeypatches = _find_instances("_pytest.monkeypatch", "MonkeyPatch")
-    for monkeypatch in monkeypatches:
-        for owner, attribute, _old_value in getattr(monkeypatch, "_setattr", ()):
-            if not _belongs_to_pytest(owner):
-                patched_attributes.append(attribute)
-
-    descriptions = {f"a patch of {attribute}" for attribute in patched_attributes}
-    if monkeypatches or _is_unittest_running():
+    descriptions = {f"a patch of {attribute}" for _owner, attribute in _patched_attributes()}
+    if _find_instances("_pytest.monkeypatch", "MonkeyPatch") or _is_unittest_running():
         descriptions.add(ANY)
     return descriptions
 
 
-def _attributes_patched_by_mock() -> list[str]:
-    """Return the names of the attributes that `mock.patch` has currently replaced."""
+def identify_replacements() -> list[tuple[str, str]]:
+    """Return each attribute that a running test has patched, with a token for its new value.
+
+    A mock cannot be hashed, so each object gets a random token, which no other process has.
+    """
+    may_be_testing = "_pytest" in sys.modules or _is_unittest_running()
+    if not may_be_testing or in_place() <= {ANY}:
+        return []
+
+    replacements = []
+    for owner, attribute in _patched_attributes():
+        value = getattr_static(owner, attribute, None)
+        entry = _tokens.get(id(value)) or (value, secrets.token_hex())
+        _tokens.put(id(value), entry)
+        replacements.append((attribute, entry[1]))
+    return sorted(replacements)
+
+
+def _patched_attributes() -> Iterator[tuple[object, str]]:
+    """Yield the owner and the name of each attribute that `mock.patch` or pytest has replaced."""
     patches = _find_instances("unittest.mock", "_patch") + _find_instances("mock.mock", "_patch")
-    # A patch has ``temp_original`` only while it is active.
-    return [vars(patch)["attribute"] for patch in patches if "temp_original" in vars(patch)]
+    for patch in patches:
+        if "temp_original" in vars(patch):  # A patch has that only while it is active.
+            yield vars(patch).get("target"), vars(patch)["attribute"]
+
+    for monkeypatch in _find_instances("_pytest.monkeypatch", "MonkeyPatch"):
+        for owner, attribute, _old_value in getattr(monkeypatch, "_setattr", ()):
+            if not _belongs_to_pytest(owner):  # pytest also patches its own classes.
+                yield owner, attribute
 
 
 def _is_unittest_running() -> bool:

@@ -30,7 +30,7 @@ from tiercluster.memoize.code.pythons import NEWEST_TESTED, RUNNING
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import Hasher
 from tiercluster.memoize.hashing.models import torch_mode
-from tiercluster.memoize.inputs import environment, files
+from tiercluster.memoize.inputs import doubles, environment, files
 from tiercluster.memoize.inputs.input_checks import InputChecker
 from tiercluster.memoize.inputs.watching import is_watched
 from tiercluster.memoize.reach.findings import LibraryUse
@@ -58,6 +58,7 @@ FILES: Final = "its files"
 _TORCH_MODE = Symbol(SymbolKind.OTHER, "no_grad or autocast of PyTorch")
 _CHECKOUT = Symbol(SymbolKind.OTHER, "location of the checkout or home directory")
 _WORKING_DIRECTORY = Symbol(SymbolKind.OTHER, "working directory")
+_MOCKS = Symbol(SymbolKind.OTHER, "mocks and patches of the running test")
 _WATCH_OPTION = Symbol(SymbolKind.OPTION, "watch")
 
 
@@ -142,6 +143,10 @@ class DefaultKeys:
 
         if call.uses_tensors:  # PyTorch's `no_grad` and `autocast` affect the result
             digests[_TORCH_MODE] = digest_of(torch_mode())
+
+        replacements = doubles.identify_replacements()
+        if replacements:
+            digests[_MOCKS] = digest_of(replacements)
 
         # With ``watch=False``, file reads are not recorded (unless a cached caller records them),
         # so such results get keys of their own.
