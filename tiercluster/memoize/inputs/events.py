@@ -34,6 +34,7 @@ from .callers import (
 )
 from .earlier_runs import CONNECTIONS, SERVICE_VARIABLES
 from .files import Listing
+from .reader_calls import READER
 from .watching import (
     Caller,
     VariableRead,
@@ -324,6 +325,17 @@ def on_path_text(text: object) -> None:
         _defer_bug(error)
 
 
+def _is_inside_reader(frame: FrameType) -> bool:
+    """Return whether the library function that the user's code has called is like ``read_csv``."""
+    called_function = ""
+    for outer_frame, _ in walk_stack(frame):
+        if is_user_frame(outer_frame):
+            break
+        if outer_frame.f_code.co_name != "wrapper":  # as from a decorator
+            called_function = outer_frame.f_code.co_name
+    return bool(READER().fullmatch(called_function))
+
+
 def _record_path_text(frame: FrameType | None, text: str) -> None:
     """Record a path string for the running cached functions, unless other events cover it."""
     watches = active_watches()
@@ -341,6 +353,9 @@ def _record_path_text(frame: FrameType | None, text: str) -> None:
         running_code = _user_code_on_stack(frame)
         for watch in watches:
             watch.record_path_text(text, caller, running_code)
+        if caller is Caller.LIBRARY and _is_inside_reader(frame):
+            for watch in watches:
+                watch.record_native_read(text)
     else:
         # This thread was started earlier. It may be working for any of the running functions.
         for watch in list(watching.RUNNING):

@@ -5,6 +5,7 @@ Python reports only its own writes. For native code and other processes, this ha
 
 from __future__ import annotations
 
+import stat
 import time
 
 from tiercluster.common.file_stamps import stamp_of
@@ -60,7 +61,7 @@ class FileChanges:
             stamp_now = stamp_of(status) if status else None
             return stamp_before != stamp_now
 
-        if path in self.added_or_removed:
+        if path in self.added_or_removed or self._has_changed_since_read(path):
             return True
 
         # Ignore empty files, since merely reading a database can create an empty log beside it.
@@ -94,7 +95,17 @@ class FileChanges:
         )
         if not may_have_written or path in self.read or not self.has_changed(path):
             return False
-        return not self._strings.is_only_given_to_readers(path)
+        return not (
+            self._has_changed_since_read(path) or self._strings.is_only_given_to_readers(path)
+        )
+
+    def _has_changed_since_read(self, path: str) -> bool:
+        """Return whether a reader has got a file, and the file has changed afterwards."""
+        status_then = self._watch.native_reads.get(path)
+        status_now = files.status_of(path)
+        if status_then is None or status_now is None or not stat.S_ISREG(status_now.st_mode):
+            return False
+        return stamp_of(status_then) != stamp_of(status_now)
 
     @lazy_property
     def may_write_natively(self) -> bool:

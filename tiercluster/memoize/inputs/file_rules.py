@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import partial
 from glob import has_magic
 from types import FunctionType, ModuleType, NoneType
 from typing import Any, Final, NamedTuple
@@ -35,6 +36,7 @@ from .folders import NO_SUFFIX, FileShape, Folder, file_type_of
 from .named_files import CallStrings, is_specific_path
 from .passed_paths import MAX_MISSING_PATHS, PassedPaths
 from .private_names import SecretFilter, has_common_suffix, is_clearly_path
+from .reader_calls import NATIVE_READERS, may_read_computed_name
 from .traces import Kind
 from .value_strings import FileSearch, strings_in
 from .watching import Caller, FileRead, ListingResult, Watch
@@ -486,8 +488,11 @@ class FileRules:
 
     def _add_files_in_value(self, value: Any) -> None:
         """Add the files and folders that a table, a long list or a library's object names."""
+        is_exhaustive = self._may_read_cells_natively
+        locate_anywhere = partial(self._strings.locate, max_directories=None)
         search = FileSearch(
-            locate=self._strings.locate,
+            locate=locate_anywhere if is_exhaustive else self._strings.locate,
+            is_exhaustive=is_exhaustive,
             is_worth_searching=lambda sample: self._may_read_all_of(value, sample),
         )
         search.search([value])
@@ -507,6 +512,14 @@ class FileRules:
         for name in data_names:
             if os_path.isdir(name) and is_specific_path(name):
                 self._add_folder(name)
+
+    @lazy_property
+    def _may_read_cells_natively(self) -> bool:
+        """Whether native code or a worker may open a file that any single cell of a table names."""
+        strings = self._strings
+        if NATIVE_READERS.isdisjoint(strings.packages) and not self._watch.has_workers:
+            return False
+        return may_read_computed_name(strings.codes, strings.arguments)
 
     def _may_read_all_of(self, collection: Any, sample: Sequence[str]) -> bool:
         """Judge from a sample whether the run may have read all files in a collection."""

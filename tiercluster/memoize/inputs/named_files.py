@@ -40,7 +40,7 @@ from .files import (
     user_cache_directories,
 )
 from .folders import NO_SUFFIX, file_type_of, names_that_may_exist
-from .reader_calls import Operand, find_reader_operands
+from .reader_calls import Operand, find_reader_operands, is_only_read_in_query
 from .value_strings import (
     MAX_SEARCHED,
     VariableString,
@@ -218,7 +218,7 @@ class CallStrings:
                     chained = chained.replace(old, new)[:MAX_NAME_CHARS]
                     yield chained
 
-    def locate(self, text: str) -> list[str]:
+    def locate(self, text: str, *, max_directories: int | None = MAX_DIRECTORIES) -> list[str]:
         """Return the existing files and folders that a string names, if it looks like a path."""
         if not may_name_file(text):
             return []
@@ -228,7 +228,8 @@ class CallStrings:
 
         if "/" in name and os_path.exists(name):
             return [os_path.normpath(name)]
-        return [path for path in self._candidate_paths(name) if os_path.exists(path)]
+        paths = [_join(directory, name) for directory in self._search_directories[:max_directories]]
+        return list(filter(os_path.exists, paths))
 
     def find_missing(self, is_wanted: Callable[[str], bool]) -> list[str]:
         """Return the paths at which a file might appear, for each wanted name that has none."""
@@ -315,9 +316,10 @@ class CallStrings:
                 operands.append(Operand(holder or "", is_literal=False))
 
         # An f-string or a query may name the file as well, and write it.
-        matches_template = self.guess_output_pattern(path) != file_type_of(path)
-        is_in_query = any(name in text and _base_name(text) != name for text in self.code_strings)
-        if matches_template or is_in_query or not operands:
+        queries = [text for text in self.code_strings if name in text and _base_name(text) != name]
+        if not all(is_only_read_in_query(query, name) for query in queries):
+            return False
+        if self.guess_output_pattern(path) != file_type_of(path) or not (operands or queries):
             return False
         return all(self._reader_operands.get(operand) for operand in operands)
 

@@ -1,4 +1,4 @@
-"""Finds the names that code passes only to functions which read files, such as ``read_csv``.
+"""Finds the names that code passes to functions which read files, such as ``read_csv``.
 
 The operating system does not tell who has changed a file. So if a run may write files in native
 code, a file that changes during the run is taken for its output. That would be wrong for a file
@@ -7,14 +7,29 @@ which the code only reads: somebody else has edited that one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator
+from itertools import pairwise
 from types import CodeType
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.instructions import LOADS, STATEMENT_ENDS, instructions_of
 
+# These libraries read files in native code.
+NATIVE_READERS: Final = frozenset(
+    (
+        *("polars", "duckdb", "pyarrow", "h5py", "netCDF4", "xarray", "rasterio", "geopandas"),
+        *("cv2", "lxml", "fitz", "pymupdf", "soundfile", "onnxruntime", "safetensors", "xgboost"),
+        *("faiss", "lightgbm", "catboost", "tables", "pyogrio", "fiona", "pysam", "av", "librosa"),
+        *("torchaudio", "tensorflow", "sentencepiece", "tokenizers", "fasttext", "datasets"),
+    )
+)
 READER = lazy_pattern(r"(read|scan)_\w+|imread")
+# Also the less telling names under which native libraries open files, as in ``h5py.File``.
+_POSSIBLE_READER = lazy_pattern(r"(read|scan|load|open)(_\w+)?|imread|parse|File|Dataset")
+_READ_IN_SQL = r"(?i)(?:\b(?:from|join)\s+|\b(?:read_\w+|\w+_scan)\(\s*)'[^']*{name}'"
 
 
 class Operand(NamedTuple):
@@ -24,27 +39,76 @@ class Operand(NamedTuple):
     is_literal: bool
 
 
+class _Occurrence(NamedTuple):
+    """One place where the code has an operand.
+
+    Attributes:
+        is_read: Whether it stands between a reader's name and the next call.
+        alias: The local variable that it is assigned to, as in ``path = "in.csv"``.
+    """
+
+    operand: Operand
+    is_read: bool
+    alias: Operand | None
+
+
 def find_reader_operands(codes: Iterable[CodeType]) -> dict[Operand, bool]:
     """Return for each operand in some code whether all its uses are arguments of readers."""
-    is_only_read: dict[Operand, bool] = {}
+    occurrences = defaultdict[Operand, list[_Occurrence]](list)
     for code in codes:
-        for operand, is_read in _operands_in(code):
-            is_only_read[operand] = is_read and is_only_read.get(operand, True)
-    return is_only_read
+        for occurrence in _occurrences_in(code, READER()):
+            occurrences[occurrence.operand].append(occurrence)
+
+    def is_read(occurrence: _Occurrence) -> bool:
+        if occurrence.alias is None:
+            return occurrence.is_read
+        uses_of_alias = occurrences.get(occurrence.alias, [])
+        return bool(uses_of_alias) and all(use.is_read for use in uses_of_alias)
+
+    return {operand: all(map(is_read, uses)) for operand, uses in occurrences.items()}
 
 
-def _operands_in(code: CodeType) -> Iterator[tuple[Operand, bool]]:
-    """Yield each operand, and whether it stands between a reader's name and the next call."""
+def may_read_computed_name(codes: Iterable[CodeType], parameters: Collection[str]) -> bool:
+    """Return whether code gives a reader a local variable, as in a loop over a table's rows.
+
+    Args:
+        codes: The code that a call may run.
+        parameters: The cached function's parameters, whose values are known.
+    """
+    for code in codes:
+        variables = set(code.co_varnames).difference(parameters)
+        for occurrence in _occurrences_in(code, _POSSIBLE_READER()):
+            operand = occurrence.operand
+            if occurrence.is_read and not operand.is_literal and operand.text in variables:
+                return True
+
+        nested = [constant for constant in code.co_consts if type(constant) is CodeType]
+        if may_read_computed_name(nested, parameters):
+            return True
+    return False
+
+
+def is_only_read_in_query(query: str, name: str) -> bool:
+    """Return whether a string has a file's name only in SQL such as ``FROM 'in.csv'``."""
+    reads = re.findall(_READ_IN_SQL.format(name=re.escape(name)), query)
+    return len(reads) == query.count(name)
+
+
+def _occurrences_in(code: CodeType, reader: re.Pattern[str]) -> Iterator[_Occurrence]:
+    """Yield the operands in some code and in its nested code. ``reader`` matches the readers."""
     is_in_reader_call = False
-    for instruction in instructions_of(code):
+    for instruction, following in pairwise(instructions_of(code)):
         argument = instruction.argument
         is_name = instruction.name in (*LOADS, "LOAD_ATTR")
+        is_literal = instruction.name == "LOAD_CONST" and type(argument) is str
 
         if type(argument) is CodeType:
-            yield from _operands_in(argument)
-        elif is_name and READER().fullmatch(argument):
+            yield from _occurrences_in(argument, reader)
+        elif is_name and reader.fullmatch(argument):
             is_in_reader_call = True
-        elif is_name or (instruction.name == "LOAD_CONST" and type(argument) is str):
-            yield Operand(argument, is_literal=not is_name), is_in_reader_call
+        elif is_name or is_literal:
+            is_assigned = following.name == "STORE_FAST"
+            alias = Operand(following.argument, is_literal=False) if is_assigned else None
+            yield _Occurrence(Operand(argument, is_literal), is_in_reader_call, alias)
         elif instruction.name.startswith("CALL") or instruction.name in STATEMENT_ENDS:
             is_in_reader_call = False

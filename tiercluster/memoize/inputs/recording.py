@@ -22,7 +22,7 @@ from tiercluster.memoize.code.projects import user_home_prefixes
 from tiercluster.memoize.code.variable_uses import Use
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hidden_inputs import HiddenInput, untracked_option
-from tiercluster.platforms.paths import HOME_VARIABLE, is_remote, os_path
+from tiercluster.platforms.paths import HOME_VARIABLE, is_remote, os_path, slashed
 from tiercluster.platforms.portable import system
 
 from . import databases, environment, files, secret_hashes
@@ -30,23 +30,15 @@ from .file_rules import FileInput, FileRules
 from .files import ABSENT, path_and_parents
 from .input_checks import InputChecker
 from .named_files import CallStrings, is_specific_path
+from .reader_calls import NATIVE_READERS
 from .relocation import Relocator
 from .traces import HASHED, STATE_BYTES, Input, InputId, Kind, Root, secret_input
-from .value_strings import MAX_SEARCHED, strings_in
+from .value_strings import MAX_SEARCHED, plain_strings_in, strings_in
 from .watching import Caller, VariableRead, Watch
 
 MAX_SETTINGS_FILES: Final = 32  # that are searched for the names of other files
 MAX_SETTINGS_BYTES: Final = 2**16
 
-# These libraries read files in native code, so they may read those that a settings file names.
-_NATIVE_READERS = frozenset(
-    (
-        *("polars", "duckdb", "pyarrow", "h5py", "netCDF4", "xarray", "rasterio", "geopandas"),
-        *("cv2", "lxml", "fitz", "pymupdf", "soundfile", "onnxruntime", "safetensors", "xgboost"),
-        *("faiss", "lightgbm", "catboost", "tables", "pyogrio", "fiona", "pysam", "av", "librosa"),
-        *("torchaudio", "tensorflow", "sentencepiece", "tokenizers", "fasttext", "datasets"),
-    )
-)
 _FILE_READER = re.compile(r"(read|scan)_(csv|parquet|ipc|(nd)?json|avro|table|file)|imread")
 # With these, code gives a reader data that is in memory, or a temporary file.
 _BUFFER_NAMES = frozenset(
@@ -125,6 +117,7 @@ class Recording:
             if self._files:
                 self._read_file_states()
             self.hidden_inputs += [*self._find_hidden_inputs(), *self._find_unnamed_reads()]
+            self.hidden_inputs += self._find_network_paths()
             return self._inputs_by_item(result, items)
         except (OSError, ValueError) as error:  # The working directory may have been deleted.
             raise SerializationError(f"its files cannot be checked ({error})") from error
@@ -548,7 +541,7 @@ class Recording:
     def _find_unnamed_reads(self) -> Iterator[HiddenInput]:
         """Yield the native readers that each run calls, if no file that they read was found."""
         code = self._strings.function_code
-        libraries = _NATIVE_READERS.intersection(self._strings.packages)
+        libraries = NATIVE_READERS.intersection(self._strings.packages)
         if code is None or not libraries or self._has_possible_source():
             return
 
@@ -559,6 +552,25 @@ class Recording:
                     f"it calls {reader}, and tiercluster cannot tell which file that reads",
                     "Pass the file's path as an argument, or list the file in depends_on=",
                     name=f"reader:{reader}",
+                )
+
+    def _find_network_paths(self) -> Iterator[HiddenInput]:
+        """Yield a reason if native code may read a network path that is in a string argument.
+
+        We never look at such a path, since a website's visitor may have chosen the host.
+        """
+        if NATIVE_READERS.isdisjoint(self._strings.packages):
+            return
+
+        opened = {slashed(read.name) for read in list(self._watch.read.values())}
+        for parameter, value in self._strings.arguments.items():
+            if any(
+                is_remote(text) and slashed(text) not in opened for text in plain_strings_in(value)
+            ):
+                yield HiddenInput(
+                    f"its argument {parameter} has a network path, which cannot be checked",
+                    "Pass a Path or use a drive letter, unless the file never changes",
+                    name=f"network:{parameter}",
                 )
 
     def _has_possible_source(self) -> bool:
@@ -593,7 +605,7 @@ class Recording:
         For example, the function reads ``config.yaml``, and passes a path from there to Polars. The
         path is in none of the call's own strings.
         """
-        uses_native_reader = not _NATIVE_READERS.isdisjoint(self._strings.libraries)
+        uses_native_reader = not NATIVE_READERS.isdisjoint(self._strings.libraries)
         if not (uses_native_reader or self._watch.has_workers or self._watch.command_words):
             return []
 

@@ -212,6 +212,7 @@ class FileSearch:
         locate: Returns the existing files and folders that a string names.
         is_worth_searching: Decides from the files in a sample whether to search all of a long
             collection.
+        is_exhaustive: Whether to go on searching where no file turns up for a long time.
 
     Attributes:
         found: The results so far, up to about `MAX_FILES`.
@@ -221,7 +222,10 @@ class FileSearch:
         self,
         locate: Callable[[str], Iterable[str]],
         is_worth_searching: Callable[[list[str]], bool],
+        *,
+        is_exhaustive: bool = False,
     ) -> None:
+        self._is_exhaustive = is_exhaustive
         self._locate = locate
         self._is_worth_searching = is_worth_searching
         self._items_since_last_file = 0
@@ -234,7 +238,8 @@ class FileSearch:
         """
         members_of = partial(self._members_to_search, is_sample=is_sample)
         for item in _walk_breadth_first(values, members_of):
-            if self._items_since_last_file >= MAX_FRUITLESS or len(self.found) >= MAX_FILES:
+            is_fruitless = self._items_since_last_file >= MAX_FRUITLESS and not self._is_exhaustive
+            if is_fruitless or len(self.found) >= MAX_FILES:
                 return
 
             if type(item) in _NON_TEXT_SCALARS:
@@ -270,7 +275,9 @@ class FileSearch:
         sampled_names = [file.name for file in self.found[count_before:]]
         del self.found[count_before:]
 
-        return bool(sampled_names) and self._is_worth_searching(sampled_names)
+        if not sampled_names:
+            return self._is_exhaustive
+        return self._is_worth_searching(sampled_names)
 
 
 def _columns_of(value: Any) -> Iterable[Sequence[Any]]:

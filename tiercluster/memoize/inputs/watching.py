@@ -132,6 +132,7 @@ class Watch:
             that a library has got; see `passed_paths`.
         path_texts_by_code: Those that arose during each function of the user's.
         path_texts_of_other_threads: Those that arose in a thread which may not work for this run.
+        native_reads: The status of each file when a reader such as ``read_csv`` got it, by path.
         has_all_path_texts: False if there were too many to record.
         folders: The name of each folder that an inner cached call depends on, with the file types
             in it that matter.
@@ -184,6 +185,7 @@ class Watch:
         self.path_texts: dict[str, Caller] = {}
         self.path_texts_by_code: dict[CodeType, set[str]] = {}
         self.path_texts_of_other_threads: set[str] = set()
+        self.native_reads: dict[str, os.stat_result] = {}
         self.has_all_path_texts = True
 
         self.folders: set[tuple[str, tuple[str, ...]]] = set()
@@ -309,6 +311,12 @@ class Watch:
             self.path_texts_of_other_threads.add(self._normalize(text))
         else:
             self.has_all_path_texts = False
+
+    def record_native_read(self, name: str) -> None:
+        """Record the status of a file that a library is about to read, perhaps in native code."""
+        status = files.status_of(name)
+        if status is not None and self._check_capacity(len(self.native_reads)):
+            self.native_reads.setdefault(os_path.realpath(name), status)
 
     def record_path_argument(self, name: str) -> None:
         """Record what is at a `Path` argument that is not a file, to detect new files later."""
