@@ -34,7 +34,7 @@ from tiercluster.common.threads import fork_lock
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
-from tiercluster.memoize.code.libraries import read_or_empty
+from tiercluster.memoize.code.libraries import is_library, read_or_empty
 from tiercluster.memoize.code.origins import (
     MAX_MODULES,
     directories_of,
@@ -49,8 +49,8 @@ from tiercluster.memoize.hashing.fingerprints import LRU_CACHE_WRAPPER
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import events
 from tiercluster.memoize.inputs.callers import CodeRole, find_caller, role_of
-from tiercluster.memoize.inputs.earlier_runs import InputsByCaller, add_bounded
-from tiercluster.memoize.inputs.files import status_of
+from tiercluster.memoize.inputs.earlier_runs import FIRST_VALUES, InputsByCaller, add_bounded
+from tiercluster.memoize.inputs.files import ABSENT, status_of
 from tiercluster.memoize.inputs.named_files import CallStrings
 from tiercluster.memoize.inputs.watching import Caller, Watch, watches_of_file
 from tiercluster.memoize.keys.call import Call
@@ -251,7 +251,7 @@ class PluginInputs:
         Raises:
             SerializationError: A module's file was edited after the module was imported.
         """
-        plugins = self._find_plugins(call)
+        plugins = self._find_plugins(call) | _classes_named_by_strings(call)
         if not (plugins or call.computed_imports):
             return call
 
@@ -425,7 +425,11 @@ class PluginInputs:
             )
             is_in_key = any(variable.symbol in code.symbols for code in code_in_key)
 
-            if not may_have_changed:
+            module, _ = split_at_loaded_module(variable.qualified_name)
+            if _was_loaded_by_run(ModuleFile(file_of(globals_in(module)) or "")):
+                if not may_have_changed:
+                    self._record_global_of_late_module(module, variable.qualified_name)
+            elif not may_have_changed:
                 digest = self._keys.code.hash_global(variable.qualified_name)
                 self._watch.globals[variable.qualified_name] = [digest]
             elif not is_in_key:
@@ -434,6 +438,46 @@ class PluginInputs:
                     "List whatever that variable is computed from in depends_on=",
                     name=variable.qualified_name,
                 )
+
+    def _record_global_of_late_module(self, module: Any, name: str) -> None:
+        """Record a global of a module that some run has loaded, and that a hit may not have.
+
+        As long as the global has its first value, the result is also valid without the module,
+        because a run would import the module and find that value.
+        """
+        digest = self._keys.code.hash_global(name)
+        FIRST_VALUES.remember(module, name, digest)
+        has_first_value = FIRST_VALUES.includes(name, digest)
+        self._watch.globals[name] = [digest, ABSENT] if has_first_value else [digest]
+
+
+def _classes_named_by_strings(call: Call) -> set[Plugin]:
+    """Return the classes outside a call's key whose names it has as strings, such as "Net".
+
+    A library may look such a class up in the module of a function, without any import. Functions
+    are not matched, because their names are too often ordinary words, such as "train".
+    """
+    if not any(map(is_library, call.library_packages - {"tiercluster"})):
+        return set()
+
+    texts = {argument.value for argument in call.arguments if type(argument.value) is str}
+    classes_in_key = set[int]()
+    namespaces: dict[int, Namespace] = {}
+    for code in call.reachable_code:
+        texts |= code.files.strings
+        classes_in_key.update(map(id, code.definitions.classes))
+        namespaces |= {
+            id(each.__globals__): each.__globals__ for each in code.definitions.functions
+        }
+
+    classes: set[Plugin] = set()
+    for namespace in namespaces.values():
+        for name in texts & namespace.keys():
+            value = namespace[name]
+            is_user_class = issubclass(type(value), type) and is_user_code(value)
+            if is_user_class and id(value) not in classes_in_key:
+                classes.add(Definition(str(namespace.get("__name__")), name))
+    return classes
 
 
 def _may_bring_new_code(plugins: Iterable[Plugin], strings: CallStrings) -> bool:
@@ -575,10 +619,7 @@ def _should_hit_check(qualified_name: str, *, is_in_class: bool) -> bool:
     """Return whether a later hit should compare the value of a variable such as ``config.RATE``."""
     module, attribute_names = split_at_loaded_module(qualified_name)
 
-    # A hit does not run the function, so a module that only the run loads will not be there. Its
-    # globals cannot be looked up then, and its source file has to stand in for them.
-    path = file_of(globals_in(module))
-    if not path or _was_loaded_by_run(ModuleFile(path)):
+    if not file_of(globals_in(module)):
         return False
 
     # Methods are skipped: their source is checked anyway, and they may hold changing caches.

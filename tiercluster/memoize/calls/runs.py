@@ -254,7 +254,7 @@ class DefaultKeyRun:
 
             if attempted_imports:
                 _check_all_loaded(attempted_imports, problem="it failed to import")
-            elif self._watch.has_workers:
+            elif self._watch.has_workers or not call.library_packages.isdisjoint(REMOTE_EXECUTORS):
                 _check_all_loaded(
                     imports_in_code.possibly_in_workers,
                     problem="a worker process may have imported",

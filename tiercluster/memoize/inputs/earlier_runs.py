@@ -6,10 +6,12 @@ client and read nothing, but their results depend on those settings all the same
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 from itertools import islice
-from types import CodeType, FrameType, FunctionType
+from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Final, Generic, TypeVar
+from weakref import WeakKeyDictionary
 
 from tiercluster.common.recent import Recent
 from tiercluster.common.threads import fork_lock
@@ -80,3 +82,25 @@ def add_bounded(items: frozenset[T], new_item: T) -> frozenset[T]:
 SERVICE_VARIABLES: Final = InputsByCaller[str]()
 # The functions that have connected to a server. Their later requests may reuse the connection.
 CONNECTIONS: Final = InputsByCaller[bool]()
+
+
+class FirstValues:
+    """The hashes that the globals of plugins had after the run that loaded their modules."""
+
+    def __init__(self) -> None:
+        self._digests = WeakKeyDictionary[ModuleType, dict[str, bytes]]()
+
+    def remember(self, module: ModuleType, name: str, digest: bytes) -> None:
+        """Note the hash of a global, such as "tariff.RATE", unless an earlier one is known."""
+        self._digests.setdefault(module, {}).setdefault(name, digest)
+
+    def includes(self, name: str, state: bytes) -> bool:
+        """Return whether a hash, which may be truncated, is the first one of a loaded global."""
+        return any(
+            sys.modules.get(module.__name__) is module and digests[name].startswith(state)
+            for module, digests in list(self._digests.items())
+            if name in digests
+        )
+
+
+FIRST_VALUES: Final = FirstValues()

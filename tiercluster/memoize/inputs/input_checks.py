@@ -21,6 +21,7 @@ from tiercluster.platforms.paths import os_path, slashed
 
 from . import doubles, environment, files, generators, memo_values, secret_hashes
 from .depends_on import UncheckableInput
+from .earlier_runs import FIRST_VALUES
 from .files import Listing
 from .folders import Folder
 from .result_paths import private_prefixes_of
@@ -165,7 +166,7 @@ class InputChecker(NamedTuple):
             is_missing_library = state is None and recorded.kind is Kind.LIBRARY
             if state in recorded.states or (is_missing_library and recorded.states):
                 continue
-            if not self.is_untracked(recorded):
+            if not (_is_as_if_not_loaded(recorded, state) or self.is_untracked(recorded)):
                 changed.append(recorded)
         return changed
 
@@ -335,6 +336,13 @@ class InputChecker(NamedTuple):
 
 # A checker for code that has neither a checkout nor options.
 DEFAULT_CHECKER: Final = InputChecker(project="", untracked=frozenset(), read_settings=dict)
+
+
+def _is_as_if_not_loaded(recorded: Input, state: bytes | None) -> bool:
+    """Return whether a result needs no value of a plugin's global, and that still has its first."""
+    if recorded.kind is not Kind.GLOBAL or files.ABSENT not in recorded.states or not state:
+        return False
+    return FIRST_VALUES.includes(os.fsdecode(recorded.name), state)
 
 
 def _try_import(package: str) -> bool:

@@ -13,6 +13,7 @@ hook and the wrappers of `os` use no global before they have ruled that out.
 
 from __future__ import annotations
 
+import builtins
 import genericpath
 import os
 import sys
@@ -241,6 +242,7 @@ PATCHES: Final = (
     Patch(Queue, "put", job_wrappers.wrap_queue_put),
     Patch(Queue, "_get", job_wrappers.wrap_queue_take),
     Patch(_bootstrap, "_sanity_check", _wrap_import_check),
+    Patch(builtins, "__import__", path_wrappers.wrap_import),
     *(Patch(os.path, name, _portable_test) for name in NATIVE_TESTS.values()),
 )
 

@@ -1,4 +1,4 @@
-"""The wrappers that show which paths a run passes on; see `passed_paths`.
+"""The wrappers that show which paths a run passes on, and which modules a library asks for.
 
 The wrapped functions may themselves raise events, as `os.path.expanduser` does by reading ``HOME``.
 So `callers` looks past the frames of this file, as it does past those of the standard library.
@@ -43,3 +43,19 @@ def wrap_join(join_parts: Callable[..., Any]) -> Callable[..., Any]:
         return text
 
     return join
+
+
+def wrap_import(import_module: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `__import__`, which raises no audit event for a module that is already loaded."""
+    is_finalizing = sys.is_finalizing
+
+    def __import__(name: str, *args: Any, **kwargs: Any) -> Any:
+        # Import statements come here too, but their code does not mention `__import__`.
+        frame = None if is_finalizing() else sys._getframe().f_back
+        if frame is not None and "__import__" in frame.f_code.co_names:
+            is_library = role_of(frame.f_code.co_filename) is CodeRole.APPLICATION
+            if is_library and not is_user_frame(frame) and name in sys.modules:
+                events.on_audit_event("import", (name,))
+        return import_module(name, *args, **kwargs)
+
+    return __import__
