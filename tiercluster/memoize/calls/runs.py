@@ -16,6 +16,7 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
+from queue import LifoQueue, PriorityQueue, SimpleQueue
 from typing import Any, Protocol, TypeVar
 
 from tiercluster.errors import SerializationError
@@ -27,6 +28,7 @@ from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import environment, patches
 from tiercluster.memoize.inputs.earlier_runs import CONNECTIONS, SERVICE_VARIABLES
+from tiercluster.memoize.inputs.generators import holds_random_query
 from tiercluster.memoize.inputs.input_checks import InputChecker
 from tiercluster.memoize.inputs.job_wrappers import OLDER_PROCESSES, OLDER_THREADS
 from tiercluster.memoize.inputs.recording import Recording
@@ -40,7 +42,7 @@ from tiercluster.memoize.inputs.traces import (
     secret_input,
 )
 from tiercluster.memoize.inputs.watching import Caller, Watch
-from tiercluster.memoize.inputs.workers import REMOTE_EXECUTORS, WorkerDetector
+from tiercluster.memoize.inputs.workers import REMOTE_EXECUTORS, WorkerDetector, has_initializer
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.call_strings import collect_call_strings
 from tiercluster.memoize.keys.default_keys import DefaultKeys
@@ -69,7 +71,8 @@ T = TypeVar("T")
 
 # These talk to their servers in native code.
 _NATIVE_CLIENTS = frozenset(("psycopg", "psycopg2", "MySQLdb", "pyodbc", "oracledb", "grpc"))
-
+# Unlike with a plain `Queue`, we do not see which thread takes the items from these.
+_UNWATCHED_QUEUES = (SimpleQueue, LifoQueue, PriorityQueue)
 
 _pack_with_cache = lru_cache(MAX_CACHED_TRACES)(Trace.pack)
 
@@ -364,6 +367,12 @@ class DefaultKeyRun:
         extra_values = (*batch_items, *self._environment_values(call))
         strings = collect_call_strings(self._settings.function, call_with_plugins, extra_values)
 
+        values = [*strings.argument_values, *strings.variable_values]
+        if "polars" in call.library_packages and holds_random_query(values):
+            self._watch.generators.add("polars")
+        if "put" in strings.identifiers and any(type(each) in _UNWATCHED_QUEUES for each in values):
+            self._watch.has_unwatched_thread = True
+
         passed = [*batch_items, *(argument.value for argument in call.arguments)]
         self._hidden_inputs += self._loaders.record(
             call_with_plugins, passed, self._plugins.helpers_filled_before
@@ -391,6 +400,14 @@ class DefaultKeyRun:
                 "Use a ThreadPoolExecutor, or list what the thread uses in depends_on=",
                 name=OLDER_THREADS,
             )
+
+        for argument in call.arguments:
+            if has_initializer(argument.value):
+                yield HiddenInput(
+                    f"its argument {argument.name} is a pool whose initializer is not hashed",
+                    "Create the pool inside the function, or pass the initializer's values too",
+                    name=f"workers:{argument.name}",
+                )
 
         workers = self._watch.receiving_workers
         if not workers:

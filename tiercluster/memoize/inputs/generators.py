@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import _random
 import linecache
+import re
 import struct
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache, lru_cache, partial
 from importlib import import_module
@@ -23,6 +24,7 @@ from typing import Any, Final, NamedTuple, cast
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import read_or_empty
 from tiercluster.memoize.code.origins import file_of, globals_in, is_in_library
+from tiercluster.values.classes import derives_from
 
 from . import seeds
 
@@ -56,7 +58,7 @@ class OpaqueGenerator(NamedTuple):
 
 
 OPAQUE_GENERATORS: Final = {
-    "polars": OpaqueGenerator("set_random_seed", ("sample", "shuffle")),
+    "polars": OpaqueGenerator("set_random_seed", ("sample", "shuffle", "rank")),
     "cv2": OpaqueGenerator("setRNGSeed", ("randu", "randn", "randShuffle", "kmeans")),
     "tensorflow": OpaqueGenerator("set_seed", ("random", "shuffle", "fit")),
 }
@@ -100,6 +102,24 @@ def current_digest(name: str) -> bytes:
     """Return the `Snapshot.digest` of a generator as it is now."""
     snapshot = take_snapshot(name)
     return UNSEEDED if snapshot is None else snapshot.digest()
+
+
+def holds_random_query(values: Iterable[Any]) -> bool:
+    """Return whether any value is a lazy query or an expression of Polars that would draw."""
+    for value in values:
+        if derives_from(type(value), "polars:Expr"):
+            plan = str(value)
+        elif derives_from(type(value), "polars:LazyFrame"):
+            try:
+                plan = value.explain(optimized=False)
+            except sys.modules["polars"].exceptions.PolarsError:  # It cannot be planned alone.
+                return True
+        else:
+            continue
+
+        if re.search("|".join(OPAQUE_GENERATORS["polars"].samplers), plan, re.IGNORECASE):
+            return True
+    return False
 
 
 def restore(name: str, packed: bytes) -> None:
@@ -158,8 +178,26 @@ def _snapshot_numpy(random: Any) -> Snapshot:
     # `get_state` is slow, so it is called only if the generator's memory has changed.
     memory = _ctypes().string_at(bit_generator.ctypes.state_address, _NUMPY_BYTES)
     packed = _latest_numpy_state.get(memory) or _pack_numpy(random, memory)
-    is_seeded = bit_generator.seed_seq is None  # `seed` discards the sequence
-    return Snapshot(packed, pack=lambda: packed, is_seeded=lambda: is_seeded)
+    is_seeded = partial(_is_numpy_seeded, bit_generator.seed_seq, packed)
+    return Snapshot(packed, pack=lambda: packed, is_seeded=is_seeded)
+
+
+def _is_numpy_seeded(seed_sequence: Any, packed: bytes) -> bool:
+    """Return whether NumPy's state comes from a seed, or from a checkpoint with `set_state`."""
+    if seed_sequence is None:  # `seed` discards the sequence from the operating system
+        return True
+
+    # `set_state` keeps that sequence, but the numbers no longer follow from it. After millions of
+    # draws they do not seem to either, so also require that the program mentions the function.
+    *words_and_position, _has_normal, _normal = _TWISTER.unpack(packed)
+    has_left_sequence = _detector_for(seed_sequence).is_seeded((3, tuple(words_and_position), None))
+    return has_left_sequence and _is_mentioned("set_state")
+
+
+@lru_cache(1)
+def _detector_for(seed_sequence: Any) -> seeds.SeedDetector:
+    first = sys.modules["numpy.random"].MT19937(seed_sequence).state["state"]
+    return seeds.SeedDetector((3, (*first["key"].tolist(), first["pos"]), None))
 
 
 def _pack_numpy(random: Any, memory: bytes) -> bytes:
@@ -221,15 +259,15 @@ def _snapshot_apple_gpu(backend: Any) -> Snapshot:
 
 def _snapshot_opaque(seeder: str, library: Any) -> Snapshot:
     """Describe an `OpaqueGenerator`, which counts as seeded if the program mentions its seeder."""
-
-    def is_seeded() -> bool:
-        loaded_code = (*map(id, list(sys.modules.values())), len(linecache.cache))
-        return _is_in_user_source(seeder, loaded_code)
-
-    return Snapshot(None, pack=bytes, is_seeded=is_seeded)
+    return Snapshot(None, pack=bytes, is_seeded=partial(_is_mentioned, seeder))
 
 
-@lru_cache(len(OPAQUE_GENERATORS))
+def _is_mentioned(word: str) -> bool:
+    loaded_code = (*map(id, list(sys.modules.values())), len(linecache.cache))
+    return _is_in_user_source(word, loaded_code)
+
+
+@lru_cache(len(OPAQUE_GENERATORS) + 1)
 def _is_in_user_source(word: str, loaded_code: object) -> bool:
     """Search the user's modules and notebook cells. Another ``loaded_code`` repeats the search."""
     for module in list(sys.modules.values()):

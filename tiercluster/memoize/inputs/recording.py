@@ -44,6 +44,7 @@ _FILE_READER = re.compile(r"(read|scan)_(csv|parquet|ipc|(nd)?json|avro|table|fi
 _BUFFER_NAMES = frozenset(
     ("BytesIO", "StringIO", "encode", "content", "read", "getvalue", "tempfile")
 )
+_SETTINGS_SUFFIXES = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg")
 _LARGE_FOLDER_REMEDY = "In depends_on=, list one file that changes whenever the others do"
 # With these, code reads the times of a file, which can change without its contents.
 _TIME_READERS = frozenset(("getmtime", "getctime", "st_mtime", "st_ctime", "st_mtime_ns"))
@@ -605,15 +606,20 @@ class Recording:
         For example, the function reads ``config.yaml``, and passes a path from there to Polars. The
         path is in none of the call's own strings.
         """
-        uses_native_reader = not NATIVE_READERS.isdisjoint(self._strings.libraries)
+        libraries = {name.partition(".")[0] for name in self._strings.libraries}
+        uses_native_reader = not NATIVE_READERS.isdisjoint(libraries)
         if not (uses_native_reader or self._watch.has_workers or self._watch.command_words):
             return []
 
         # A name may start from the working directory, or from the directory of the settings file.
         names = set[str]()
         for path in self._rules.possible_settings_files()[:MAX_SETTINGS_FILES]:
-            directory = os_path.dirname(self._watch.read[path].name)
-            for word in _paths_mentioned_in(path):
+            read = self._watch.read[path]
+            directory = os_path.dirname(read.name)
+            is_users_settings = path.endswith(_SETTINGS_SUFFIXES) and (
+                read.caller is Caller.USER or self._strings.mentions_file(path)
+            )
+            for word in _paths_mentioned_in(path, with_bare_folders=is_users_settings):
                 names.update((word, os_path.join(directory, word)))
         return sorted(names)
 
@@ -640,8 +646,14 @@ def _contains_name_of_home(result: Any) -> bool:
     return any(whole_word.search(text) for text in strings_in(result))
 
 
-def _paths_mentioned_in(path: str) -> list[str]:
-    """Return the words of a small text file that look like paths or globs."""
+def _paths_mentioned_in(path: str, *, with_bare_folders: bool) -> list[str]:
+    """Return the words of a small text file that look like paths or globs.
+
+    Args:
+        path: The file.
+        with_bare_folders: Also return each plain word, such as "data", that names a folder. Code
+            may join that with other settings into a path.
+    """
     with suppress(OSError, ValueError):
         if system.stat(path).st_size > MAX_SETTINGS_BYTES:
             return []
@@ -650,6 +662,11 @@ def _paths_mentioned_in(path: str) -> list[str]:
             words = re.findall(r"(?<![\w./*-])(?!/\*|\*\*)[\w./*-]+", file.read())
 
         local_names = [name for name in file_names_in(words) if not is_remote(name)]
+        if with_bare_folders:
+            plain_words = dict.fromkeys(
+                word for word in words if word.replace("-", "_").isidentifier()
+            )
+            local_names = [*filter(os_path.isdir, plain_words), *local_names]
         return local_names[:MAX_SEARCHED]
     return []
 

@@ -35,7 +35,7 @@ _WORD = 0xFFFFFFFF
 State = tuple[Any, ...]  # as from `random.getstate`
 
 
-class _SeedDetector:
+class SeedDetector:
     """Follows one generator from the first state that we see of it."""
 
     def __init__(self, first_state: State) -> None:
@@ -135,8 +135,8 @@ def _scramble(word: int, factor: int) -> int:
     return ((word ^ (word >> 30)) * factor) & _WORD
 
 
-_global_detector = _SeedDetector(random.getstate())
-_other_detectors = WeakKeyDictionary[random.Random, _SeedDetector]()
+_global_detector = SeedDetector(random.getstate())
+_other_detectors = WeakKeyDictionary[random.Random, SeedDetector]()
 
 
 def is_seeded(state: State) -> bool:
@@ -147,12 +147,12 @@ def is_seeded(state: State) -> bool:
 def has_seed(generator: random.Random) -> bool:
     """Like `is_seeded`, for the present state of a generator that the program has created."""
     state = generator.getstate()
-    return _other_detectors.setdefault(generator, _SeedDetector(state)).is_seeded(state)
+    return _other_detectors.setdefault(generator, SeedDetector(state)).is_seeded(state)
 
 
 def _start_over() -> None:
     global _global_detector
-    _global_detector = _SeedDetector(random.getstate())
+    _global_detector = SeedDetector(random.getstate())
 
 
 # In the child of a fork, `random` takes a new key from the operating system.

@@ -17,12 +17,14 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from tiercluster.common.clock import IMPORTED_AT_NS
+from tiercluster.values.classes import derives_from
 
 from .files import status_of
 
 # These libraries run the user's code on other machines.
 REMOTE_EXECUTORS: Final = frozenset(("distributed", "ray", "pyspark"))
 
+_POOL_CLASSES = ("concurrent.futures._base:Executor", "multiprocessing.pool:Pool")
 # `itertools.count` shows its next number only in its repr.
 _UNUSED_COUNTER = repr(count(1))
 
@@ -89,6 +91,13 @@ def live_workers() -> set[Any]:
     """Return the running child processes that `multiprocessing` knows."""
     process_module = sys.modules.get("multiprocessing.process")
     return set() if process_module is None else set(process_module.active_children())
+
+
+def has_initializer(value: Any) -> bool:
+    """Return whether a value is a pool that runs a function at the start of each worker."""
+    if not any(derives_from(type(value), name) for name in _POOL_CLASSES):
+        return False
+    return vars(value).get("_initializer") is not None
 
 
 def _is_forked(worker: Any) -> bool:
