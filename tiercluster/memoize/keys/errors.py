@@ -17,6 +17,8 @@ from tiercluster.values.classes import module_of, package_of
 
 MAX_NAMED: Final = 3  # files or variables in one message
 
+_CONCURRENCY_PACKAGES = ("thread", "threading", "queue", "asyncio", "multiprocessing")
+
 
 class NoKey(SerializationError):
     """No key can be derived for a call.
@@ -80,7 +82,8 @@ def unhashable_variables_error(function: str, variables: Mapping[Symbol, HashedV
         omissions.update(variable.omissions)
 
     advice = advise_hash_by(omissions)
-    advice += ". Changes to the data in a database are not noticed, even with hash_by="
+    if _may_be_database(omissions):
+        advice += ". Changes to the data in a database are not noticed, even with hash_by="
     names = sorted({variable.id.name for variable in variables.values() if variable.id.name})
     if names:
         advice += f". If the result does not depend on the value, pass untracked={names}"
@@ -107,9 +110,16 @@ def advise_hash_by(classes: Collection[type]) -> str:
 
     if all(_has_own_repr(cls) for cls in classes):
         condition = "if repr() shows what identifies the value, such as the URL of a database"
+    elif not _may_be_database(classes):
+        condition = "with ADDRESS replaced by whatever the result depends on in that value"
     else:
         condition = "with ADDRESS replaced by what identifies the value, such as a database's path"
     return f"Pass hash_by={{{', '.join(rules)}}}, {condition}"
+
+
+def _may_be_database(classes: Collection[type]) -> bool:
+    """Return False if all of the classes belong to threads, queues or event loops."""
+    return any(package_of(cls).lstrip("_") not in _CONCURRENCY_PACKAGES for cls in classes)
 
 
 def _has_own_repr(cls: type) -> bool:
