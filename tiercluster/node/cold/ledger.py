@@ -478,6 +478,7 @@ class LedgerTables:
 
         A commit may remove only a limited number of rows and bytes, so some may be left for later.
         """
+        # 9e999 is SQLite's infinity, which is the expiry of a row that never expires.
         self._remove_rows(
             "WHERE expires < 9e999 AND expires <= :before", before=commit.expired_before
         )

@@ -61,9 +61,8 @@ MAX_THREADS = 2 * MAX_TRANSFERS  # includes aborted transfers that still hang in
 MAX_IDLE_CHANNELS = 256
 WATCHDOG_INTERVAL_S = 0.05  # between two checks of the watchdog, and of an injected delay
 IDLE_S = 10.0  # without a byte from the other side
-PIECE_TIMEOUT_S = (
-    60.0  # for the other side to send or take one piece, and for the disk's queue to move
-)
+# For the other side to send or take one piece, and for the disk's queue to move.
+PIECE_TIMEOUT_S = 60.0
 FLUSHED_PIECES = 4  # the pieces written between two flushes
 
 _FILE_NAME = re.compile(rf"[0-9a-f]+-[0-9]+{re.escape(SUFFIX)}")

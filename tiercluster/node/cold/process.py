@@ -295,10 +295,12 @@ class ColdWorker:
             self._send_outcome(command.request_id, failure, started_at)
             return
 
+        # Decode the command here, and leave only the disk's work to the ledger's thread.
         operation: Callable[[Faults], object]
         if isinstance(command, ColdCommit):
             commit = Commit.decode(command.data, command.values)
-            if commit.is_new:  # only this thread, which reads the old ledger, may close it
+            if commit.is_new:
+                # A new ledger replaces the old one, which only this thread, its reader, may close.
                 self._store.close_ledger()
             operation = partial(self._store.commit, commit)
         else:

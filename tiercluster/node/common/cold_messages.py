@@ -20,9 +20,8 @@ from .failures import Failure
 
 DEFAULT_READ_TIMEOUT_S = 2.0  # for a reader without a deadline, of this node's disk or of a peer's
 MAX_TRANSFERS = 64  # the most concurrent transfers of large values' parts
-MAX_DISK_SILENCE_S = (
-    2.0  # without a `ColdActivity`; from then on, callers go around the disk if they can
-)
+# Without a `ColdActivity`; from then on, callers go around the disk if they can.
+MAX_DISK_SILENCE_S = 2.0
 
 # Bytes arrive as views of their frame (`cold/frames.py`).
 _Copied = Annotated[bytes, Form(bytes)]

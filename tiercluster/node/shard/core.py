@@ -385,7 +385,7 @@ class ShardCore:
         deadline = request.deadline_ms / 1000
         is_data_request = kind in DATA_KINDS
         keys = keys_of(request) if is_data_request else ()
-        # Hot path: keyword arguments would be slower. None is the client, which only writes set.
+        # Hot path: keyword arguments would be slower. The client id is None until a write sets it.
         origin = Origin(identity, request.rid, kind, deadline, None, keys, self.view.version)
 
         if is_data_request:

@@ -71,7 +71,7 @@ def drive(core: ShardCore, outbound: Outbound, event: Event, now: float) -> None
         elif type(effect) is ToCold:
             is_queued = outbound.tell_cold(effect.command)
         elif type(effect) is ToControl:
-            is_queued = outbound.tell_control(effect.report) is not False
+            is_queued = outbound.tell_control(effect.report) is not False  # None is success too
         elif type(effect) is LinkPeers:
             outbound.link_peers(effect.tier_map)
 

@@ -190,13 +190,11 @@ class Losses(Job):
             self._missing.lost[Loss.UNACCOUNTED] += lost_slot_count
 
     def last_copies(self) -> Iterator[LastCopies]:
-        """Yield this node's reports, for the tier map, on who may have the last copies of a slot.
-
-        It reports the absent nodes that may have some. If the map has marked this node in that way,
-        it also reports whether its rows have survived.
-        """
+        """Yield this node's reports, for the tier map, on who may have a slot's last copies."""
+        # First, the absent nodes whose disks may have rows that no running node has.
         yield from self._absence_reports.values()
 
+        # If this node has been reported in that way, it says whether its rows have survived.
         me = self.view.me
         if not (me and me.keeps_last_copies and me.can_hold_entries and self._is_running):
             return

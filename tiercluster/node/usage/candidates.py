@@ -105,7 +105,7 @@ class AreaRanking:
                 sample_stride *= 2
 
             self.size_bytes += sum(chunk.sizes)
-            # Hot path: sums the sizes of the entries whose rank is at least _PROTECTED_RANK.
+            # Hot path: a fast way to sum the sizes of the entries with rank >= _PROTECTED_RANK.
             self.protected_bytes += sum(
                 compress(chunk.sizes, map(_PROTECTED_RANK.__le__, chunk.ranks))
             )

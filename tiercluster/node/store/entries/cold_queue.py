@@ -56,9 +56,8 @@ MAX_WAITING = 2**17  # blocks or entries that wait to be read
 # For a command that waits for a sync, on top of the deadline of an operation.
 SYNC_ALLOWANCE_S = 2.0
 SERVICE_DEADLINE_S = 5.0  # opening, wiping, closing
-SLOW_COMMAND_TIMEOUT_S = (
-    3600.0  # for a command that may take long whatever the disk does, and delays no answer
-)
+# For a command that may take long whatever the disk does, and delays no answer.
+SLOW_COMMAND_TIMEOUT_S = 3600.0
 BEHIND_S = 0.03  # a disk is behind while any other command is older than this
 
 QUEUE_FULL = Failure(FailureKind.SHED, "too many operations are waiting for the disk")

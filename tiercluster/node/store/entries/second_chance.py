@@ -133,23 +133,20 @@ class SecondChance(Job):
         )
 
     def _adjust_disk_space(self, now: float) -> None:
-        """Keep the disk log within the space that it may use now.
-
-        The disk may borrow extra capacity for a while, which it repays once the log is idle. The
-        log shrinks if the file system is too full, or if parts or ledger rows need the space.
-        """
+        """Keep the block log within the disk space that it may use now."""
         budget = self._budget
         is_idle = not (
             self._writer.is_busy or self.is_reading or self._store.packed.leaves_to_release
         )
 
+        # The capacity may be raised for a while. Afterwards it comes down while the log is idle.
         budget.grow_to_fit()
         if budget.is_over_allowed_size and is_idle and self._log.bytes_due_for_scan <= 0:
             budget.shrink_toward_configured_size()
 
         if self._store.is_frozen_for_shutdown:
             return
-        if budget.excess_bytes > 0:
+        if budget.excess_bytes > 0:  # the file system is too full
             self._writer.shrink_log_to_fit(now)
         if is_idle and budget.has_parts_or_rows:
             self._writer.shrink_log_for_other_data(now)

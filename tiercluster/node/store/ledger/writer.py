@@ -640,12 +640,9 @@ class LedgerWriter(Job):
         return bool(self._table.wanted_slots) or not is_commit_needed
 
     def _enforce_limits(self) -> None:
-        """Keep the ledger's bookkeeping within bounds.
-
-        This discards rows if too many changes are waiting for the index to load, or if row numbers
-        run out. It also stops waiting for commits once the cluster no longer trusts this ledger.
-        """
+        """Keep the ledger's in-memory bookkeeping within bounds."""
         table = self._table
+        # Changes pile up while their slot's index is loading. If too many do, its rows are dropped.
         if table.has_too_many_deferred_changes:
             self.store.discard_unloaded_slots(list(table.deferred_changes))
 
@@ -654,6 +651,7 @@ class LedgerWriter(Job):
             self.store.abandon_ledger()
             table.renumber_rows()
 
+        # Nobody will read an invalid ledger, so there is no need to wait for its commits.
         is_waiting_for_commit = (
             table.discarded_rows
             or table.dirty_keys

@@ -371,13 +371,14 @@ class Replicator:
         """Choose a batch of parts, and start to ask other nodes whether they have them."""
         self._next_round_at = now + RETRY_S
 
+        # Without peers, the only reason to check a part is to report that it has no other copy.
         unverified = self.table.unverified
         has_peers = bool(self.view.others_up)
         has_risk_to_report = self._is_leaving or self.table.at_risk.amount.values > 0
         if not unverified:
             unverified.clear()  # a dict that was emptied item by item keeps its memory
         elif not (has_peers or has_risk_to_report):
-            unverified.clear()  # there is nothing to find out
+            unverified.clear()
 
         batch = self._take_next_batch(now)
         has_joined = bool(self.view.incarnation)
@@ -674,7 +675,8 @@ class Replicator:
         targets = self._target_nodes(held_part, placement, states)
         receivers = [node for node in targets if states[node, part] != PartState.STORED]
 
-        is_last_copy = self._is_leaving and receivers == targets  # no node that stays has it
+        # A node that is leaving must hand over the parts that no other node has.
+        is_last_copy = self._is_leaving and receivers == targets
         if is_last_copy:
             return self._queue_last_copy(held_part, targets, states)
         if self._is_leaving and not self._waits_for_all_replicas:
@@ -684,6 +686,7 @@ class Replicator:
         if is_fully_replicated_elsewhere and self._is_surplus(part, placement):
             self.table.remove(held_part)
 
+        # Queue the copies, with a limit on what each receiver may evict to make room.
         due_receivers = [node for node in receivers if not self._postpone_copy(node, part)]
         for node in due_receivers:
             if self._can_send(states[node, part]):

@@ -403,8 +403,8 @@ class PartService(Job):
         """Serve a request to read or write a part. Return None if the answer is sent later."""
         args = request.args
 
-        # If this is a retry of a transfer that has already begun, repeat the first answer. A
-        # refusal would deadlock: the client would wait for that transfer, which waits for it.
+        # A retry of a transfer that has already begun gets the first answer again. If it were
+        # refused, the client and that transfer would wait for each other forever.
         if args.channel and args in self._tickets_in_use:
             return _answer_with_ticket(self._tickets_in_use[args])
 
@@ -414,9 +414,9 @@ class PartService(Job):
 
         held_part = self._table.held_parts.get(request.part)  # None if this node lacks the part
         if args.is_write and held_part is None:
-            # The same part may be arriving under a larger size, because its real size was not known
-            # at first. A peer must wait for that write. If the client itself asks again, that write
-            # has failed.
+            # A client that does not know a part's size yet announces an upper bound. So this part
+            # may already be arriving under a larger size. A peer waits for that write, if it is
+            # still active. Otherwise the write has failed, and its remains are removed.
             growing_part = self._find_part_of_any_size(request.part)
             if growing_part is not None:
                 if args.is_copy and growing_part.is_active(now, WRITER_HEAD_START_S):

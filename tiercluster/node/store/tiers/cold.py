@@ -116,9 +116,7 @@ class DiskBudget:
         self._space_bytes = sys.maxsize  # that the file system leaves the tier
         self._loan_limit = 0  # the capacity that the present loan allows
         self._highest_loan_limit = 0  # the most that any loan has allowed
-        self._borrowed_capacity = (
-            0  # the capacity that the last `grow_to_fit` reached within the loan
-        )
+        self._borrowed_capacity = 0  # what the last `grow_to_fit` reached within the loan
 
     @property
     def is_shrunk(self) -> bool:
