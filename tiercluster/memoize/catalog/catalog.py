@@ -180,9 +180,9 @@ class Catalog:
         """
         rows = None
         if record.is_sample:
-            # Most results of this batch have no records, so listings find them only through this
-            # entry. Always write it, with the highest priority, so that it lasts as long as they
-            # do.
+            # A batched function stores records for only a sample of its results (rows). Listings
+            # find the other rows only through this entry. So always write it, and give it the
+            # highest eviction priority, so that it lasts as long as they do.
             rows = UnrecordedRows(
                 function=record.function,
                 size_bytes=record.size_bytes,
@@ -191,10 +191,10 @@ class Catalog:
             )
             flags |= COST
         elif not symbols or not self._version_throttle.allows(record.version):
-            return
-            return
+            return  # There is nothing to store, or this process has recently stored it.
 
-        # The entry must outlive the records of all results until the throttle allows another write.
+        # Further results may be stored for a whole interval before this entry is written again,
+        # and it must outlive their records too.
         extra_lifetime_s = record.retention_s + REWRITE_INTERVAL_S
 
         # The hashes of a version never change, so only new rows are a reason to overwrite it.

@@ -41,7 +41,10 @@ def clear_results(catalog: Catalog, on_keys: OnKeys = ignore_keys) -> Procedure[
         Unavailable: The function may have custom keys, and an outage hides some entries.
     """
     count = yield from _clear_custom_keys(catalog, on_keys)
-    count += yield from scans.delete_prefix(catalog.api, catalog.result_prefix + "{", on_keys)
+    default_key_prefix = catalog.result_prefix + "{"  # the hash of the arguments follows
+    count += yield from scans.delete_prefix(catalog.api, default_key_prefix, on_keys)
+
+    # The cached functions that have called this one have results that depend on the deleted ones.
     yield from CallTags.of_function(catalog.result_prefix).invalidate(catalog.api, calls=None)
 
     # If a script's project was renamed, results remain under the old name. They can only be

@@ -122,6 +122,8 @@ def parse_synthetic_record(encoded_key: bytes, data: bytes | None) -> Record | N
         batch_size=0,
         used_network_without_ttl=rows.used_network_without_ttl,
     )
+
+    # Anyone may have written the entry, so check that it is under the key of the function it names.
     return record if encoded_key == catalog_keys_of(record).symbols(version) else None
 
 

@@ -60,22 +60,30 @@ class ListedFunction:
     """
 
     def __init__(self, api: Api, catalog_prefix: bytes) -> None:
-        self.name = ""
+        """Start collecting facts about the function whose catalog keys have this prefix."""
+        self.name = ""  # unknown until one of its entries has been read
         self.api = api
         self.catalog_prefix = catalog_prefix
-        self.has_uncounted_rows = False
-        self._uncached_key = catalog_prefix + UNCACHED_REASON.encode()
+
+        # The catalog has a record for each result, an entry for each version, and one entry that
+        # says why a call last ran without the cache.
         self._records_prefix = catalog_prefix + b"r"
         self._versions_prefix = catalog_prefix + b"v"
+        self._uncached_key = catalog_prefix + UNCACHED_REASON.encode()
+
+        # What the entries that were read so far have shown.
         self._has_records = False
         self._last_uncached_call: Uncached | None = None
-        self._newest_records: dict[str, Record] = {}  # of those that were read, by version
-        self._seen_versions: set[str] = set()  # versions in catalog keys, valid or not
-        self._default_key_versions: set[str] = set()  # versions known to have default keys
-        self._batched_versions: set[str] = set()  # those of them whose results are rows
+        self._newest_records: dict[str, Record] = {}  # by version
+        self._seen_versions: set[str] = set()  # including those whose entries are invalid
+        self._default_key_versions: set[str] = set()
+        self._batched_versions: set[str] = set()
+
+        # The totals of the stored results.
         self._result_count = 0
         self._bytes_by_version = Counter[str]()
         self._saved_bytes = 0  # by compression
+        self.has_uncounted_rows = False  # whether the counting has stopped at its limit
 
     @property
     def namespace(self) -> str:
@@ -140,19 +148,25 @@ class ListedFunction:
         one_key_per_version = [keys_by_version[version][0] for version in unread_versions]
         yield from self._read_records(one_key_per_version)
 
-        # A version of a batched function may have results but no records. Its own entry shows that.
-        version_keys = _keys_starting_with(self._versions_prefix, catalog_keys)
-        known_versions = self._default_key_versions
-        unknown_keys = [key for key in version_keys if version_of_entry(key) not in known_versions]
-        for synthetic_record in (yield from read_synthetic_records(unknown_keys)):
-            self._remember_synthetic_record(synthetic_record)
+        yield from self._find_versions_without_records(catalog_keys)
 
-        # If those records were deleted or damaged, go on until one of the others has the name.
+        # The name is still unknown if those records were deleted or damaged. Then try the others.
         for batch in in_batches(catalog_keys):
             if self.name:
                 break
             yield from self._read_records(batch)
         return keys_by_version
+
+    def _find_versions_without_records(self, catalog_keys: Sequence[bytes]) -> Procedure[None]:
+        """Find the versions of a batched function that have stored results, but no records.
+
+        Only the catalog's entry for the version itself shows that such results exist.
+        """
+        version_keys = _keys_starting_with(self._versions_prefix, catalog_keys)
+        known_versions = self._default_key_versions
+        unknown_keys = [key for key in version_keys if version_of_entry(key) not in known_versions]
+        for synthetic_record in (yield from read_synthetic_records(unknown_keys)):
+            self._remember_synthetic_record(synthetic_record)
 
     def count_results(self, catalog_keys: Sequence[bytes]) -> Procedure[None]:
         """Add the stored results that these catalog keys describe to the function's totals.
@@ -164,7 +178,7 @@ class ListedFunction:
         for version, record_keys in keys_by_version.items():
             for batch in in_batches(record_keys):
                 if version in self._batched_versions:
-                    break
+                    break  # `count_rows` counts the results of this version
                 if version in self._default_key_versions:
                     yield from self._count_default_key_results(version, batch)
                 else:
@@ -182,7 +196,8 @@ class ListedFunction:
             return
 
         scanned_count = 0
-        scan = scans.KeyScan(self.api, f"{self.name}:{{", match=None, limit=max_keys)
+        default_key_prefix = self.name + ":{"  # the hash of the arguments follows
+        scan = scans.KeyScan(self.api, default_key_prefix, match=None, limit=max_keys)
         while not scan.is_done:
             page = yield from scan.encoded_keys()
             scanned_count += len(page)
@@ -211,7 +226,8 @@ class ListedFunction:
 
             # If that record is invalid or belongs to another version, any other may be the newest.
             if not records or records[0].version != version:
-                yield from self._read_records([key for key in record_keys if times[key] > 0])
+                keys_with_time = [key for key in record_keys if times[key] > 0]
+                yield from self._read_records(keys_with_time)  # this remembers the newest
 
     def read_stats(self) -> Procedure[FunctionStats]:
         """Combine the totals that have been counted with the function's stored hit counters."""
@@ -513,13 +529,15 @@ def _compute_stats(
     yield from function.count_results(keys)
     yield from function.count_rows(max_rows)
 
-    # Find the newest code version. The one that seems newest so far usually has the most records,
-    # so those are read only if another version turns out to have a newer one.
+    # Find out which version has stored the newest result. So far, we have read only one record of
+    # each. The version that seems newest usually has the most records, so read the others first.
     seemingly_older = function.other_versions
     if seemingly_older:
         yield from function.find_newest_records(keys, seemingly_older)
-        still_unread = function.other_versions - seemingly_older
-        yield from function.find_newest_records(keys, still_unread)
+
+        # If one of them has now taken the lead, the former leader has to be read as well.
+        former_leader = function.other_versions - seemingly_older
+        yield from function.find_newest_records(keys, former_leader)
 
     return (yield from function.read_stats())
 

@@ -37,8 +37,10 @@ def list_results(
     records_prefix = catalog.catalog_api.space.starting_with(catalog.keys.records_prefix)
     record_keys = [key for key in catalog_keys if key.startswith(records_prefix)]
 
-    # A record outlives its result, so not all records describe a stored result.
+    # Start with a stand-in record for each version of the code whose rows have no records.
     all_records = yield from read_synthetic_records(catalog_keys)
+
+    # Add the real records. A record outlives its result, so check which results still exist.
     stored_records: list[StoredRecord] = []
     for batch in in_batches(record_keys):
         records = yield from read_records(batch)

@@ -72,8 +72,10 @@ def filter_stored(api: Api, records: Sequence[Record]) -> Procedure[list[StoredR
         return []
     result_keys = [api.space.encode_key(record.key) for record in records]
     peek, has_result = yield from peek_results(api, result_keys)
-    existing = list(compress(zip(records, peek.heads, peek.sizes, strict=True), has_result))
+    entries = zip(records, peek.heads, peek.sizes, strict=True)
+    existing = list(compress(entries, has_result))
 
+    # ``record.tokens`` lists the result's tags as they were when the result was stored.
     invalidated = yield from find_invalidated(api, (record.tokens for record, _, _ in existing))
     return [
         StoredRecord(record, value_sizes(header, entry_bytes).saved_bytes)

@@ -156,7 +156,11 @@ def _indexes_in_branches(statements: Sequence[_Statement], condition_index: int)
 
 
 def _is_harmless(statement: _Statement, later_statements: Sequence[_Statement]) -> bool:
-    """Return whether a statement is a message, a pause, an ``if``, or assigns a local variable."""
+    """Return whether a statement keeps the values that it uses out of the function's result.
+
+    That holds for printing, logging and sleeping. It also holds for an ``if`` and for assigning a
+    local variable, because the statements that depend on those are checked separately.
+    """
     last = statement.last
     if _is_branch(last):
         return bool(last.argument > last.offset)  # only the condition of a loop jumps backward

@@ -96,11 +96,17 @@ def reads_folder_name(codes: Sequence[CodeType], depths: Mapping[Variable, int])
     while pending:
         variable = pending.pop()
         for flow in _flows_from(variable, codes):
+            # At depth 0, the path is the folder itself, or one above it.
             depth = max(lowest_depths[variable] - flow.levels_up, 0)
-            if flow.target is None:  # the code reads the last segment, as with ``.name``
+
+            if flow.target is None:  # the code reads the path's last segment, as with ``.name``
                 if depth == 0:
                     return True
-            elif depth < lowest_depths.get(flow.target, ANY_DEPTH):
+                continue
+
+            # The path goes into another variable. Follow it, unless we have already done so with
+            # a path that was at least as close to the folder.
+            if depth < lowest_depths.get(flow.target, ANY_DEPTH):
                 lowest_depths[flow.target] = depth
                 pending.append(flow.target)
     return False
@@ -146,7 +152,7 @@ class _PathTracer:
         self._arguments_by_index = dict(self._find_arguments())
 
     def trace(self) -> Iterator[_Flow]:
-        """Yield where the value of each variable goes, assuming that it is a path."""
+        """Yield all flows in the code, treating each variable as if it held a path."""
         # We do not match arguments to parameters, so any argument may flow into any parameter.
         any_argument = Variable(_PARAMETERS, self._function_name)
         for parameter in self._function.co_varnames[: self._function.co_argcount]:
@@ -159,11 +165,14 @@ class _PathTracer:
 
             source = self._variable_of(instruction)
             match self._instructions_after(index):
-                case [("CALL", 0), *_]:  # ``source()``, such as ``Path.cwd()``
-                    yield from self._follow(source, index + 1)
+                case [("CALL", 0), *_]:  # ``source()`` may return a path, as ``Path.cwd()`` does
+                    call_index = index + 1
+                    yield from self._follow(source, call_index)
                 case [("GET_ITER", _), ("FOR_ITER", _), *_] | [_, ("BINARY_OP", "[]"), *_]:
-                    # In ``for x in source`` or ``source[key]``, an item may be the path.
-                    yield from self._follow(source._replace(is_container=True), index + 2)
+                    # In ``for x in source`` or ``source[key]``, an item may be the path. In both,
+                    # the second of the following instructions produces that item.
+                    item_index = index + 2
+                    yield from self._follow(source._replace(is_container=True), item_index)
                     yield from self._follow(source, index)
                 case _:
                     yield from self._follow(source, index)
@@ -189,7 +198,11 @@ class _PathTracer:
             yield _Flow(source, levels_up, target)
 
     def _find_conversion(self, index: int) -> _Conversion | None:
-        """Return the expression that turns the path at ``index`` into another path, if any."""
+        """Recognize an expression like ``path.parent`` that converts the path at ``index``.
+
+        Return the index of the expression's last instruction, and how many directories it goes up.
+        Return None if the code does something else with the path.
+        """
         argument = self._arguments_by_index.get(index)
         if argument is not None and argument.is_only_one:
             if argument.function in _SAME_PATH:  # such as ``abspath(path)``
@@ -276,11 +289,17 @@ class _PathTracer:
             if call.name == "CALL_KW":
                 operand_count += 1  # for the tuple of the keywords
 
-            # The spans come last first, and the function is loaded just before the first argument.
+            # Each operand is a range of instructions, and they are listed from last to first.
             spans = list(operand_spans(self._instructions, index, operand_count))
-            function = str(self._instructions[spans[-1].start - 1].argument)
+            first_operand = spans[-1]
+            load_of_function = self._instructions[first_operand.start - 1]
+            argument = _Argument(
+                function=str(load_of_function.argument),
+                call_index=index,
+                is_only_one=operand_count == 1,
+            )
             for span in spans:
-                yield span.end - 1, _Argument(function, index, is_only_one=operand_count == 1)
+                yield span.end - 1, argument
 
 
 def _with_plain_calls(instructions: Iterator[Instruction]) -> Iterator[Instruction]:

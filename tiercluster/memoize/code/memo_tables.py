@@ -100,20 +100,22 @@ def _skips_only_the_store(
 
     The indexes are those of the instructions for ``key in memo`` and for ``memo[key] = value``.
     """
+    # The test must be the whole condition of an ``if``, whose jump skips the body.
     jump = instructions[test_index + 1]
     if not (jump.is_jump and jump.name.endswith("IF_FALSE")):
         return False
 
-    is_not_in = bool(instructions[test_index].argument)
+    is_not_in = bool(instructions[test_index].argument)  # 0 for ``in``, and 1 for ``not in``
     if is_not_in:
         # ``if key not in memo:`` must end with the store, and must not return before that.
         store, after_store = instructions[store_index : store_index + 2]
-        ends_with_store = store.offset < jump.argument <= after_store.offset
+        end_of_body = jump.argument
+        ends_with_store = store.offset < end_of_body <= after_store.offset
         returns = any(op.name.startswith("RETURN") for op in instructions[test_index:store_index])
         return ends_with_store and not returns
 
     # ``if key in memo:`` must be followed by ``return memo[key]``.
-    body_index = test_index + 2
+    body_index = test_index + 2  # after the test and the jump
     if not _loads_variable(instructions[body_index], name):
         return False
     use = _classify_use(instructions, body_index)

@@ -442,15 +442,15 @@ def class_identity(cls: type, may_be_replaced: bool) -> list[str | None]:
     # A worker process gets a pickled copy of a script's class, which carries the original's names.
     original_names = register_if_copied(cls) if is_from_script(cls) else None
 
-    if module_of(cls) != SCRIPT:  # the name of its module is unique
-        if original_names:
-            return [original_names[0]]
-        return [_importable_name(cls, may_be_replaced)]
+    # Outside the main script, the class's name with its module is unique.
+    if module_of(cls) != SCRIPT:
+        full_name = original_names[0] if original_names else _importable_name(cls, may_be_replaced)
+        return [full_name]
 
     # All scripts are called ``__main__``, so the file name has to tell them apart.
     if original_names:
         return list(original_names)
-    scope = current_scope.get()
+    scope = current_scope.get()  # describes the cached function that is being called, if any
     script_name = _script_file_name(scope.script if scope else None)
     return [_importable_name(cls, may_be_replaced), script_name]
 

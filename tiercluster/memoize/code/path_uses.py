@@ -136,22 +136,37 @@ class _UseClassifier:
     def __init__(
         self, instructions: Sequence[Instruction], name_parameters: Collection[str]
     ) -> None:
-        self._instructions = instructions
-        self._name_parameter_loads = [
-            (load, name) for load in ("LOAD_FAST", "LOAD_DEREF") for name in name_parameters
-        ]
-        self._key_indexes = set(_indexes_of_literal_keys(instructions))
-        self._name_ends = dict(_spans_of_literal_names(instructions))  # by their first index
+        """Find in advance the instructions that load keys, file names, or parts of a joined path.
 
-        # The instructions inside ``Path(...)`` and ``os.path.join(...)``.
+        ``name_parameters`` are those of the function's parameters that hold a file's name.
+        """
+        self._instructions = instructions
+
+        # The operations that load such a parameter, as a local or as a closure variable.
+        self._name_parameter_loads = [
+            (opname, name) for opname in ("LOAD_FAST", "LOAD_DEREF") for name in name_parameters
+        ]
+
+        # The literals that are only keys, like the "a" in ``{"a": x}``.
+        self._key_indexes = set(_indexes_of_literal_keys(instructions))
+
+        # Where each file name, such as ``f"{day}.csv"``, ends, by the index at which it starts.
+        self._name_ends = dict(_spans_of_literal_names(instructions))
+
+        # The instructions inside ``Path(...)`` and ``os.path.join(...)``: first all of them, and
+        # then only those in arguments that contain no further call.
         joins = list(_arguments_of_joins(instructions))
         self._join_argument_indexes = {index for arguments in joins for index in arguments}
         self._direct_join_indexes = set(_indexes_of_plain_arguments(instructions, joins))
 
     def classify(self) -> Iterator[_Use]:
-        """Yield each use of a literal, variable or attribute, with its role as a path."""
+        """Yield each literal, variable and attribute that the code loads, with how it is used.
+
+        PARTIAL is a dict key or only the start of a path. JOINED is the end of a path that is built
+        with ``/`` or `Path`. WHOLE is any other use.
+        """
         loads = [
-            _Load(source, index, self._end_of_path(index))
+            _Load(source, start=index, end=self._end_of_path(index))
             for index, instruction in enumerate(self._instructions)
             for source in _sources_loaded_by(instruction)
         ]
@@ -216,7 +231,7 @@ class _UseClassifier:
 
         An example is ``DATA / name`` in ``def load(name)``. The parameter must be used unchanged.
         """
-        following = self._instructions[index + 1 : index + 6]
+        following = self._instructions[index + 1 : index + 6]  # the longest pattern below has five
         match [_operation_of(instruction) for instruction in following]:
             case [load, ("BINARY_OP", "/"), *_]:  # ``x / name``
                 return load in self._name_parameter_loads
@@ -225,10 +240,12 @@ class _UseClassifier:
                 return load in self._name_parameter_loads
 
             case [load, *rest] if index in self._join_argument_indexes:  # ``join(x, name, ...)``
-                # Only plain arguments may come before the call, unlike in ``name.lower()``.
-                non_loads = [name for name, _ in rest if name not in ("LOAD_FAST", "LOAD_CONST")]
-                is_call_next = bool(non_loads) and non_loads[0] in _CALLS
-                return load in self._name_parameter_loads and is_call_next
+                # The parameter is unchanged if only further plain arguments come between it and the
+                # call. In ``join(x, name.lower())``, another kind of instruction comes first.
+                plain_loads = ("LOAD_FAST", "LOAD_CONST")
+                other_opnames = [opname for opname, _ in rest if opname not in plain_loads]
+                is_passed_unchanged = bool(other_opnames) and other_opnames[0] in _CALLS
+                return load in self._name_parameter_loads and is_passed_unchanged
         return False
 
     def _is_followed_by_name(self, index: int) -> bool:
@@ -240,8 +257,10 @@ class _UseClassifier:
         if name_end is None:
             return False  # the next value is not a literal name
 
+        # The instruction after the name shows how the two values are combined.
         name = self._instructions[name_end].argument
-        match _operation_of(self._instructions[name_end + 1]):
+        combining_instruction = self._instructions[name_end + 1]
+        match _operation_of(combining_instruction):
             case "BINARY_OP", "+":  # ``x + "/a.csv"``
                 return bool(_FILE_NAME.fullmatch(str(name)))
             case "BINARY_OP", operator:  # ``x / "a"``
@@ -292,13 +311,14 @@ def _indexes_of_literal_keys(instructions: Sequence[Instruction]) -> Iterator[in
         if instruction.name == "CONTAINS_OP":
             operand_count = 2
         elif instruction.name == "BUILD_MAP":
-            operand_count = 2 * instruction.argument
+            operand_count = 2 * instruction.argument  # a key and a value for each item
         else:
             continue
 
-        # The operands come in reverse order: value, key, value, key. So every second one is a key.
+        # Each operand is a range of instructions. They come backwards: value, key, value, key.
         operands = list(operand_spans(instructions, index, operand_count))
-        for start, end in operands[1::2]:
+        key_operands = operands[1::2]
+        for start, end in key_operands:
             key = instructions[start]
             is_literal = end - start == 1 and _loads_word(key)
             if is_literal and "/" not in key.argument:  # a key with a slash may be a path
@@ -317,14 +337,16 @@ def _arguments_of_joins(instructions: Sequence[Instruction]) -> Iterator[range]:
         if instruction.name not in _NAME_LOADS:
             continue
         is_path_join = instruction.argument == "join" and instructions[start - 1].argument == "path"
-        if not (is_path_join or instruction.argument in ("Path", "joinpath")):
+        starts_join = is_path_join or instruction.argument in ("Path", "joinpath")
+        if not starts_join:
             continue
 
         # The arguments end when the stack is back at the depth that it had before them.
         stack_depth = 0
         for end in range(start + 1, len(instructions)):
             stack_depth += instructions[end].effect or 0
-            if stack_depth < 0 or (stack_depth == 0 and instructions[end].name == "CALL"):
+            is_closing_call = stack_depth == 0 and instructions[end].name == "CALL"
+            if is_closing_call or stack_depth < 0:
                 yield range(start + 1, end)
                 break
 

@@ -56,12 +56,14 @@ def checks_before_writing(code: CodeType, writer: CodeType) -> bool:
             if writer_is_other_function and dotted_names[-1] == writer.co_name:
                 return False  # the writer is called before any check
 
+            # If this use is itself the write, then neither it nor a later read is a check.
             not_yet_written.discard(_written_name(use))
             if any(name in not_yet_written for name in dotted_names):
                 return True
             if use.name in _ATTRIBUTE_CHECKS and not_yet_written:
                 return True  # `hasattr` or `getattr` may check any attribute
-        not_yet_written.discard(statement.variable)
+
+        not_yet_written.discard(statement.variable)  # the statement may end by assigning a variable
     return False
 
 

@@ -137,7 +137,8 @@ def refine_role(cls: type, name: str, guess: AttributeRole, value: Any) -> Attri
         case AttributeRole.LAZY_VALUE:
             # Unlike a loaded model, plain data in a public attribute is often a result that the
             # caller goes on to read.
-            if value is not None and not name.startswith("_") and _is_plain_data(value_type):
+            is_public = not name.startswith("_")
+            if is_public and value is not None and _is_plain_data(value_type):
                 return AttributeRole.STATE
             if value is False:  # a flag such as ``_is_loaded``, which loading will overwrite
                 return AttributeRole.METADATA
@@ -147,10 +148,12 @@ def refine_role(cls: type, name: str, guess: AttributeRole, value: Any) -> Attri
         case AttributeRole.CACHED_PROPERTY:
             # If the value comes from the same library as its owner, it is only a view or an
             # accessor, like ``df.plot``, and has no data of its own.
-            if not is_user_code(value_type) and _has_base_in(cls, package_of(value_type)):
+            is_library_value = not is_user_code(value_type)
+            if is_library_value and _has_base_in(cls, package_of(value_type)):
                 return AttributeRole.IRRELEVANT
         case AttributeRole.MEMO:
-            if "Cache" in value_type.__name__:  # such as an LRUCache, which even reads change
+            # An object such as an LRUCache changes even when it is only read, as metadata does.
+            if "Cache" in value_type.__name__:
                 return AttributeRole.METADATA
     return guess
 
@@ -405,13 +408,18 @@ def _classify_writes(method: CodeType, name: str, is_user_class: bool) -> Iterat
                 yield _WriteKind.MUTATE
             continue
 
-        if len(path) == 1:  # ``self._model = ...``
+        assigns_attribute_itself = len(path) == 1
+        if assigns_attribute_itself:  # ``self._model = ...``
             is_after_check = _follows_check(method, events[index])
-            yield _classify_assignment(method, name, is_after_check, is_user_class)
+            yield _classify_assignment(
+                method, name, is_after_check=is_after_check, is_user_class=is_user_class
+            )
         elif path[1] == SUBSCRIPT:  # ``self._squares[key] = ...``
             is_memo = _follows_check(method, events[index]) and _stores_memo_item(uses, index)
             yield _WriteKind.MEMOIZE if is_memo else _WriteKind.MUTATE
-        elif is_user_class:  # ``self._model.limit = limit``
+        elif is_user_class:
+            # A deeper write is a real change only if it stores one of the method's arguments, as
+            # ``self._model.limit = limit`` does.
             assigned_name = name if path[-1] == SUBSCRIPT else path[-1]
             if _assigns_from_arguments(method, assigned_name):
                 yield _WriteKind.MUTATE

@@ -230,12 +230,13 @@ class Settings:
         A dict of default headers does, for example, but a serializer or a lookup table does not.
         ``owner`` is the class that has the attribute ``name``.
         """
-        # A configuration class defines equality, unlike a helper such as a serializer.
+        # In a client, an HTTP library's object or a configuration, every such value is a setting.
+        # We recognize a configuration by its ``__eq__``, which a helper like a serializer lacks.
         owner_is_config = not is_compared_by_identity(owner)
         if may_be_client(owner) or _is_from_http_library(owner) or owner_is_config:
             return True
 
-        # In such a helper, accept only the values that clearly look like settings.
+        # Any other owner is a helper, so accept only the values that clearly look like settings.
         cls: type = type(value)
         if cls is dict:
             is_small = len(value) <= MAX_OPTIONS  # a larger dict is probably a lookup table
@@ -446,9 +447,10 @@ def _cookies_to_hash(jar: Any, function: str) -> dict[_CookieId, str]:
 
         values = {}
         for cookie in jar:
-            # If a response to the function has changed the cookie, use its value from before.
-            original_values = _values_before_receipt.get(cookie, {})
-            value = original_values.get(function, cookie.value)  # None if a response created it
+            # If a response to the function has changed the cookie, use its value from before. That
+            # value is None if the response has created the cookie.
+            original_values_by_function = _values_before_receipt.get(cookie, {})
+            value = original_values_by_function.get(function, cookie.value)
             if value is not None and not _ROUTING_COOKIE().fullmatch(cookie.name):
                 values[_cookie_id(cookie)] = value
         return values

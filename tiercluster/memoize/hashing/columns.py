@@ -81,7 +81,8 @@ class Nesting(NamedTuple):
     def may_be_cyclic(self, group: Column) -> bool:
         """Return whether these values of one type may contain themselves, as linked nodes may.
 
-        That requires values of the same type further out in the nested collection.
+        Such values cannot be split into their components. A cycle is possible only if a group of
+        the same type was split on the way to this one.
         """
         sample = group[0]
         groups_of_same_type = [
@@ -90,8 +91,8 @@ class Nesting(NamedTuple):
         if not groups_of_same_type or isinstance(sample, tuple):  # a cycle needs something mutable
             return False
 
-        # Python may or may not share equal hashable values. Comparing their ids would make the hash
-        # depend on that, so assume a cycle instead.
+        # Equal immutable values may be one object in this process and two in another. The hash must
+        # not depend on that, so do not compare their ids, and assume a cycle instead.
         if isinstance(sample, Hashable):
             return True
 
@@ -347,11 +348,12 @@ def digest_of_object_array(array: Any, hash_elements: Callable[[Column], bytes])
     # Reuse the earlier hash of this view of the memory if it still holds the same pointers.
     memo = _view_memo_for(array)
     address, _ = array.__array_interface__["data"]
-    layout = (address, array.shape, array.strides)
+    layout = (address, array.shape, array.strides)  # identifies the view
     previous = memo.known.get(layout)
     if previous is not None and previous.pointer_checksum == checksum([array.ravel()]):
         return previous.digest
 
+    # Otherwise forget that hash, and compute a new one.
     outdated = memo.known.pop(layout, None)
     if outdated is not None:
         memo.element_count -= array.size
@@ -366,13 +368,14 @@ def digest_of_object_array(array: Any, hash_elements: Callable[[Column], bytes])
 
     if _are_immutable(elements, types):
         # The copy keeps the elements alive, so that no other object can get one of their addresses.
-        memo.known[layout] = _HashedView(copy, checksum([copy]), result)
+        memo.known[layout] = _HashedView(copy, pointer_checksum=checksum([copy]), digest=result)
         memo.element_count += array.size
     return result
 
 
 def _view_memo_for(array: Any) -> _ViewMemo:
     """Return the remembered hashes for all views of the memory behind a numpy array."""
+    # A view's ``base`` is the array that it was taken from. Follow those to the original.
     owner = array
     while type(owner.base) is type(array):
         owner = owner.base

@@ -124,7 +124,9 @@ def _is_surely_credential(name: str, value: str) -> bool:
     # Treat a name such as AWS_ACCESS_KEY_ID like that of the key itself.
     if not may_hold_secret(name.lower().replace("key_id", "key")):
         return False
-    if _AMBIGUOUS_NAME().search(name):  # such as SORT_KEY or MASK_TOKEN
+
+    # A variable such as SORT_KEY or MASK_TOKEN may hold data, so its value must look like a token.
+    if _AMBIGUOUS_NAME().search(name):
         return bool(_ISSUED_TOKEN().fullmatch(value)) and is_random(name, value)
 
     # A short word or number, such as "postgres", may also occur as ordinary data.

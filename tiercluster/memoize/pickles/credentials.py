@@ -166,12 +166,14 @@ def _find_credential_in_containers(
         objects: All objects in a pickle.
         suspicious_names: The keys to look for, each with its spelling in snake case.
     """
-    keys = {key for key, name in suspicious_names.items() if name.endswith((*_KEY_NAMES, "cookie"))}
+    name_endings = (*_KEY_NAMES, "cookie")
+    keys = {key for key, name in suspicious_names.items() if name.endswith(name_endings)}
     values_by_ambiguous_key = defaultdict[str, set[str]](set)
 
     for key, value in _find_entries(objects, keys):
         name = suspicious_names[key]
-        # Unlike "api_token", a name such as "token" may be data, so all its values are needed.
+        # Unlike "api_token", a key such as "token" may hold data, like the words of a text.
+        # So collect all of its values, and judge them together below.
         is_ambiguous = name.endswith("token") and not name.endswith(_PASSWORD_NAMES)
         if is_ambiguous:
             values_by_ambiguous_key[_as_text(key)].add(_as_text(value))

@@ -122,7 +122,8 @@ def dump(value: Any, *, check_for_losses: bool) -> Dump:
     file.watch(pickler)
     pickler.dump(value)
 
-    # Append a second pickle, with the attributes that `load` must find restored.
+    # A class with its own pickling methods may fail to restore an attribute. So append a second
+    # pickle that lists those attributes, for `load` to verify.
     pickler.dump(pickler.expected_attributes.copy())
 
     objects = [item for _, item in pickler.memo.copy().values()]  # all that has been pickled
@@ -137,8 +138,9 @@ def dump(value: Any, *, check_for_losses: bool) -> Dump:
     )
 
     if pickler.possible_losses:
-        # Some attributes were left out, so load a test copy to see if they are rebuilt. A third
-        # pickle, which is not stored, lists the objects in question so that their copies are found.
+        # Some classes have left attributes out, so load a test copy to see if they are rebuilt.
+        # To find the copies of those objects, append a third pickle that lists them. It is not part
+        # of ``result``.
         pickler.dump([loss.item for loss in pickler.possible_losses])
         _verify_by_loading(file.getvalue(), result.arrays, pickler.possible_losses)
     return result
@@ -380,12 +382,14 @@ class _LossCheckingPickler(_Pickler):
         if isinstance(reduction, str) or issubclass(cls, Enum):
             return reduction  # loading will look up the original, so nothing can be lost
 
+        # If the user has written the methods, check that they preserve the object's attributes.
         defining_classes = _pickling_overrides(cls).values()
         if any(is_user_code(defining_class) for defining_class in defining_classes):
             self._audit_user_reduction(item, reduction)
             return reduction
 
-        # A library has written the methods.
+        # A library has written the methods. We trust it with its own state, but it may drop the
+        # attributes that the user has added.
         omitted = _omitted_attributes(attributes(item), reduction)
         self._audit_library_reduction(item, reduction, omitted)
         self._exempt_library_state(cls, reduction)
@@ -535,13 +539,14 @@ def _reduce_as_built_in(item: Any) -> _Reduction:
     The subclass's own methods are bypassed, because they could convert the contents a second time.
     """
     cls: type = type(item)
-    # The last three parts of a reduction are optional.
+    # The state, the list items and the dict items are optional, so fill in None for them.
     padded_reduction: Any = (*item.__reduce_ex__(PROTOCOL), None, None, None)
     _constructor, arguments, _state, list_items, dict_items = padded_reduction[:5]
     if arguments[:1] == (cls,):  # `copyreg.__newobj__` takes the class first
         arguments = arguments[1:]
 
-    # Pickle would add the items with the subclass's methods, so `_fill` gets them as the state.
+    # Pickle would add list and dict items with the subclass's methods. So give it none (the two
+    # Nones), and put them into the state, which loading hands to the last function in the tuple.
     state = (list(list_items or ()), list(dict_items or ()), attributes(item))
     constructor_arguments = (cls, native_base(cls), *arguments)
     return _made_as_base, constructor_arguments, state, None, None, _fill
@@ -692,7 +697,8 @@ def _reduce_class(cls: type) -> Any:
     if not is_from_script(cls):
         if not is_user_code(cls):
             return _USE_DEFAULT  # pickle finds a library's class by itself
-        if not _field_names(cls) and class_named(full_name(cls)) is None:
+        has_no_fields = not _field_names(cls)
+        if has_no_fields and class_named(full_name(cls)) is None:
             return _USE_DEFAULT  # we cannot find it either, and it has no fields to check
 
     # Loading will call `_class`, which looks the class up and compares its fields.

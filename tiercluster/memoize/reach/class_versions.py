@@ -65,9 +65,10 @@ class ClassVersions:
         return checks.member_guards.all_pass()
 
     def _choose_checks(self, classes: list[_TaggedClass], member_guards: Guards) -> _Checks:
-        """Check the classes by their version tags where these are unchanged, else by their members.
+        """Decide how to check each class from now on: quickly by its tag, or member by member.
 
-        The result also includes the ``member_guards``, which are for further classes.
+        A class whose tag has already changed needs the slow check. ``member_guards`` holds the slow
+        checks of the classes that changed earlier, and those are kept.
         """
         all_member_guards = Guards()
         all_member_guards.extend(member_guards)

@@ -104,7 +104,8 @@ def _with_field_types(classes: list[type], findings: Findings) -> list[type]:
 
     The JSON schema of ``class Order: item: Item`` has the docstring of ``Item``, too.
     """
-    # The fields and bases of a class were hashed as unnamed values that the class owns.
+    # The fields and bases of a class were hashed as values of the kind OTHER, with the id of that
+    # class as their owner. Collect the functions and classes that were found in those values.
     definitions_by_owner: dict[object, list[Any]] = {}
     for symbol, variable in findings.variables.items():
         if symbol.kind is SymbolKind.OTHER:

@@ -121,6 +121,8 @@ class WeakGuards:
         if guards is not None:
             return guards.all_pass()
 
+        # The guards refer to a large value, so they are held only weakly, and the garbage collector
+        # has now freed them. Hash the variable again, which gives new guards if it is unchanged.
         renewed = self._renew()
         if renewed is None:
             return False

@@ -242,10 +242,11 @@ class _EarlyImporter:
     def _search_function(
         self, function: FunctionType, *, remaining_depth: int, is_always_called: bool
     ) -> None:
-        """Go through a function in the order of execution, and run the imports it always makes.
+        """Run the import statements that a function would certainly run, in the same order.
 
-        The helpers that it calls are searched too, down to ``remaining_depth`` levels. Nothing is
-        imported unless the function ``is_always_called`` when the cached function runs.
+        The helpers that it calls are searched too, down to ``remaining_depth`` levels.
+        ``is_always_called`` says whether every call of the cached function gets to this function.
+        If not, nothing is imported.
         """
         if self._instructions_searched > MAX_SEARCHED:
             raise _StopImporting

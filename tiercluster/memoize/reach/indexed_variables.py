@@ -91,20 +91,22 @@ class IndexedVariables:
         parts = [(lookup.variable_symbol, lookup.hash_part(arguments)) for lookup in self._lookups]
 
         # The selected values may hold code, such as their classes, which has to be hashed as well.
-        function_inputs, digests = self._extend_for(parts)
+        function_reach, digests = self._extend_for(parts)
 
-        all_inputs = [function_inputs]
+        # Add the hashes of the selected values themselves.
+        all_reaches = [function_reach]
         for variable_symbol, part in parts:
-            if part is None or variable_symbol not in function_inputs.indexed_variables:
-                continue  # the variable had to be hashed whole, which covers this part
+            is_hashed_whole = variable_symbol not in function_reach.indexed_variables
+            if part is None or is_hashed_whole:
+                continue  # the hash of the whole variable covers this part
 
-            all_inputs.append(part)
+            all_reaches.append(part)
             for symbol, digest in part.symbols.items():
                 if symbol in digests:  # two variables may have the same name
                     digests[symbol] = digest_of([digests[symbol], digest])
                 else:
                     digests[symbol] = digest
-        return SelectedInputs(all_inputs, digests)
+        return SelectedInputs(all_reaches, digests)
 
     def _extend_for(self, parts: Sequence[_VariableAndPart]) -> tuple[Reach, dict[Symbol, bytes]]:
         """Add the classes and functions in the selected values to what the function refers to.
@@ -118,6 +120,7 @@ class IndexedVariables:
         Returns:
             The function's code and variables with the additions, and the hash of the additions.
         """
+        # Collect the additions: whole variables, and the functions and classes inside the parts.
         whole_variables = set[Symbol]()
         definitions: dict[_DefinitionSite, SelectedDefinition] = {}
         for variable_symbol, part in parts:
@@ -134,6 +137,7 @@ class IndexedVariables:
         if not whole_variables and not definitions:
             return self.reach, {}
 
+        # All additions together go into the key as one hash, under one name.
         extended = self._get_extended_reach(definitions, frozenset(whole_variables))
         symbol = _symbol_for_extension(definitions, whole_variables)
         return extended, {symbol: self._hash_extension(extended, definitions)}
@@ -209,18 +213,26 @@ class _CachedLookup:
         prefix: LookupChain,
         lookup_chains: frozenset[LookupChain],
     ) -> None:
+        """Create an empty cache for the items that an expression like ``documents[n]`` selects.
+
+        ``prefix`` is the ``[n]``. ``lookup_chains`` are the longer expressions in the code that
+        begin with it, such as ``[n].title`` and ``[n].text``.
+        """
         self.variable_symbol = variable_symbol
         self._reach = reach
         self._parameters = [selector.key for selector in prefix if selector.key_is_variable]
         self._parts: dict[Hashable, _Part] = {}
         self._items_share_data: bool | None = None  # not determined until a part is large
 
-        ref = reach.indexed_variables[variable_symbol].ref
-        part_symbol = Symbol(ref.symbol.kind, ref.symbol.name + format_chain(prefix))
+        # The selected item is hashed like a variable of its own, with a name like "documents[n]".
+        whole = reach.indexed_variables[variable_symbol].ref
+        part_symbol = Symbol(whole.symbol.kind, whole.symbol.name + format_chain(prefix))
         self._variable = IndexedVariable(
-            ref._replace(symbol=part_symbol), lookup_chains, lookup_chains
+            ref=whole._replace(symbol=part_symbol),
+            lookup_chains=lookup_chains,
+            argument_chains=lookup_chains,
         )
-        self._hash_by_classes = tuple(ref.context.tracking.hash_by)
+        self._hash_by_classes = tuple(whole.context.tracking.hash_by)
 
     def hash_part(self, arguments: Mapping[str, Any]) -> Reach | None:
         """Hash the value that the arguments select, as in ``documents[number]``.
@@ -247,11 +259,16 @@ class _CachedLookup:
     def _hash_and_remember(
         self, keys: Mapping[str, Any], cache_key: tuple[Any, ...]
     ) -> Reach | None:
-        """Hash the value that these keys select, and cache the result for later calls."""
+        """Hash an item such as ``documents[3]``, and cache the hash for later calls.
+
+        ``keys`` holds the arguments that select the item, by name, and ``cache_key`` holds the same
+        arguments in order. Return None if the whole variable must be hashed instead.
+        """
         selection = self._select(keys)
         hashed_value = self._hash_if_separable(selection, keys)
 
-        # The ids of large values show later whether the program has deleted those values.
+        # The cache must not keep a large value alive after the program has deleted it. To notice
+        # that later, remember which objects were selected.
         is_cheap_to_keep = hashed_value is not None and selection.has_only_small_primitives
         value_ids = None if is_cheap_to_keep else [id(value) for value in selection.values]
 

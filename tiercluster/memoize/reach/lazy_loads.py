@@ -121,9 +121,10 @@ def _count_loaded_dict_values(mapping: dict[Any, Any]) -> int:
 def find_lazy_loads(
     variable: str, before: Snapshots, after: Snapshots, functions: Sequence[FunctionType]
 ) -> list[LazyLoad]:
-    """Return what a run has loaded on first use, provided that it changed nothing else.
+    """Return the parts of a variable that a run has loaded on first use, with their loaders.
 
-    The list is empty if any part of the variable has changed in another way.
+    An example is ``if _model is None: _model = load()``. The list is empty if any part of the
+    variable has changed in another way.
 
     Args:
         variable: The variable's name.
@@ -131,7 +132,7 @@ def find_lazy_loads(
         after: The same after the run.
         functions: The user's functions that may have run.
     """
-    loads = []
+    lazy_loads = []
     for attribute in _changed_parts(before, after):  # None stands for the variable itself
         was_filled = after[attribute].has_grown_since(before.get(attribute))
         if not was_filled and attribute is None and after[None].size > before[None].size:
@@ -144,8 +145,8 @@ def find_lazy_loads(
         loaders = _find_loaders(name, after[attribute], functions)
         if not loaders:
             return []
-        loads.append(LazyLoad(name, loaders))
-    return loads
+        lazy_loads.append(LazyLoad(name, loaders))
+    return lazy_loads
 
 
 def _changed_parts(before: Snapshots, after: Snapshots) -> list[str | None]:

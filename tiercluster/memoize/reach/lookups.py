@@ -50,6 +50,7 @@ def find_plain_lookup(value: Any, selector: Selector) -> PlainLookup | None:
     if id(value) in DECLARED_CONSTANTS:
         return None  # the whole has a known hash, while a part would be checked at each call
 
+    # A built-in container runs no custom code, even if the key is missing.
     cls: type = type(value)
     if cls in (list, tuple):
         is_index = selector.lookup is Lookup.SUBSCRIPT
@@ -60,6 +61,8 @@ def find_plain_lookup(value: Any, selector: Selector) -> PlainLookup | None:
     if not _is_plain_class(cls):
         return None
 
+    # Other objects may store the attribute, inherit the lookup from `dict`, or only pass the
+    # lookup on, as in ``return self.table[key]``.
     if selector.lookup is Lookup.ATTRIBUTE:
         return _find_attribute_lookup(value, selector.key)
     if _inherits_from_dict(cls, _METHODS[selector.lookup]):
@@ -119,6 +122,7 @@ def _is_stored_attribute(value: Any, name: str) -> bool:
     is_slot = type(class_member) is MemberDescriptorType
     is_tuple_field = type(class_member).__name__ == "_tuplegetter"
     if is_slot or is_tuple_field:
+        # The slot may be empty, in which case we get the default back.
         return _get_stored_attribute(value, name, default=class_member) is not class_member
 
     is_computed = hasattr(type(class_member), "__get__")

@@ -100,9 +100,10 @@ def _possible_writers(findings: Findings, name: str, *, is_same_object: bool) ->
 def _remember_if_harmless(
     findings: Findings, old: HashedVariable, new: HashedVariable, writers: frozenset[str]
 ) -> bool:
-    """Record a function's change of a variable if a hit may skip it, and return whether it may.
+    """Return whether a function's change to a variable is harmless, and if so, remember it.
 
-    A hit may skip a lazy load, the filling of a cache, and a library's own bookkeeping.
+    A change is harmless if it does not matter that a cache hit skips it. That is true of loading a
+    value on first use, of filling a cache, and of a library's own bookkeeping.
 
     Args:
         findings: The function's code and variables.
@@ -114,19 +115,19 @@ def _remember_if_harmless(
     if earlier_change and earlier_change.digest_after == new.fingerprint.digest:
         return True  # this run has not changed the variable any further
 
-    loads = find_lazy_loads(
+    lazy_loads = find_lazy_loads(
         old.id.name, old.snapshots, new.snapshots, findings.definitions.functions
     )
     if earlier_change:
         # The new record replaces the earlier one, so it has to describe both changes.
-        loads = _combine_loads(earlier_change.loads, loads)
+        lazy_loads = _combine_loads(earlier_change.loads, lazy_loads)
 
-    is_harmless = loads or old.is_library_state or _has_filled_cache(old, new)
+    is_harmless = lazy_loads or old.is_library_state or _has_filled_cache(old, new)
     if not is_harmless:
         return False
 
     change = HarmlessChange(
-        before=old, digest_after=new.fingerprint.digest, writers=writers, loads=loads
+        before=old, digest_after=new.fingerprint.digest, writers=writers, loads=lazy_loads
     )
     _latest_changes.put(old.id, change)
     return True

@@ -291,11 +291,13 @@ class PackageSources:
         self.assigned_names = self._names_assigned_in(sources, imports)
 
     def _names_assigned_in(self, sources: list[str], imports: list[set[str]]) -> set[str]:
-        """Return the words in those assignments of some source code that may change this package.
+        """Return the names of this package's variables that other source code may assign.
 
-        After ``import a.b as c``, the assignment ``c.rate = 2`` changes the package ``a``, and
-        gives the words "c" and "rate". ``imports`` holds the words of each import statement.
+        This is a rough search of the text. After ``import a.b as c``, the assignment ``c.rate = 2``
+        changes the package ``a``, so the result includes "c" and "rate". ``imports`` holds the
+        words of each import statement in the ``sources``.
         """
+        # Any word in an import of the package may be a name for something in that package.
         package_aliases = set[str]()
         for words in imports:
             if self._package in words:

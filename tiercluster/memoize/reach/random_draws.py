@@ -67,12 +67,16 @@ def random_use_in(functions: Sequence[FunctionType]) -> RandomUse:
         code = function.__code__
         for use, full_name in _named_library_uses(function):
             generator = _generator_behind(full_name)
-            if generator is not None and _READS_STATE().fullmatch(full_name):
+            if generator is None:
+                continue
+
+            if _READS_STATE().fullmatch(full_name):  # such as "random.getstate"
                 random_use.state_reads.append(Draw(generator, code))
-            if generator is None or not _DRAWING_FUNCTION().fullmatch(full_name):
+            if not _DRAWING_FUNCTION().fullmatch(full_name):
                 continue
 
             if _is_only_for_pauses(use, code, functions):
+                # As in ``sleep(random())``, which cannot affect a result.
                 random_use.pausing_generators.add(generator)
             else:
                 random_use.draws.append(Draw(generator, code))
@@ -87,7 +91,7 @@ def generators_seeded_first(function: Any) -> set[str]:
     seeded = set[str]()
     for full_name in _first_library_uses(innermost(function), MAX_HELPER_DEPTH):
         if full_name is None:
-            break
+            break  # The analysis cannot tell what happens next, so the function may draw here.
 
         generator = _generator_behind(full_name)
         if generator is not None and _SEEDS_OWN_GENERATOR().fullmatch(full_name):
@@ -100,9 +104,10 @@ def generators_seeded_first(function: Any) -> set[str]:
 
 
 def _first_library_uses(function: Any, depth: int) -> Iterator[str | None]:
-    """Yield the library functions that each run uses, in order, also through the user's helpers.
+    """Yield the names of the library functions that every run of a function calls, in order.
 
-    None stands for a step that may draw unseen: a branch, or a method of some object.
+    The user's helper functions are followed, down to ``depth`` levels. None is yielded for a step
+    that may draw a number without our knowing, such as a conditional call or an unknown method.
     """
     if type(function) is not FunctionType or depth == 0:
         yield None
@@ -113,15 +118,18 @@ def _first_library_uses(function: Any, depth: int) -> Iterator[str | None]:
         if not isinstance(action, Use):
             continue
 
-        value = function.__globals__.get(action.name) if action.is_global else None
-        helper = static_attribute(value, action.path)
-        if action in library_names and _has_draw_beside(action, function, library_names):
-            yield None  # as in ``seed(randint(0, 9))``
-        elif action in library_names:
-            yield library_names[action] if always_runs else None
-        elif always_runs and _is_user_function(helper):
-            yield from _first_library_uses(innermost(helper), depth - 1)
-        elif callable(helper) or (action.path and not action.is_global):
+        if action in library_names:
+            # In ``seed(randint(0, 9))``, the draw happens first, although ``seed`` is listed first.
+            statement_draws = _has_draw_beside(action, function, library_names)
+            yield library_names[action] if always_runs and not statement_draws else None
+            continue
+
+        global_value = function.__globals__.get(action.name) if action.is_global else None
+        callee = static_attribute(global_value, action.path)
+        may_be_method_of_local = bool(action.path) and not action.is_global
+        if always_runs and _is_user_function(callee):
+            yield from _first_library_uses(innermost(callee), depth - 1)
+        elif callable(callee) or may_be_method_of_local:
             yield None
 
 
@@ -165,23 +173,29 @@ def may_run(code: CodeType, mentioned_names: Collection[str]) -> bool:
 
 def _is_only_for_pauses(draw: Use, code: CodeType, functions: Sequence[FunctionType]) -> bool:
     """Return whether a random number only sets the length of a pause, as before a retry."""
-    if not _uses_in_own_body(code, draw.__eq__):
-        return False
-    if only_pauses_or_prints(code, draw.__eq__):
+
+    def is_the_draw(use: Use) -> bool:
+        return use == draw
+
+    def calls_this_code(use: Use) -> bool:
+        last_name = use.path[-1] if use.path else use.name
+        return last_name == code.co_name
+
+    if not _uses_in_own_body(code, is_the_draw):
+        return False  # a number that is drawn in a nested function cannot be followed
+    if only_pauses_or_prints(code, is_the_draw):
         return True
 
-    # The code may be the helper in ``sleep(backoff(attempt))``.
-    def is_call(use: Use) -> bool:
-        return (use.name, *use.path)[-1] == code.co_name
-
-    callers = [
-        each.__code__ for each in functions if any(map(is_call, analyze(each.__code__).uses))
-    ]
-    return (
-        bool(callers)
-        and only_pauses_or_prints(code, draw.__eq__, may_return=True)
-        and all(_uses_in_own_body(caller, is_call) for caller in callers)
-        and all(only_pauses_or_prints(caller, is_call) for caller in callers)
+    # The code may return the number, like ``backoff`` in ``sleep(backoff(attempt))``. Then all of
+    # its callers must use the result only for pauses.
+    all_codes = [function.__code__ for function in functions]
+    callers = [other for other in all_codes if any(map(calls_this_code, analyze(other).uses))]
+    if not callers or not only_pauses_or_prints(code, is_the_draw, may_return=True):
+        return False
+    return all(
+        _uses_in_own_body(caller, calls_this_code)
+        and only_pauses_or_prints(caller, calls_this_code)
+        for caller in callers
     )
 
 

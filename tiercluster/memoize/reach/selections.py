@@ -80,13 +80,13 @@ class Selection:
         self._hash_by_classes = tuple(hash_by)
         self._keys = keys
 
-        # The results, which `_follow` fills in. The class's docstring describes them.
-        self.values: list[Any] = []
-        self.holders: list[str | None] = []
-        self.argument_chains: list[LookupChain] = []
-        self.needs_whole_variable = False
-        self.indexed_container: Any = None
-        self.keys_used = 0
+        # The results, which `_follow` fills in.
+        self.values: list[Any] = []  # the value at the end of each chain
+        self.holders: list[str | None] = []  # the attribute that holds each value; None for an item
+        self.argument_chains: list[LookupChain] = []  # the chains that need a call's arguments
+        self.needs_whole_variable = False  # whether hashing only these values would be unsafe
+        self.indexed_container: Any = None  # the ``rates`` of ``rates[country]``
+        self.keys_used = 0  # how many arguments have served as keys
         self.guards = Guards()
 
         # How each chain has ended: the number of lookups made, or the container types on the way
@@ -184,7 +184,11 @@ class Selection:
         self.guards.expect(lambda: type(_repeat_steps(getter, steps)), type(container))
 
     def _stop_at_value(self, lookup_chain: LookupChain, steps: Sequence[_Step], value: Any) -> None:
-        """Record the value at which a chain of lookups has ended, after the given steps."""
+        """Record the value at which a chain of lookups has ended, so that it will be hashed.
+
+        ``steps`` are the lookups that were made. They are fewer than ``lookup_chain`` has if the
+        next lookup would have run custom code.
+        """
         # Check at later calls that the same lookups still lead to the same object.
         self.guards.expect(partial(_repeat_steps, self._getter, steps), value)
 
@@ -195,9 +199,12 @@ class Selection:
 
         self._outcomes.append(len(steps))
         self.values.append(value)
+
+        # If the last step was ``.name``, remember the name of that attribute too.
         is_attribute = bool(steps) and lookup_chain[len(steps) - 1].lookup is Lookup.ATTRIBUTE
         self.holders.append(steps[-1].key if is_attribute else None)
 
+        # The hash of an item does not show which object it is, as ``models["a"] is default`` asks.
         is_variable_itself = not steps
         is_end_of_chain = len(steps) == len(lookup_chain)
         if is_variable_itself or (is_end_of_chain and _identity_matters(value, steps)):

@@ -185,7 +185,8 @@ class _Summarizer:
             summary.strings.update(strings_in(value))  # they may name files that the code reads
         summary.digest = digest_of(self._describe(self._variable.name, value, MAX_DEPTH))
 
-        # A new global in any of these modules may be one that the code mentions.
+        # Remember how many globals each module involved has. If one gains a global, the code may
+        # mention that name, and the summary must be made again.
         involved_globals = [self._variable, *summary.linked_globals.values()]
         namespaces = {id(variable.namespace): variable.namespace for variable in involved_globals}
         summary.namespaces = list(namespaces.values())
@@ -519,12 +520,14 @@ class _Summarizer:
             if type(member) is str:
                 self._summary.strings.add(member)  # it may name a file that the class reads
 
-        # A library may fill the fields from environment variables, with a prefix from the options.
+        # A library such as pydantic-settings fills the fields from environment variables. Their
+        # names consist of a field's name and a prefix, which is set in a dict of options.
         self._summary.names_read.update(annotations_of(cls))
         for member in members.values():
             if type(member) is dict:
                 self._summary.strings.update(strings_in(member))
 
+        # Describe the metaclass and the bases. No variable holds them, so their name is empty.
         metaclass_and_bases = (type(cls), *cls.__bases__)
         bases = [
             self._describe(name="", value=base, max_depth=max_depth) for base in metaclass_and_bases
@@ -659,9 +662,10 @@ def find_imported_globals(
 ) -> dict[str, Global]:
     """Return the globals that a large package's code gets through imports inside its functions.
 
-    An *eager* module is always loaded, so its globals can be examined. A *lazy* module is loaded
-    only by some calls, so examining it would make the cache key depend on the order of the calls.
-    If the code imports one, all of the package's settings are returned in its place.
+    The package's *eager* modules are always loaded, so their globals can be examined. A *lazy*
+    module is loaded only by some calls, so examining it would make the cache key depend on the
+    order of the calls. If the code may import a lazy module, we play safe, and return all of the
+    package's globals that look like settings.
     """
     variables: dict[str, Global] = {}
     may_import_lazy_module = summary.has_computed_imports
@@ -831,14 +835,16 @@ def _is_bookkeeping(cls: type, name: str, member: Any) -> bool:
         return is_generated_member(cls, name, member)
 
     is_plain_data = type(member) in PRIMITIVES or type(member) in _COLLECTIONS
-    if is_plain_data:
-        if not name.startswith("_"):
-            return False
-        # A class of immutable objects uses private data to cache or number its instances.
-        return _is_immutable(cls) or issubclass(cls, Enum) or bool(_COUNTER_NAME.fullmatch(name))
+    if not is_plain_data:
+        # A class of immutable objects often keeps its instances in a special dict, like an LRU.
+        return issubclass(type(member), dict) and _is_immutable(cls)
 
-    # In such a class, a subclass of dict, such as an LRU dict, is most likely a cache too.
-    return issubclass(type(member), dict) and _is_immutable(cls)
+    if not name.startswith("_"):
+        return False  # public data is a setting
+
+    # A class of immutable objects uses private data to cache or number its instances.
+    has_immutable_instances = _is_immutable(cls) or issubclass(cls, Enum)
+    return has_immutable_instances or bool(_COUNTER_NAME.fullmatch(name))
 
 
 def _is_method_or_descriptor(value: Any) -> bool:

@@ -118,7 +118,8 @@ def _uses_of_self(method: Any) -> list[Use] | None:
     for use in analyze(code).uses:
         # ``self.log.append`` changes the object's own list. A longer chain, such as
         # ``self.owner.log.append``, may change some other object.
-        if use.name == self_name and len(use.path) <= 2:
+        stays_within_object = use.name == self_name and len(use.path) <= 2
+        if stays_within_object:
             uses_of_self.append(use)
         elif not _is_harmless(use, method):
             return None

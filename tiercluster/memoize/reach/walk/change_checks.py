@@ -84,10 +84,12 @@ def _add_identity_guards(guards: Guards, hashed: HashedValue) -> None:
 
     content_guards = hashed.hasher.guards
     if not content_guards.is_empty:
-        # The user may pass the value to `constant` later, to avoid the cost of checking its
-        # contents. Treat that as a change, so that these guards are dropped.
+        # Checking the contents is costly, so the user may later pass the value to `constant` to
+        # avoid that. This guard then fails, which makes us choose cheaper guards.
         get_declaration = partial(DECLARED_CONSTANTS.get, id(hashed.value))
-        guards.expect(get_declaration, get_declaration())
+        current_declaration = get_declaration()
+        guards.expect(get_declaration, current_declaration)
+
         guards.extend(content_guards)
 
 

@@ -136,21 +136,24 @@ class ClassAnalyzer:
         package = package_of_member(member)
         add_to_key = partial(self._variables.add, variable)
 
-        if is_private and package in base_libraries:
+        # A base class from a library may keep its own data in the class, as in an ORM's ``_meta``.
+        # Which database that data connects to can affect results, so always hash that much.
+        is_library_metadata = is_private and package in base_libraries
+        if is_library_metadata:
             self._add_connections_in(member, variable)
 
         if package is not None and package in field_libraries:
             # A field such as an ORM's column refers to all of the library's state, so it cannot be
-            # hashed. The user has to give the function a version instead.
-            tracking = variable.context.tracking
-            is_declared = tracking.has_version or tracking.is_untracked(package)
-            if not is_private and not is_declared:
+            # hashed. Report it, unless the user has passed ``version=`` or ``untracked=``.
+            options = variable.context.tracking
+            user_has_opted_out = options.has_version or options.is_untracked(package)
+            if not is_private and not user_has_opted_out:
                 self._state.add_hidden_input(messages.library_fields(package), variable.context)
         elif type(member) in (int, float):
             # Leave the number out if it turns out to be a counter that the code only increments.
             self._state.defer_until_read(name, add_to_key, is_number=True)
-        elif is_special_data(name, member) or (is_private and package in base_libraries):
-            # This is probably a library's internal data, which matters only if the user reads it.
+        elif is_library_metadata or is_special_data(name, member):
+            # A library's internal data matters only if the user's code reads it.
             self._state.defer_until_read(name, add_to_key)
         else:
             add_to_key()

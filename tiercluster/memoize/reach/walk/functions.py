@@ -188,14 +188,17 @@ class FunctionAnalyzer:
             self.partial_reads.code_reads_frames = True
 
     def _record_assignments(self, label: str, analysis: CodeAnalysis) -> None:
-        """Record the names of the variables and attributes that the function ``label`` assigns."""
+        """Record which variables and attributes the function called ``label`` assigns.
+
+        If a variable changes during a call, this tells whether the function may have changed it.
+        """
         writes = self.state.findings.writes
         for name in analysis.assigned:
-            writes.writers[name].add(label)
-            writes.assigners[name].add(label)
+            writes.writers[name].add(label)  # the functions that change it in any way
+            writes.assigners[name].add(label)  # those that replace its value
         self.state.incremented_attributes |= analysis.incremented
 
-        # Of the assigned names, keep those that are neither closure variables nor attributes.
+        # An assigned name is a global unless it is a closure variable or an attribute.
         closure_variables = analysis.assigned_closure_variables
         assigned_attributes = {use.target for use in analysis.uses} - analysis.incremented
         assigned_globals = analysis.assigned - closure_variables - assigned_attributes
@@ -228,8 +231,11 @@ class FunctionAnalyzer:
         """
         self.state.labels.modules.add(module_name(function.__globals__))
         is_wrapper = bool(vars(function).get("__wrapped__"))
-        # The mode is still RAISE only if no global or class lies on the way to this function.
-        is_argument = self.state.origin.is_argument and context.if_unhashable is IfUnhashable.RAISE
+
+        # Was this function itself passed in an argument? If we had come here through a global or
+        # a class instead, unhashable values would no longer raise an error.
+        was_found_directly = context.if_unhashable is IfUnhashable.RAISE
+        is_argument = self.state.origin.is_argument and was_found_directly
 
         if is_wrapper:
             closure_labels = self._add_wrapper_contents(label, function, analysis, context)
@@ -323,15 +329,18 @@ class FunctionAnalyzer:
     # --- cached functions -----------------------------------------------------------------------
 
     def analyze_cached(self, label: str, function: Tracked, caller_context: Context) -> str:
-        """Add a cached function that is called by another one to the caller's cache key.
+        """Add a cached function that another cached function calls to the caller's key.
+
+        This hashes the inner function together with its decorator's options, such as ``version``,
+        so that changing either one invalidates the caller's results too.
 
         Returns:
             The label under which the called function is hashed.
         """
-        self.state.guards.watch_attribute(function, "__wrapped__")
+        self.state.guards.watch_attribute(function, "__wrapped__")  # notices a later replacement
         self.state.findings.definitions.cached_functions.append(function)
         callee_options = function._tracking()
-        function_and_options = function._stands_for()  # what identifies the cached function
+        function_and_options = function._stands_for()  # the value to hash in place of the wrapper
 
         # The options of both functions apply. Where they conflict, the caller's win.
         caller_options = caller_context.tracking
@@ -344,9 +353,10 @@ class FunctionAnalyzer:
 
         self.add_code_in_options(label, context, owner=function)
         self._add_attributes_if_read(label, function, context)
-        return self.variables.add_value(
-            f"the version in {label}", function_and_options, context, owner=function
-        )
+
+        # If the decorator's options change, users see this name in the explanation of the miss.
+        name_in_key = f"the version in {label}"
+        return self.variables.add_value(name_in_key, function_and_options, context, owner=function)
 
     def add_code_in_options(self, label: str, context: Context, *, owner: object) -> None:
         """Add the functions in the ``hash_by`` and ``depends_on`` options to the cache key.
@@ -361,12 +371,12 @@ class FunctionAnalyzer:
 
         # Only the bytecode of a ``hash_by`` function is hashed. The variables that it reads need
         # not be, because they show in its result, which is part of each key.
-        rule_code = [getattr(rule, "__code__", rule) for rule in context.tracking.own_rules]
-        dependency_code = depends_on.code if depends_on is not None else None
-        if rule_code or dependency_code:
+        hash_by_code = [getattr(rule, "__code__", rule) for rule in context.tracking.own_rules]
+        depends_on_code = depends_on.code if depends_on is not None else None
+        if hash_by_code or depends_on_code:
             self.variables.add_value(
                 f"the functions in {label}",
-                (rule_code, dependency_code),
+                (hash_by_code, depends_on_code),
                 context.ignoring_unhashable(),
                 owner=owner,
             )

@@ -148,8 +148,12 @@ class LargePackages:
 
         # A summary skips attributes that look like caches. But if code outside the package assigns
         # such an attribute, it is really a setting.
-        settings = [value for name, value in summary.skipped if name in sources.assigned_names]
-        values_to_hash_in_full = (*summary.values_to_hash_in_full, *settings)
+        assigned_settings = [
+            value for name, value in summary.skipped if name in sources.assigned_names
+        ]
+
+        # Usually the summary covers everything, and its hash is the variable's.
+        values_to_hash_in_full = (*summary.values_to_hash_in_full, *assigned_settings)
         if not values_to_hash_in_full:
             fingerprint = Fingerprint(summary.digest, summary.digest)
             return HashedVariable(

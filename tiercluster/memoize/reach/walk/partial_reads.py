@@ -110,14 +110,16 @@ class PartialReads:
     def _collect_lookups(
         self, variable: VariableRef, index_parameters: frozenset[str]
     ) -> IndexedVariable:
-        """Return the lookups that all code makes in a variable, such as ``.rate`` and ``[0]``.
+        """Return all the lookups that any code makes in a variable, such as ``.rate`` and ``[0]``.
 
         If hashing only those parts would be unsafe, the result selects the `WHOLE` variable.
-        ``index_parameters`` are the parameters whose values are known before the call.
+        ``index_parameters`` are the cached function's parameters that may serve as keys, like
+        ``country`` in ``rates[country]``.
         """
         if variable.symbol in self._with_unknown_keys:
-            index_parameters = frozenset()
+            index_parameters = frozenset()  # the arguments do not tell which items will be read
 
+        # Cut each chain before the first key whose value cannot be known before the call.
         uses = self._uses[variable.symbol]
         lookup_chains = frozenset(
             use.with_known_keys(index_parameters).lookup_chain for use in uses

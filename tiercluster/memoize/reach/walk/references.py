@@ -151,22 +151,24 @@ class ReferenceResolver:
     def handle_computed_name(
         self, namespace: Mapping[str, Any], value: Any, use: Use, context: Context
     ) -> None:
-        """Deal with code that finds things by a computed name, as `eval` and `import_module` do.
+        """Report code that finds something by a computed name, as `eval` and `import_module` do.
 
-        The cache key cannot cover what such code finds, so record that as a reason against caching.
-        Any other use of a variable is ignored.
+        We cannot tell in advance what such code will find, so the cache key cannot cover it. Any
+        other use of a variable is ignored.
         """
         unhashed = self._findings.unhashed
         expression = ".".join([use.name, *use.path[:1]])  # such as "importlib.import_module"
 
         if is_computed_lookup(value, use):
-            hidden = messages.computed_lookup(module_name(namespace), expression)
-            self._state.add_hidden_input(hidden, context)
+            unseen_input = messages.computed_lookup(module_name(namespace), expression)
+            self._state.add_hidden_input(unseen_input, context)
         elif is_computed_import(value, use):
+            # Imports are listed separately, because a run shows which modules were imported.
             is_first_computed_import = not unhashed.computed_imports
-            hidden = messages.computed_lookup(module_name(namespace), expression)
-            unhashed.computed_imports.append(hidden)
+            unseen_input = messages.computed_lookup(module_name(namespace), expression)
+            unhashed.computed_imports.append(unseen_input)
             if is_first_computed_import:
+                # The imported module may read any setting that the main script has assigned.
                 self._add_settings_from_script(context)
 
     def _add_settings_from_script(self, context: Context) -> None:
@@ -323,7 +325,8 @@ class ReferenceResolver:
         if value is None or is_code_or_module:
             return
 
-        if name in self._findings.names.possible_attributes:  # the user's code mentions it
+        # An unhashable setting prevents caching only if the user's own code mentions its name.
+        if name in self._findings.names.possible_attributes:
             self.add_whole_global(namespace, name, context)
         else:
             self._add_global_if_hashable(namespace, name, context)

@@ -52,6 +52,8 @@ class WalkState:
         self.labels = findings.labels
         self.guards = findings.guards
 
+        # The walk starts at a cached function, or at a function or class in one of its arguments.
+        # The budget limits how long each of the user's packages may take to analyze.
         self.cached_function = None if origin.is_argument else innermost(origin.root)
         first_definition = origin.root if origin.is_argument else self.cached_function
         self.budget = Budget(
@@ -60,13 +62,15 @@ class WalkState:
             earlier_work=origin.earlier_work,
         )
 
+        # The functions and classes that are still to be analyzed, and where we are now.
         self.queue: deque[QueuedDefinition] = deque()
         self.current_symbol = Symbol(SymbolKind.OTHER, "the decorator")
         self.current_package: str | None = None
-        self.index_parameters = origin.index_parameters
-        self.incremented_attributes = set[str]()
-        self._hash_by_options: list[HashBy] = []
-        self._deferred_attributes: list[_DeferredAttribute] = []
+
+        self.index_parameters = origin.index_parameters  # like ``country`` in ``rates[country]``
+        self.incremented_attributes = set[str]()  # like ``calls`` in ``self.calls += 1``
+        self._hash_by_options: list[HashBy] = []  # each distinct ``hash_by`` option so far
+        self._deferred_attributes: list[_DeferredAttribute] = []  # hashed only if code reads them
 
     def is_in_large_package(self, definition: Any) -> bool:
         return user_package_of(definition) in self.origin.large_packages

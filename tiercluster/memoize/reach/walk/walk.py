@@ -129,6 +129,8 @@ class Walk:
         that detect a later change of these additions are stored as ``extension_guards``.
         """
         findings = self._findings
+
+        # So far, this walk has only repeated the function's own, so it should find the same hashes.
         is_function_unchanged = findings.symbols == extension.base_symbols
         if is_function_unchanged:
             # Each call checks the function's own inputs anyway, so skip the guards added so far.
