@@ -73,6 +73,10 @@ class CallTags(NamedTuple):
     def invalidate(self, api: Api, calls: Sequence[Key] | None) -> Procedure[None]:
         """Invalidate the results of the functions that have made these calls; with None, any call.
 
+        A caller stores its result with a tag for each call that it made, and with that tag's
+        current random token. Invalidating a tag deletes the token, which makes such results
+        invalid.
+
         Delete the calls' own results first. Otherwise a caller could read an old result, and store
         its own with the new token of the tag, which would keep it valid.
         """

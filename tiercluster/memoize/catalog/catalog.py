@@ -265,8 +265,8 @@ class Catalog:
     def clear(self, on_keys: OnKeys = ignore_keys) -> Procedure[None]:
         """Delete the metadata about all the function's results, and about its earlier runs.
 
-        Up to `MAX_TOMBSTONES` results get a tombstone in place of their record, so that a later
-        miss can be explained as an invalidation. That is skipped if listing them takes too long.
+        Up to `MAX_TOMBSTONES` records are replaced by a tombstone: a marker that lets a later miss
+        be explained as an invalidation. That is skipped if listing the records takes too long.
         """
         records_prefix = self.keys.records_prefix
         record_keys: list[bytes] = []
@@ -309,8 +309,8 @@ class Catalog:
         entries = yield from read_entries([record_key, *other_keys], _parse_record_or_tombstone)
         records = [entry for entry in entries.values() if isinstance(entry, Record)]
 
-        # Invalidating a call replaces its record with a tombstone. If the code has changed since
-        # then, that tombstone is under one of the other keys.
+        # Invalidating a call replaces its record with a marker, the tombstone. If the code has
+        # changed since then, that tombstone is under one of the other keys.
         has_own_tombstone = entries[record_key] == _TOMBSTONE
         has_only_tombstones = not records and _TOMBSTONE in entries.values()
         return RelatedRecords(records, is_invalidated=has_own_tombstone or has_only_tombstones)
@@ -328,9 +328,11 @@ class Catalog:
     def read_records_with_same_inputs(
         self, encoded_keys: Sequence[bytes]
     ) -> Procedure[list[Record]]:
-        """For each of these results, read a record of the same code and inputs, if there is one.
+        """For each result key, read the record of one result with the same code and inputs.
 
-        That record may be for any arguments.
+        That result may have any arguments. A key consists of three hashes: of the arguments, of the
+        code, and of the other inputs. Keys that have another form, or for which there is no such
+        record, are skipped.
         """
         records_prefix = self.keys.records_prefix
         record_keys: list[bytes] = []

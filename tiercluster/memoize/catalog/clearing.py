@@ -60,8 +60,9 @@ def clear_results(catalog: Catalog, on_keys: OnKeys = ignore_keys) -> Procedure[
 def _clear_custom_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
     """Delete a function's results that were stored with ``key=``, and return their number.
 
-    The function's code is not available here. So this reads the records of its results, to find
-    out which custom keys the function has used.
+    Unlike the default keys, which we derive from the arguments and a hash of the code (its
+    version), such keys have no common prefix. The function's code is not available here. So this
+    reads the records of its results, to find out which custom keys the function has used.
     """
     deleted_count = 0
     default_key_versions = set[str]()

@@ -95,10 +95,11 @@ def parse_record(encoded_key: bytes, data: bytes | None) -> Record | None:
 
 
 def parse_synthetic_record(encoded_key: bytes, data: bytes | None) -> Record | None:
-    """Make up a record that stands for all results of a code version that have no records.
+    """Make up a record that stands for the results of a batched function that have no records.
 
-    Such results come from batched functions, and the version's entry describes them. Return None if
-    the entry describes none, is invalid, or does not belong under this key.
+    To save time, such a function stores most of its results (rows) without a record. Instead, the
+    catalog's entry for that version of the function's code describes them all, and ``data`` is that
+    entry. Return None if it describes no rows, is invalid, or does not belong under this key.
     """
     code_version = parse_entry(CodeVersion, data)
     namespace = scope_of(encoded_key)

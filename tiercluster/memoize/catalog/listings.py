@@ -171,7 +171,8 @@ class ListedFunction:
     def count_results(self, catalog_keys: Sequence[bytes]) -> Procedure[None]:
         """Add the stored results that these catalog keys describe to the function's totals.
 
-        This leaves out the results that `count_rows` finds.
+        Each version of the function's code is counted in the cheapest way that it allows. A batched
+        function's versions are left to `count_rows`, since most of their results have no record.
         """
         keys_by_version = yield from self.identify(catalog_keys)
 
@@ -302,6 +303,8 @@ class ListedFunction:
             self._newest_records[record.version] = record
 
         # The first record of a version decides how its results are counted, so none counts twice.
+        # Results without a custom ``key=`` can be counted without reading their records, and those
+        # of a batched function (rows) must be, since most have none.
         if record.version not in self._default_key_versions and self._has_default_key(record):
             self._default_key_versions.add(record.version)
             if record.is_row:

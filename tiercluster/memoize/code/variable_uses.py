@@ -184,6 +184,7 @@ class _ValueTracer:
         Here ``value`` is the traced variable, or the result of the steps so far. Return whether
         ``current`` is such a step.
         """
+        # ``_values_above`` counts what lies on top of the value on Python's stack.
         is_on_top_of_stack = self._values_above == 0
         if is_on_top_of_stack and current.name == "LOAD_ATTR":
             # An attribute of ``(value / "a")`` is not one of the value.

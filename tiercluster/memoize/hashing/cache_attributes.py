@@ -106,7 +106,11 @@ def _guess_role(cls: type, name: str) -> AttributeRole:
 
 
 def _guess_role_of_private(cls: type, name: str) -> AttributeRole:
-    """Classify a private attribute by the ways in which the methods of its class write to it."""
+    """Decide whether a private attribute is state or a cache, from how the methods write to it.
+
+    A lazy value is loaded on first use. A memo is a dict of earlier results. Metadata is what a
+    library adds to a finished object, such as the time of its last use.
+    """
     # Both caches and ordinary state get reset to None, so such writes tell nothing.
     writes = _write_kinds(cls, name) - {_WriteKind.RESET}
 

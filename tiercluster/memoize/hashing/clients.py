@@ -175,7 +175,11 @@ class Settings:
         return all(map(is_, current.foreign_objects, self.foreign_objects))
 
     def _describe_component(self, component: Any) -> list[Any]:
-        """Convert the settings of the client, or of an object in it, to nested lists to hash."""
+        """Convert the settings of the client, or of an object in it, to nested lists to hash.
+
+        Attributes that are not settings are left out. If they hold the user's code or a mock, that
+        is added to ``foreign_objects``, which the caller hashes separately.
+        """
         # The parts of a client often refer back to each other, so describe each only once.
         if id(component) in self._component_numbers:
             return ["again", self._component_numbers[id(component)]]
@@ -209,6 +213,8 @@ class Settings:
         cls: type = type(value)
         is_primitive = cls in PRIMITIVES
         is_public = not name.startswith("_")
+
+        # Simple values and public attributes are settings, unless they are caches.
         if role is AttributeRole.STATE and (is_primitive or is_public):
             return True
         if role is AttributeRole.MEMO and is_primitive and is_public:
@@ -361,7 +367,7 @@ def _find_foreign_objects(value: Any, client_class: type, max_depth: int) -> lis
         children = list(islice(value.values(), MAX_OPTIONS))
     elif cls in (list, tuple):
         children = list(value[:MAX_OPTIONS])
-    elif not _is_component(value, client_class):
+    elif not _is_component(value, client_class):  # not from the client's or an HTTP library
         return [value] if _is_foreign(value) else []
     elif may_be_client(cls):
         return []  # a reference back to a client

@@ -409,7 +409,10 @@ class _LossCheckingPickler(_Pickler):
     def _audit_library_reduction(
         self, item: Any, reduction: _Reduction, omitted: Sequence[str]
     ) -> None:
-        """Record the attributes of the user's that a library's pickling method leaves out.
+        """Find the attributes that the user has added to an object, and that its pickle omits.
+
+        A library's ``__reduce__`` knows nothing of such attributes. They are recorded, so that we
+        can check later whether loading restores them anyway.
 
         Args:
             item: The object.

@@ -353,7 +353,10 @@ class _Summarizer:
         return self._describe_library_object(name, value, max_depth)
 
     def _describe_collection(self, name: str, value: Any, max_depth: int) -> Any:
-        """Describe a built-in collection, or an instance of a subclass of one, for hashing."""
+        """Convert a built-in collection, or an instance of its subclass, to nested lists to hash.
+
+        ``name`` is that of the variable or attribute that holds the collection.
+        """
         cls = type(value)
         base: Any = next(builtin for builtin in _COLLECTIONS if issubclass(cls, builtin))
         entries = self._watch_entries(value, base)
@@ -778,9 +781,11 @@ def _may_read_all_of(namespace: dict[str, Any], names: Collection[str]) -> bool:
 def _readable_globals(
     module: _ModuleToSearch, names: Collection[str], guards: Guards
 ) -> Iterator[tuple[str, Any]]:
-    """Yield the name and value of each global in one module that code with these names may read.
+    """Yield the name and value of each global in one module that a function may read.
 
-    If the code may read all of them, ``guards`` receives a check that fails when one is added.
+    Usually these are the globals among ``names``, the names that occur in the function's code. Code
+    that calls ``globals()`` or the like may read all of them. ``guards`` then receives a check that
+    fails when the module gains a global.
     """
     namespace = module.namespace
     resolve_lazy_imports(namespace, list(namespace) if module.may_read_all else names)

@@ -101,13 +101,18 @@ class LargePackages:
             self._state.guards.expect(bindings_check(self._bindings.values()), value=True)
 
     def _add_summary(self, symbol: Symbol, variable: Global, context: Context) -> dict[str, Global]:
-        """Add one global of a large package to the key, and return the globals that it mentions."""
+        """Add a quick, rough hash of one global of a large package to the key.
+
+        Return the other globals that its code mentions, by qualified name, so that the caller can
+        add those too.
+        """
         sources = self._add_sources(variable.package)
 
         hash_variable = partial(self._hash_summary, symbol, variable, sources, context)
         hashed = self._variables.record(symbol, hash_variable, context)
         self._variables.follow(symbol, context)  # analyze any other code of the user's in the value
 
+        # The summary also lists the files, settings and imports that the global's code may use.
         summary = hashed.summary
         assert summary is not None  # `_hash_summary` always provides one
         self._record_possible_inputs(summary, variable)

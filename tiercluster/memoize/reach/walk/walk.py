@@ -167,7 +167,9 @@ class Walk:
                 self._add_definition(symbol, definition, context)
 
             if not state.queue:
-                self._add_deferred_inputs()  # this may queue more definitions
+                # Some variables had to wait until all code that may read them was known. Hashing
+                # them may queue more definitions.
+                self._add_deferred_inputs()
 
     def _add_deferred_inputs(self) -> None:
         """Add the inputs that can only be decided on when no code is waiting to be analyzed."""
