@@ -1,4 +1,7 @@
-"""Checks which cached results still exist and are valid, without reading their values."""
+"""Checks which cached results still exist and are valid, without reading their values.
+
+To *peek* at an entry is to fetch only its size and its header (``head``), which lists its tags.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Pickles a cached function's result so that it comes back the same, or else refuses to pickle it.
 
+A *reduction* is the tuple from ``__reduce__``: a constructor, its arguments, and the state. A
+*loss* is an attribute or other data that a loaded copy would lack.
+
 Left to itself, pickle silently drops whatever a class chooses not to keep. Here each object is
 examined on its way into the pickle:
 

@@ -1,5 +1,7 @@
 """Finds what the user's code does with the global random generators.
 
+To *draw* is to take a random number from a generator, as ``random.random()`` does.
+
 A run shows *that* a generator's state has changed. Only the code shows why: whether the function
 has seeded the generator itself, or has only drawn the length of a pause before a retry.
 """
