@@ -172,6 +172,22 @@ def test_a_stream_may_be_used_up_but_not_moved(cache: Client, size: int, is_stor
     assert bool(read.explain(io.BytesIO(b"ab"), size)) == is_stored
 
 
+def test_a_hit_uses_up_the_streams_that_the_run_has_read(cache: Client) -> None:
+    read_second = cache.cached(lambda first, second: second.read())
+    for _ in range(2):
+        streams = io.BytesIO(b"ab"), io.StringIO("cd")
+        assert read_second(*streams) == "cd"
+        assert [stream.tell() for stream in streams] == [0, 2]
+    assert read_second.explain(io.BytesIO(b"ab"), io.StringIO("cd")).reason == "hit"
+
+
+def test_a_batch_that_reads_streams_is_not_stored(cache: Client, caplog: Log) -> None:
+    read_all = cache.batched(lambda streams: [stream.read() for stream in streams])
+    for _ in range(2):
+        assert (read_all([stream := io.BytesIO(b"ab")]), stream.tell()) == ([b"ab"], 2)
+    assert "getvalue()" in caplog.text
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["png", "jpg", "gif"])
 def test_an_image_may_be_loaded_but_not_painted(cache: Client, tmp_path: Path, suffix: str) -> None:

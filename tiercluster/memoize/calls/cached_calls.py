@@ -56,6 +56,7 @@ from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import generators
 from tiercluster.memoize.inputs.depends_on import Dependency, UncheckableInput
 from tiercluster.memoize.inputs.watching import record_files
+from tiercluster.memoize.keys.argument_hashes import repeat_stream_reads
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.errors import NoKey, UntestedPython
 from tiercluster.memoize.keys.function_keys import FunctionKeys, KeyMaker, Version
@@ -403,11 +404,13 @@ class CachedCalls:
 
         value = yield from self._api.circuit_breaker.guard(self._get_or_compute(call, started_at))
 
-        # A hit leaves the global random generators as the run has left them.
+        # A hit leaves the global random generators, and the streams, as the run has left them.
         scope = current_scope.get()
         if scope is not None and scope.generator_states:
             for generator, state in scope.generator_states.items():
                 generators.restore(generator, state)
+        if scope is not None and scope.streams_read:
+            repeat_stream_reads(call, scope.streams_read)
 
         # If hashing the inputs was slow, reconsider whether caching this function saves time.
         if call.check_s > NOTICEABLE_CHECK_S or payoff.was_last_check_slow:

@@ -336,6 +336,7 @@ class DefaultKeyRun:
             libraries=self._libraries.record(call),
             generator_changes=tuple(draws.changes),
             used_network=used_network,
+            streams_read=self._scheme.arguments.find_streams_read(self._call, is_batch=bool(items)),
         )
 
         # The items of a batch mostly have the same inputs, so each distinct trace is packed once.

@@ -7,6 +7,7 @@ So the object keeps its key, and a process whose hits leave the cache empty find
 
 from __future__ import annotations
 
+import io
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
@@ -64,6 +65,7 @@ _fills: Recent[bytes, Fill] = Recent(MAX_FILLS)  # by the id of the entry
 class StreamPosition(NamedTuple):
     """The position of an in-memory stream, such as a `BytesIO`."""
 
+    stream: io.BytesIO | io.StringIO
     offset: int
     is_at_end: bool
 
@@ -114,10 +116,9 @@ def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str
     if before.digest_without_caches != after.digest_without_caches:
         return True
 
-    # Moving the position of a stream is a change, since the caller may go on reading from there.
-    # That does not apply at the end of the stream, where nothing is left to read.
+    # Moving a stream is a change. A hit repeats only a move to its end; see `repeat_stream_reads`.
     for old_position, new_position in zip(before.positions, after.positions, strict=False):
-        if new_position != old_position and not new_position.is_at_end:
+        if new_position.offset != old_position.offset and not new_position.is_at_end:
             return True
 
     for entry_id, entry in _new_or_changed_entries(before, after).items():
@@ -191,6 +192,10 @@ def _new_or_changed_entries(before: Fingerprint, after: Fingerprint) -> dict[byt
     }
 
 
+def is_random_generator(cls: type) -> bool:
+    return not _RANDOM_GENERATORS.isdisjoint(class_and_base_names(cls))
+
+
 def advice_for_change(before: Fingerprint, after: Fingerprint) -> str:
     """Return advice for the warning about an object that changes whenever it is used.
 
@@ -199,8 +204,7 @@ def advice_for_change(before: Fingerprint, after: Fingerprint) -> str:
     class_names = {name for cls in before.classes for name in class_and_base_names(cls)}
 
     # Ignoring the changes of a random generator would make each call return the same numbers.
-    holds_random_generator = bool(class_names & _RANDOM_GENERATORS)
-    if holds_random_generator:
+    if any(map(is_random_generator, before.classes)):
         return _PASS_SEED
 
     counters = _changed_counters(before, after)

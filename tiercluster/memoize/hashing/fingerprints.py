@@ -1452,7 +1452,7 @@ class Hasher:
             content, newline = io.StringIO.__getstate__(stream)[:2]  # type: ignore[index]
 
         offset = stream.tell()
-        position = StreamPosition(offset, is_at_end=offset >= len(content))
+        position = StreamPosition(stream, offset, is_at_end=offset == len(content))
         self._graph.stream_positions.append(position)
         return State(attributes(stream), extras=(content, newline))
 

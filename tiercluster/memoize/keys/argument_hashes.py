@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import io
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
 from inspect import Parameter
 from pathlib import Path, PurePath
@@ -14,6 +15,7 @@ from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import innermost, portable_path
 from tiercluster.memoize.hashing.changes import (
     Fingerprint,
+    StreamPosition,
     advice_for_change,
     is_mutated,
     lazy_loads_in,
@@ -39,6 +41,7 @@ MAX_ARGUMENT_SYMBOLS: Final = 4096  # that a process keeps for reuse
 _CHANGED = (
     "modified its argument {}. A cache hit would skip that change, so the result is not stored"
 )
+_PASS_CONTENTS = "Pass the contents of the stream instead, as in stream.getvalue()"
 _NO_FINGERPRINT = Fingerprint(b"", b"")
 
 
@@ -271,6 +274,21 @@ class ArgumentHasher:
         call.modules = call.modules | hasher.modules
         call.has_client |= hasher.has_client
 
+    def find_streams_read(self, call: Call, *, is_batch: bool) -> tuple[int, ...]:
+        """Return the numbers of the in-memory streams that a run has read to their ends.
+
+        Raises:
+            ChangedArgument: There is one in a batch, whose hits do not move streams.
+        """
+        moved = {
+            number: argument.name
+            for number, (argument, position) in enumerate(_streams_in(call))
+            if position.stream.tell() != position.offset
+        }
+        if moved and is_batch:
+            raise self._report_changed(dict.fromkeys(moved.values(), _PASS_CONTENTS))
+        return tuple(moved)
+
     def _report_changed(self, advice_by_name: Mapping[str, str]) -> ChangedArgument:
         """Warn about each argument that the function has changed, and return the error to raise."""
         for name, advice in advice_by_name.items():
@@ -279,6 +297,19 @@ class ArgumentHasher:
 
         quoted_names = [repr(name) for name in advice_by_name]
         return ChangedArgument(f"it modified its argument {listed(quoted_names)}")
+
+
+def repeat_stream_reads(call: Call, numbers: Collection[int]) -> None:
+    """Move the streams that `ArgumentHasher.find_streams_read` has listed to their ends."""
+    for number, (_, position) in enumerate(_streams_in(call)):
+        if number in numbers:
+            position.stream.seek(0, io.SEEK_END)
+
+
+def _streams_in(call: Call) -> Iterator[tuple[Argument, StreamPosition]]:
+    for hashed_together in call.hashed_arguments:
+        for argument, fingerprint in hashed_together:
+            yield from ((argument, position) for position in fingerprint.positions)
 
 
 def _is_default_string(argument: Argument) -> bool:

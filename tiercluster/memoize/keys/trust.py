@@ -181,6 +181,8 @@ class Trust:
             self._changes_to_announce.put(without_variant(encoded_key), ())
         if trace.generator_changes:
             _prepare_generator_changes(trace)
+        if trace.streams_read and (scope := current_scope.get()) is not None:
+            scope.streams_read[:] = trace.streams_read
         self._keys.scheme.input_checker.report_to_callers(trace)
         return True
 
