@@ -34,6 +34,7 @@ from tiercluster.memoize.inputs import doubles, environment, files
 from tiercluster.memoize.inputs.input_checks import InputChecker
 from tiercluster.memoize.inputs.watching import is_watched
 from tiercluster.memoize.reach.findings import LibraryUse
+from tiercluster.memoize.reach.identities import find_shared_objects
 from tiercluster.memoize.reach.imports import load
 from tiercluster.memoize.reach.locations import LocationUse
 from tiercluster.memoize.reach.reach import Reach
@@ -59,6 +60,7 @@ _TORCH_MODE = Symbol(SymbolKind.OTHER, "no_grad or autocast of PyTorch")
 _CHECKOUT = Symbol(SymbolKind.OTHER, "location of the checkout or home directory")
 _WORKING_DIRECTORY = Symbol(SymbolKind.OTHER, "working directory")
 _MOCKS = Symbol(SymbolKind.OTHER, "mocks and patches of the running test")
+_IDENTITIES = Symbol(SymbolKind.OTHER, "identity of the objects in the arguments")
 _WATCH_OPTION = Symbol(SymbolKind.OPTION, "watch")
 
 
@@ -140,6 +142,8 @@ class DefaultKeys:
         for code in call.reachable_code:
             if call.paths or code.location_use.names_any_folder:
                 digests |= self._hash_locations(call, code.location_use)
+        if call.hashed_arguments[0]:  # the arguments other than numbers and strings
+            digests |= self._hash_identities(call)
 
         if call.uses_tensors:  # PyTorch's `no_grad` and `autocast` affect the result
             digests[_TORCH_MODE] = digest_of(torch_mode())
@@ -204,6 +208,16 @@ class DefaultKeys:
 
         call.reachable_code = all_code
         return digests
+
+    def _hash_identities(self, call: Call) -> dict[Symbol, bytes]:
+        """Hash which objects the arguments share with variables, if the code can tell."""
+        uses = [code.identity_use for code in call.reachable_code]
+        if not any(use.may_matter for use in uses):
+            return {}
+
+        values = [argument.value for argument in call.arguments]
+        shared = find_shared_objects(values, uses, self.settings.tracking.hash_by)
+        return {_IDENTITIES: digest_of(shared)} if shared else {}
 
     def _hash_locations(self, call: Call, use: LocationUse) -> dict[Symbol, bytes]:
         """Return the hashes of the checkout's path and the working directory, if they matter."""

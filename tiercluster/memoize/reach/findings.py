@@ -98,6 +98,17 @@ class HashedVariable(NamedTuple):
     is_library_state: bool = False
 
 
+class VariableValues(NamedTuple):
+    """A way to read the objects that the code gets from a variable, as they are now.
+
+    Attributes:
+        are_guarded: Whether the guards fail once any object in them is replaced by an equal one.
+    """
+
+    read: Callable[[], Sequence[Any]]
+    are_guarded: bool
+
+
 class IndexedVariable(NamedTuple):
     """A variable that the function indexes by an argument, as in ``documents[number]``.
 
@@ -335,6 +346,7 @@ class Findings:
     Attributes:
         symbols: The hash of each definition and variable. These go into the key.
         variables: Further details of the variables among the symbols.
+        variable_values: The means to read those of the variables that hold objects.
         indexed_variables: The variables of which each call's arguments select a part.
         summarized: The variables of large packages, including those in the origin's ``sibling``.
         dependencies: The ``depends_on`` options of the cached functions that were found.
@@ -353,6 +365,7 @@ class Findings:
 
         self.symbols: dict[Symbol, bytes] = {}
         self.variables: dict[Symbol, HashedVariable] = {}
+        self.variable_values: dict[Symbol, VariableValues] = {}
         self.indexed_variables: dict[Symbol, IndexedVariable] = {}
         self.summarized: set[Symbol] = set()
         self.dependencies: list[DependsOn] = []

@@ -41,6 +41,7 @@ from .findings import (
     SelectedDefinition,
     VariableId,
 )
+from .identities import IdentityUse
 from .imports import may_affect_later_imports
 from .lazy_loads import LazyLoad, may_load_attribute
 from .locations import LocationUse
@@ -185,6 +186,11 @@ class Reach(Findings):
     def location_use(self) -> LocationUse:
         """Whether the code reads the name of the checkout or the working directory."""
         return LocationUse(self)
+
+    @cached_property
+    def identity_use(self) -> IdentityUse:
+        """Whether the code can tell an object from an equal copy."""
+        return IdentityUse(self)
 
     @cached_property
     def seeded_generators(self) -> set[str]:

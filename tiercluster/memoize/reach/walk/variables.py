@@ -11,7 +11,12 @@ from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.fingerprints import Scope
 from tiercluster.memoize.inputs.value_strings import variable_strings_in
-from tiercluster.memoize.reach.findings import HashedVariable, VariableId, VariableRef
+from tiercluster.memoize.reach.findings import (
+    HashedVariable,
+    VariableId,
+    VariableRef,
+    VariableValues,
+)
 from tiercluster.memoize.reach.guards import GuardRange
 from tiercluster.memoize.reach.lazy_loads import take_snapshots
 from tiercluster.memoize.reach.own_changes import latest_harmless_change
@@ -27,6 +32,7 @@ from .state import QueuedDefinition, WalkState
 
 ROOT_LABEL: Final = "the callable"
 
+_KINDS_OF_VARIABLES = (SymbolKind.GLOBAL, SymbolKind.VARIABLE, SymbolKind.ATTRIBUTE)
 _UNASSIGNED: Final = Fingerprint(b"", b"")  # the hash of a variable that has no value
 
 
@@ -188,6 +194,7 @@ class VariableCollector:
         hashed = HashedValue(value, fingerprint.digest, getter, selection, hasher)
         add_guards(self._findings.guards, hashed, options)
         self._collect_file_hints(variable_id.name, hashed)
+        self._keep_access_to_objects(symbol, hashed)
         self._findings.secrets |= hasher.secrets
         self._findings.has_client |= hasher.has_client
 
@@ -253,6 +260,20 @@ class VariableCollector:
             hints.getters.append(lambda: select_again().values)
         else:
             hints.getters.append(selection.values.copy)  # small values can simply be kept
+
+    def _keep_access_to_objects(self, symbol: Symbol, hashed: HashedValue) -> None:
+        """Keep a way to read a variable again, since an argument may be one of its objects."""
+        if type(hashed.value) in PRIMITIVES or symbol.kind not in _KINDS_OF_VARIABLES:
+            return
+
+        getter = hashed.getter
+        select_again = hashed.selection.repeat if hashed.selection else None
+
+        def read() -> list[Any]:
+            return select_again().values if select_again else [getter()]
+
+        are_guarded = not (hashed.hasher.needs_rehashing or hashed.hasher.has_constant)
+        self._findings.variable_values[symbol] = VariableValues(read, are_guarded)
 
     def _omissions_that_matter(
         self, variable_id: VariableId, hasher: VariableHasher, context: Context
