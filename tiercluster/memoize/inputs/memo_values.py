@@ -13,18 +13,23 @@ The state of a reproducible value is that of a missing one, because a run would 
 from __future__ import annotations
 
 import gc
+import math
+import re
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from types import SimpleNamespace
+from types import FunctionType, MethodType
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.origins import globals_in, is_user_code
+from tiercluster.memoize.hashing.changes import Fingerprint, is_random_generator
 from tiercluster.memoize.hashing.fingerprints import HashBy, Hasher
 from tiercluster.memoize.hashing.labels import Labels
-from tiercluster.values.classes import derives_from, module_of
+from tiercluster.memoize.hashing.states import is_compared_by_identity, is_stdlib_class
+from tiercluster.values.classes import module_of
 
 from .files import ABSENT
 from .value_strings import plain_strings_in
@@ -33,8 +38,7 @@ from .watching import RUNNING
 MAX_ENTRIES: Final = 256  # of one function; with more that could change, no result is stored
 UNHASHABLE: Final = b"unhashable"
 
-_PLAIN_CONTAINERS = (dict, list, set, bytearray, SimpleNamespace)
-_ARRAYS_AND_TABLES = ("numpy:ndarray", "pandas:DataFrame", "pandas:Series")
+_READING_NAME = re.compile(r"open|input|eval|exec|__import__|read\w*|load\w*|glob|iterdir|stat")
 
 
 @dataclass
@@ -44,7 +48,8 @@ class _Entry:
     Attributes:
         arguments: A hash of the arguments that it is stored under.
         digest: Its latest hash; None if that has not been needed yet.
-        is_mutable: Whether programs change such a value in place, so that it is hashed each time.
+        digest_without_caches: The same without its internal caches, which using it may fill.
+        is_mutable: Whether the value can change in place, so that it is hashed each time.
     """
 
     value: Any
@@ -52,6 +57,7 @@ class _Entry:
     is_reproducible: bool
     is_mutable: bool
     digest: bytes | None = None
+    digest_without_caches: bytes | None = None
 
 
 class MemoValues:
@@ -59,20 +65,26 @@ class MemoValues:
 
     Attributes:
         has_too_many: Whether the function holds mutable data, and too many entries to check.
+        change_count: How often a cached call was seen to change one of the values.
     """
 
     def __init__(self, hash_by: HashBy) -> None:
         self.has_too_many = False
+        self.change_count = 0
         self._size_at_last_scan = 0
         self._hash_by = hash_by
         self._entries: dict[tuple[int, int], _Entry] = {}  # by the ids of the key and the value
 
-    def update(self, memoized: Any, *, is_by_cached_call: bool) -> None:
+    def update(
+        self, memoized: Any, *, is_by_cached_call: bool, may_change_new_values: bool = False
+    ) -> None:
         """Compare the function's entries with those at the last update.
 
         Args:
             memoized: The memoized function.
             is_by_cached_call: Whether a cached call has made all additions and changes since then.
+            may_change_new_values: Whether that call's code changes the values that it gets. A new
+                value was not hashed before that, so its hashes cannot show the change.
         """
         if memoized.cache_info().currsize > MAX_ENTRIES:
             self._stop_following(memoized)
@@ -83,24 +95,39 @@ class MemoValues:
         entries = {}
         for key, value in _items_of(memoized):
             entry_id = (id(key), id(value))
+            is_new = entry_id not in self._entries
             entry = self._entries.get(entry_id) or _Entry(
                 value,
                 arguments=self._hash_key(key),
                 is_reproducible=is_by_cached_call,
-                is_mutable=_is_mutable_data(type(value)),
+                is_mutable=_may_change(value),
             )
-            if self._rehash(entry) and not is_by_cached_call:
-                entry.is_reproducible = False
             entries[entry_id] = entry
+            self._rehash(entry, is_by_cached_call=is_by_cached_call)
+
+            is_newly_loaded = is_new and is_by_cached_call and entry.is_mutable
+            if is_newly_loaded and (may_change_new_values or is_random_generator(type(value))):
+                self._count_change(entry)
         self._entries = entries
 
-    def _rehash(self, entry: _Entry) -> bool:
-        """Update an entry's hash if that is needed, and return whether its value has changed."""
-        earlier_digest = entry.digest
-        needs_first_hash = earlier_digest is None and not entry.is_reproducible
-        if entry.is_mutable or needs_first_hash:
-            entry.digest = self._hash(entry.value)
-        return earlier_digest is not None and earlier_digest != entry.digest
+    def _rehash(self, entry: _Entry, *, is_by_cached_call: bool) -> None:
+        """Update an entry's hashes if that is needed, and record whether its value has changed."""
+        needs_first_hash = entry.digest is None and not entry.is_reproducible
+        if not (entry.is_mutable or needs_first_hash):
+            return
+
+        fingerprint = self._fingerprint(entry.value)
+        if entry.digest is not None:
+            if not is_by_cached_call and fingerprint.digest != entry.digest:
+                entry.is_reproducible = False
+            elif fingerprint.digest_without_caches != entry.digest_without_caches:
+                self._count_change(entry)
+        entry.digest = fingerprint.digest
+        entry.digest_without_caches = fingerprint.digest_without_caches
+
+    def _count_change(self, entry: _Entry) -> None:
+        entry.is_reproducible = False
+        self.change_count += 1
 
     def _stop_following(self, memoized: Any) -> None:
         """Forget the entries of a large cache, and find out whether any of them could change."""
@@ -110,8 +137,7 @@ class MemoValues:
         size = memoized.cache_info().currsize
         if size >= 2 * self._size_at_last_scan:
             self._size_at_last_scan = size
-            classes = {type(value) for _key, value in _items_of(memoized)}
-            self.has_too_many = any(map(_is_mutable_data, classes))
+            self.has_too_many = any(_may_change(value) for _key, value in _items_of(memoized))
 
     def current_states(self) -> dict[str, bytes]:
         """Return the hash of each value that is not reproducible, by that of its arguments."""
@@ -136,18 +162,18 @@ class MemoValues:
     def _hash_key(self, key: Any) -> str:
         # A plain object separates the keyword arguments from the others.
         parts = [part for part in key if type(part) is not object] if type(key) is tuple else key
-        return self._hash(parts).hex()[:16]
+        return self._fingerprint(parts).digest.hex()[:16]
 
-    def _hash(self, value: Any) -> bytes:
+    def _fingerprint(self, value: Any) -> Fingerprint:
         try:
-            return Hasher(Labels(), self._hash_by).digest(value)
+            fingerprint = Hasher(Labels(), self._hash_by).fingerprint(value)
         except TypeError:
-            return UNHASHABLE
+            return Fingerprint(UNHASHABLE, UNHASHABLE)
+        return fingerprint._replace(digest=UNHASHABLE) if fingerprint.hashing_error else fingerprint
 
 
-_functions_by_name = WeakValueDictionary[
-    str, Any
-]()  # those that cached functions refer to, by name
+# The functions that cached functions refer to.
+_functions_by_name = WeakValueDictionary[str, Any]()
 _values = WeakKeyDictionary[Any, MemoValues]()
 
 
@@ -172,11 +198,32 @@ def read_states(name: str) -> dict[str, bytes] | None:
     return None if values.has_too_many else values.current_states()
 
 
-def _is_mutable_data(cls: type) -> bool:
-    """Return whether programs change instances of a class in place, as they do with a dict."""
-    if cls in _PLAIN_CONTAINERS or is_user_code(cls):
+def depends_only_on_arguments(memoized: Any) -> bool:
+    """Return whether a memoized function only calculates, as ``fib`` does, and reads nothing."""
+    function = memoized.__wrapped__
+    if type(function) is not FunctionType or function.__closure__:
+        return False
+
+    analysis = analyze(function.__code__)
+    if analysis.imports or any(
+        map(_READING_NAME.fullmatch, analysis.names_read - {function.__name__})
+    ):
+        return False
+    global_names = {use.name for use in analysis.uses if use.is_global}
+    used_values = [function.__globals__[name] for name in global_names & set(function.__globals__)]
+    return all(value is memoized or value is math for value in used_values)
+
+
+def _may_change(value: Any) -> bool:
+    """Return whether a program can change a value in place, as it can a dict or a model."""
+    cls: Any = type(value)
+    if issubclass(cls, tuple | frozenset) and any(map(_may_change, value)):
         return True
-    return any(derives_from(cls, name) for name in _ARRAYS_AND_TABLES)
+    if cls is MethodType:
+        return _may_change(value.__self__)
+    if cls.__hash__ is None or is_user_code(cls) or is_random_generator(cls):
+        return True
+    return is_compared_by_identity(cls) and not is_stdlib_class(cls)
 
 
 def _is_replaced(memoized: Any) -> bool:

@@ -16,6 +16,7 @@ from types import FunctionType
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
+from tiercluster.memoize.code.call_results import changes_result_of
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import memo_values
@@ -84,6 +85,7 @@ class Loaders:
         self._watch = watch
         self._heir = heir
         self._hits_before: dict[Any, int] = {}
+        self._changes_before: dict[Any, int] = {}
 
         for memoized in _memoized_functions_of(call):
             info = memoized.cache_info()
@@ -100,6 +102,7 @@ class Loaders:
 
             values = memo_values.values_of(memoized, hash_by={})
             values.update(memoized, is_by_cached_call=bool(RUNNING))
+            self._changes_before[memoized] = values.change_count
 
     def record(
         self, call: Call, arguments: Sequence[Any], filled_before: Container[Any]
@@ -120,7 +123,7 @@ class Loaders:
         hidden_inputs: list[HiddenInput] = []
         for memoized in _memoized_functions_of(call):
             was_filled = memoized in filled_before
-            hidden_inputs += self._record_memoized(memoized, arguments, was_filled=was_filled)
+            hidden_inputs += self._record_memoized(call, memoized, arguments, was_filled=was_filled)
         return hidden_inputs
 
     def _record_lazy_variables(self, call: Call, arguments: Sequence[Any]) -> None:
@@ -139,11 +142,12 @@ class Loaders:
             self._remember_inputs(history, loaders, arguments)
 
     def _record_memoized(
-        self, memoized: Any, arguments: Sequence[Any], *, was_filled: bool
+        self, call: Call, memoized: Any, arguments: Sequence[Any], *, was_filled: bool
     ) -> list[HiddenInput]:
         """Handle one function under `functools.cache`, and return what cannot be checked of it.
 
         Args:
+            call: The cached call.
             memoized: The function.
             arguments: The arguments of the cached call.
             was_filled: Whether it belongs to a plugin, and held values when the run began.
@@ -154,15 +158,22 @@ class Loaders:
         # If its values were inspected before the run, or it had none, any new ones are this run's.
         was_inspected = memoized in self._hits_before
         values = memo_values.values_of(memoized, hash_by={})
-        values.update(memoized, is_by_cached_call=was_inspected or not was_filled)
+        changes_before = self._changes_before.get(memoized, values.change_count)
+        has_run = info.misses != history.seen_misses
+        values.update(
+            memoized,
+            is_by_cached_call=was_inspected or not was_filled,
+            may_change_new_values=has_run and _changes_values_of(call, memoized),
+        )
 
         has_returned_old_value = info.hits > self._hits_before.get(memoized, 0)
         if has_returned_old_value:
             self._add_earlier_inputs(history)
 
         hidden_inputs: list[HiddenInput] = []
-        has_run = info.misses != history.seen_misses
         if has_returned_old_value or has_run:
+            if values.change_count > changes_before:
+                hidden_inputs.append(_describe_change(memoized))
             hidden_inputs += self._record_values(memoized, values, history)
             # A value may name a folder, which the run may have passed on to native code.
             for folder in filter(os_path.isdir, values.plain_strings()):
@@ -222,7 +233,9 @@ class Loaders:
 
         states = dict(values.valid_states())
         is_large = memoized.cache_info().currsize > memo_values.MAX_ENTRIES
-        has_too_many = values.has_too_many or (is_large and history.has_unseen_values)
+        has_too_many = values.has_too_many
+        if is_large and history.has_unseen_values:
+            has_too_many |= not memo_values.depends_only_on_arguments(memoized)
         if not (states or has_too_many) or self._watch.exclusions.excludes_name(declaration):
             return
 
@@ -238,6 +251,25 @@ class Loaders:
             f"List the files that {short_name} reads in depends_on=, and never change its values",
             name=declaration,
         )
+
+
+def _changes_values_of(call: Call, memoized: Any) -> bool:
+    """Return whether a call's code shows that it changes what a memoized function returns."""
+    name = getattr(memoized, "__name__", "")
+    return any(
+        name in function.__code__.co_names and changes_result_of(function.__code__, name)
+        for code in call.reachable_code
+        for function in code.definitions.functions
+    )
+
+
+def _describe_change(memoized: Any) -> HiddenInput:
+    name = memo_values.name_of(memoized).rpartition(".")[2]
+    return HiddenInput(
+        f"it changes a value that {name} keeps for later calls, and a cache hit would skip that",
+        f"Change a copy, or make the change inside {name}",
+        name=f"loaded:{name}",
+    )
 
 
 def _memoized_functions_of(call: Call) -> list[Any]:
