@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextvars import ContextVar
 from dataclasses import fields
 from enum import KEEP, Enum, Flag
 from itertools import chain
@@ -16,6 +17,7 @@ from .allowed import (
     require_type,
 )
 from .classes import (
+    ALIAS,
     attributes,
     attributes_of_each,
     class_named,
@@ -32,6 +34,9 @@ from .shapes import Shape
 from .standard_shapes import check_no_attributes, constructor_shape, flatten_items, text_shape
 
 MAX_FLAG_VALUES: Final = 10_000  # the most combinations of a `Flag` that is not an `IntFlag`
+
+# Set while the result of a cached function is encoded, which can be stored as a pickle instead.
+needs_type_arguments = ContextVar("tiercluster_needs_type_arguments", default=False)
 
 
 # What to do about an unsupported class, by its base class. The first match applies.
@@ -188,6 +193,9 @@ class _RecordCodec:
             raise TypeError(f"{cls.__qualname__} has state besides its fields, which would be lost")
 
         self._class = cls
+        self._may_have_type_arguments = cls.__dictoffset__ != 0 and hasattr(
+            cls, "__class_getitem__"
+        )
         self._field_names = set(field_names)
         self._checker = AttributeChecker(cls, field_names)
 
@@ -202,6 +210,7 @@ class _RecordCodec:
 
     def _components(self, instance: Any) -> list[Any]:
         """Return the name and the value of each attribute, as in ``["x", 1, "y", 2]``."""
+        self._check_type_arguments([instance])
         state = attributes(instance)
         self._checker.check([state])
         components = flatten_items(state)
@@ -237,6 +246,7 @@ class _RecordCodec:
 
     def _split_list(self, instances: list[Any]) -> list[Any]:
         """Convert a long list of instances to the field names and a list of attribute dicts."""
+        self._check_type_arguments(instances)
         states = attributes_of_each(self._class, instances)
         self._check_states(states)
         return [self._field_list, states]
@@ -246,6 +256,13 @@ class _RecordCodec:
         self._check_field_list(require_type(str, field_list))
         self._check_states(require_type(list, states))
         return each_with_attributes(cls, states)
+
+    def _check_type_arguments(self, instances: list[Any]) -> None:
+        """Raise TypeError for a ``Box[int]`` if it must not come back as a plain ``Box``."""
+        if not (self._may_have_type_arguments and needs_type_arguments.get()):
+            return
+        if any(ALIAS in vars(instance) for instance in instances):
+            raise TypeError(f"the type arguments of {self._class.__qualname__} would be lost")
 
     def _check_field_list(self, stored_field_list: str) -> None:
         if set(stored_field_list.split()) != self._field_list_words:

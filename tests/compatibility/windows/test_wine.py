@@ -143,7 +143,7 @@ def check_out(folder: Path, project: str, newline: str) -> None:
 
 
 @pytest.mark.parametrize(("first", "second"), [("linux", "windows"), ("windows", "linux")])
-def test_two_systems_hit_each_others_results(
+def test_each_system_has_results_of_its_own(
     windows: Path, server: dict[str, str], tmp_path: Path, first: str, second: str
 ) -> None:
     def job(system: str) -> str:
@@ -154,7 +154,8 @@ def test_two_systems_hit_each_others_results(
     check_out(tmp_path / "windows", first, "\r\n")
     results, runs = re.subn(r"ran \w+\n", "", job(first))
     assert runs == 8
-    assert job(second) == results
+    assert re.subn(r"ran \w+\n", "", job(second)) == (results, 8)
+    assert job(first) == job(second) == results
     (tmp_path / second / "data" / "sales.csv").write_text("amount\n3\n")
     readers = ["from_path_in_global", "from_text_in_global", "from_listings"]
     assert re.findall(r"ran (\w+)", job(second)) == [*readers, "from_path", "from_path"]

@@ -11,7 +11,6 @@ from typing import Any
 from unittest.mock import create_autospec
 
 import numpy
-import pyarrow
 import pytest
 
 from tests.harness.cluster import wait_until
@@ -27,7 +26,6 @@ from tiercluster.errors import NotRemembered, Unavailable
 from tiercluster.memoize.code import origins
 from tiercluster.memoize.reach.reach import reach_of
 from tiercluster.memoize.reach.tracking import Tracking
-from tiercluster.memoize.reach.variable_hasher import MIN_TRUSTED_BYTES
 
 Log = pytest.LogCaptureFixture
 FRAMEWORKS = {
@@ -447,28 +445,16 @@ SIZE_OF_GLOBAL = """
 """
 
 
-def test_a_large_global_is_hashed_once_if_it_cannot_change_unseen(
+def test_a_global_of_plain_values_is_hashed_only_once(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app = project.load(SIZE_OF_GLOBAL)
-    array = numpy.zeros(MIN_TRUSTED_BYTES, "u1")
-    app.BIG = array.view()
-    app.BIG.flags.writeable = False
-    key = app.f.key_for()
-    array[0] = 1
-    assert app.f.key_for() != key, "the memory under the view was writable"
-
-    array.flags.writeable = False
-    app.BIG = [array, pyarrow.array(array), {"words": ["a", "b"]}]
+    app.BIG = [bytes(2**20), {"words": ["a", "b"]}]
     key = app.f.key_for()
     with monkeypatch.context() as patch:
         patch.delattr("tiercluster.memoize.reach.variable_hasher.VariableHasher.describe")
         patch.delattr("tiercluster.values.digests.xxh3_128")
         assert app.f.key_for() == key
-
-    array.flags.writeable = True
-    array[0] = 2
-    assert app.f.key_for() != key
 
 
 def test_a_deleted_array_is_not_kept_alive(project: Project) -> None:

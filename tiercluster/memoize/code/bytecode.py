@@ -154,8 +154,8 @@ def _analyze_own_instructions(code: CodeType, instructions: Sequence[Instruction
     names_read = attributes_read | {use.name for use in uses if use.is_global}
     if _has_bare_except(instructions):  # it means the same as ``except BaseException:``
         names_read.add("BaseException")
-    if any(instruction.name.startswith("FORMAT") for instruction in instructions):
-        names_read.add("format")  # which is what a field of an f-string calls
+    if _formats_implicitly(instructions, names_read, strings):
+        names_read.add("format")
 
     assigned_nonlocals = arguments_of(instructions, _NONLOCAL_STORES)  # also globals, attributes
     assigned_closure_variables = arguments_of(instructions, ["STORE_DEREF"])
@@ -190,6 +190,23 @@ def _find_attribute_accesses(instructions: Sequence[Instruction]) -> tuple[set[s
         elif instruction.name in _ATTRIBUTE_LOADS:
             read.add(instruction.argument)
     return read, incremented
+
+
+def _formats_implicitly(
+    instructions: Sequence[Instruction], names_read: Collection[str], strings: Collection[str]
+) -> bool:
+    """Return whether code has an f-string, ``"%s" % value`` or ``print(value, file=file)``."""
+    has_percent_field = any("%s" in text or "%r" in text or ")s" in text for text in strings)
+    for instruction in instructions:
+        if instruction.name.startswith("FORMAT"):
+            return True
+        if has_percent_field and instruction.matches("BINARY_OP", "%"):
+            return True
+        # The names of keyword arguments are a tuple.
+        is_tuple = type(instruction.argument) is tuple
+        if is_tuple and "print" in names_read and "file" in instruction.argument:
+            return True
+    return False
 
 
 def _has_bare_except(instructions: Sequence[Instruction]) -> bool:

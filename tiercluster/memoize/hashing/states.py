@@ -19,12 +19,14 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Mapping
 from datetime import datetime, time
 from decimal import Decimal
+from enum import Enum
 from functools import WRAPPER_ASSIGNMENTS, lru_cache, partial
 from ipaddress import IPv6Address
 from itertools import repeat
 from operator import contains
+from pathlib import PurePath
 from types import FunctionType, MappingProxyType, MethodType, SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.values.classes import (
@@ -42,6 +44,11 @@ from tiercluster.values.library_shapes import library_name
 from tiercluster.values.shape_registry import registered_shape
 
 from .cache_attributes import AttributeRole, cache_roles, names_in_library
+from .columns import PRIMITIVES, SCALARS
+
+MAX_DATA_DEPTH: Final = (
+    6  # a deeper attribute that a pickle omits is taken for a library's machinery
+)
 
 _PICKLE_PROTOCOL = 4  # protocol 5 hands out buffers instead of values
 _NEW_ARGS_METHODS = ("__getnewargs_ex__", "__getnewargs__")
@@ -51,6 +58,7 @@ _RECORD_PACKAGES = frozenset(("builtins", "abc", "collections", "types", "typing
 _RECORD_NATIVE_BASES = (object, tuple, dict, defaultdict, OrderedDict, SimpleNamespace)
 _FUNCTION_TYPES = (FunctionType, MethodType, partial)
 _OS_RESOURCE_MODULES = ("mmap", "_socket", "_io")
+_PROCESS_SPECIFIC_NAME = re.compile(r"(?i)(?:^|_)(?:m?hash|pid|ptr|pointer|handle|fd|uuid)(?:_|$)")
 _WRAPT_CLASSES = ("_FunctionWrapperBase", "CallableObjectProxy", "PartialCallableObjectProxy")
 
 
@@ -133,9 +141,19 @@ def _attributes(value: Any) -> dict[str, Any]:
     attrs = without_wraps_metadata(attributes(value))
     cls: type = type(value)
     if _customizes_pickling(cls) and is_user_code(cls):
-        # Thread-local data cannot be pickled, so the class cannot regard it as state.
-        return {name: part for name, part in attrs.items() if type(part) is not threading.local}
+        return _with_thread_local_data(attrs)
     return attrs
+
+
+def _with_thread_local_data(attrs: dict[str, Any]) -> dict[str, Any]:
+    """Replace each `threading.local` by its data for this thread, or drop it if it has none."""
+    replaced = {}
+    for name, attribute in attrs.items():
+        if type(attribute) is not threading.local:
+            replaced[name] = attribute
+        elif vars(attribute):
+            replaced[name] = vars(attribute)
+    return replaced
 
 
 def _state_from_attributes(value: Any) -> State:
@@ -366,6 +384,7 @@ def _state_from_reduction(value: Any, library_class: type, reduction: _Reduction
         list(reduction.dict_items or ()),
     )
     omitted_attrs = _relevant_omitted_attributes(value, pickled_attrs)
+    omitted_attrs |= _omitted_data(value, reduction, pickled_attrs | omitted_attrs)
     attrs = without_wraps_metadata(pickled_attrs | omitted_attrs)
     return State(attrs, extras, names_not_in_pickle=omitted_attrs.keys())
 
@@ -486,10 +505,68 @@ def _may_affect_results(owner: type, name: str, value: Any) -> bool:
     if is_helper:
         return False
 
-    # Private attributes are usually internal state. But we get here for an array or data frame only
-    # if it has an unexpected attribute, which has to be hashed even if it is private.
+    # `_omitted_data` decides about private attributes. But we get here for an array or data frame
+    # only if it has an unexpected attribute, which has to be hashed whatever it is.
     is_array_or_frame = bool(library_name(owner))
     return is_array_or_frame or not name.startswith("_")
+
+
+def _omitted_data(value: Any, reduction: _Reduction, hashed: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the plain data that a library's pickle omits, or replaces by None.
+
+    That excludes caches and handles, which differ among equal objects.
+
+    Args:
+        value: The object.
+        reduction: What its pickle contains.
+        hashed: The attributes that are hashed anyway.
+    """
+    cls: type = type(value)
+    if is_stdlib_class(_nearest_library_class(cls)):  # these pickle all their data
+        return {}
+
+    attrs = attributes(value)
+    names = [name for name in attrs if hashed.get(name) is None and attrs[name] is not None]
+    if not names:
+        return {}
+
+    # The pickle may have an attribute under another name, or as an argument of the constructor.
+    pickled = [*(reduction.arguments or ()), *hashed.values(), reduction.state]
+    if type(reduction.state) is tuple:
+        pickled += reduction.state
+    pickled_ids = {id(part) for part in pickled if type(part) not in PRIMITIVES}
+    is_dict_pickled = type(hashed.get("__dict__")) is dict  # as by pydantic
+    excluded = {*cache_roles(cls, tuple(attrs)), *(hashed["__dict__"] if is_dict_pickled else ())}
+
+    return {
+        name: attrs[name]
+        for name in names
+        if name not in excluded
+        and id(attrs[name]) not in pickled_ids
+        and not _PROCESS_SPECIFIC_NAME.search(name)
+        and _is_plain_data(attrs[name], MAX_DATA_DEPTH)
+    }
+
+
+def _is_plain_data(value: Any, max_depth: int) -> bool:
+    """Return whether a value holds only data such as numbers and arrays: no handle or code."""
+    cls: Any = type(value)
+    if cls in PRIMITIVES or cls in SCALARS or library_name(cls) or issubclass(cls, Enum | PurePath):
+        return True
+
+    members: Collection[Any]
+    if cls in (dict, OrderedDict, defaultdict):
+        members = [*value, *value.values()]
+    elif cls in (list, tuple, set, frozenset, deque):
+        members = value
+    elif native_base(cls) is object and not spoofs_class(cls) and attributes(value):
+        members = attributes(value).values()
+    else:
+        return False
+
+    if PRIMITIVES.issuperset(map(type, members)):  # hot path: a vocabulary has many strings
+        return True
+    return max_depth > 0 and all(_is_plain_data(member, max_depth - 1) for member in members)
 
 
 # How to read each built-in type. These call the base's methods, as an override could hide state.

@@ -12,14 +12,16 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableSequence, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain, islice
 from pathlib import PurePath
+from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.hashing.bookkeeping import class_and_base_names
+from tiercluster.memoize.hashing.states import spoofs_class
 from tiercluster.values.classes import attributes
 
 from . import databases
@@ -31,6 +33,8 @@ SAMPLES: Final = 32  # items that are tried to see whether a longer collection h
 
 _NON_TEXT_SCALARS = (float, int, bool, bytes, type(None))
 _SCALARS = (str, *_NON_TEXT_SCALARS)
+_LOCATION_WORDS = frozenset(("root", "path", "dir", "directory", "folder", "location", "source"))
+_OUTPUT_WORDS = frozenset(("cache", "out", "output", "save", "log", "logging", "tmp", "temp"))
 _NAMESPACE_CLASSES = ("Namespace", "SimpleNamespace")
 _CONTAINERS: tuple[Any, ...] = (list, tuple, set, frozenset, deque)
 
@@ -150,7 +154,25 @@ def _members_of(value: Any) -> Iterable[Any]:
         return attributes(value).values()
     if _is_custom_collection(value):
         return _entries_of_custom_collection(value)
-    return databases.files_behind(value)
+    return databases.files_behind(value) or _data_locations_of(value)
+
+
+def _data_locations_of(value: Any) -> list[str]:
+    """Return the strings by which a library's object seems to point to its data, like ``root``."""
+    cls: Any = type(value)
+    if issubclass(cls, type | ModuleType) or not cls.__dictoffset__ or spoofs_class(cls):
+        return []
+    return [
+        attribute
+        for name, attribute in attributes(value).items()
+        if type(attribute) is str and _is_name_of_data_location(name)
+    ]
+
+
+@lru_cache(MAX_SEARCHED)
+def _is_name_of_data_location(name: object) -> bool:
+    words = str(name).lower().split("_")
+    return words[-1] in _LOCATION_WORDS and _OUTPUT_WORDS.isdisjoint(words)
 
 
 def _keys_like_paths(mapping: dict[Any, Any]) -> list[str]:

@@ -39,6 +39,7 @@ from .errors import (
 )
 from .key_settings import KeySettings
 
+IS_WINDOWS: Final = sys.platform == "win32"
 MAX_REACHES: Final = 64  # reaches of the code in arguments and plugins that one function caches
 
 
@@ -84,7 +85,10 @@ class CodeHasher:
         settings.reload_parameters()
         self._indexed_variables = None
 
-        digest = digest_of([code.digest, settings.option_digests])
+        parts: list[object] = [code.digest, settings.option_digests]
+        if IS_WINDOWS:  # the same code gives other results there, as with `open` and `os.path`
+            parts.append("Windows")
+        digest = digest_of(parts)
         return CodeVersion(code, version_of(digest))
 
     def _no_key_error(self, error: UnhashableVariable) -> NoKey:

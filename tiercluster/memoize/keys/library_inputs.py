@@ -20,6 +20,7 @@ from tiercluster.memoize.code.libraries import is_library
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.reach import global_settings
 from tiercluster.memoize.reach.docstrings import docstring_of, may_read_docstrings
+from tiercluster.memoize.reach.extension_modules import hash_extension_modules
 from tiercluster.memoize.reach.findings import LibraryUse
 from tiercluster.memoize.reach.guards import Guards
 from tiercluster.memoize.reach.monkey_patches import (
@@ -62,6 +63,11 @@ class _Plan:
         libraries = {package for package in packages if is_library(package)}
         self._packages = libraries | (packages & sys.stdlib_module_names)
         self.setting_groups = global_settings.groups_for(libraries, self._names)
+        self.extension_digests = {
+            symbol: digest
+            for symbol, digest in hash_extension_modules(modules).items()
+            if not tracking.is_untracked(symbol.name, f"package:{symbol.name}")
+        }
         self.has_docstring_reader = any(map(may_read_docstrings, packages))
 
         # A library or a pickle may return a DataFrame, even if the code never imports pandas.
@@ -132,6 +138,9 @@ class LibraryInputs:
             call.libraries += (call.reachable_code[-1].library_use,)
             plan = self._plan_for(call)
 
+        if plan.extension_digests:
+            digests |= plan.extension_digests
+
         changed_settings = global_settings.read_changed(plan.setting_groups)
         if changed_settings:
             digests |= self._hash_settings(changed_settings)
@@ -175,7 +184,10 @@ class LibraryInputs:
             for symbol, digest in call.inputs.items()
             if symbol.kind is SymbolKind.SETTING
         }
-        after = self._hash_settings(global_settings.read_changed(plan.setting_groups))
+        settings = global_settings.read_changed(plan.setting_groups)
+        settings.pop(global_settings.CURRENT_FIGURE, None)
+        after = self._hash_settings(settings)
+        before.pop(Symbol(SymbolKind.SETTING, global_settings.CURRENT_FIGURE), None)
         changed = sorted({symbol.name for symbol, _ in before.items() ^ after.items()})
         if changed:
             raise SerializationError(

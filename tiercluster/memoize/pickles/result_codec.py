@@ -33,6 +33,7 @@ from tiercluster.memoize.inputs.traces import Input, Kind, Root, version_input
 from tiercluster.platforms.paths import SEPARATORS, is_remote, os_path
 from tiercluster.values import signed
 from tiercluster.values.classes import WouldBeLost, current_scope, module_of
+from tiercluster.values.derived_shapes import needs_type_arguments
 from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import ENVELOPE, SIGNED, Large, ValueCodec
@@ -157,7 +158,7 @@ class ResultCodec(ValueCodec):
         late_imports = _LateImports()
         late_imports.start_recording_classes()
         try:
-            data, flags = self.encode(value)
+            data, flags = self._encode_exactly(value)
         except CannotWrite as error:
             if can_pickle:
                 return self._draft_pickle(value, encoded_key)
@@ -171,6 +172,14 @@ class ResultCodec(ValueCodec):
             with suppress(SerializationError):
                 return self._draft_pickle(value, encoded_key)
         return _unsigned_draft(data, flags)
+
+    def _encode_exactly(self, value: Any) -> tuple[bytes | Large, int]:
+        """Encode a result as CBOR. Raise CannotWrite if a ``Box[int]`` would become a ``Box``."""
+        token = needs_type_arguments.set(True)
+        try:
+            return self.encode(value)
+        finally:
+            needs_type_arguments.reset(token)
 
     def _draft_pickle(self, value: Any, encoded_key: bytes) -> Draft:
         """Pickle a result. Raise CannotWrite if that would lose data or expose a credential."""

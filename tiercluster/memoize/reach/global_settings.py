@@ -15,8 +15,9 @@ from collections.abc import Callable, Collection, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from functools import lru_cache, partial
+from importlib import import_module
 from operator import attrgetter, getitem
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 
 from tiercluster.memoize.code.libraries import may_use
 from tiercluster.memoize.hashing.models import torch_mode
@@ -29,6 +30,8 @@ _TEXT_NAMES = frozenset(
     (
         *("str", "repr", "format", "render", "style", "array2string", "array_repr", "array_str"),
         *("to_string", "to_html", "to_latex", "to_markdown", "_repr_html_"),
+        *("__str__", "__repr__", "__format__", "ascii", "format_map", "substitute"),
+        *("safe_substitute", "pformat", "pprint", "redirect_stdout", "tabulate"),
     )
 )
 _LOCAL_TIME_NAMES = frozenset(
@@ -46,7 +49,13 @@ _PLOT_NAMES = frozenset(
         *("get_figure", "figure", "figure_"),
     )
 )
-RELEVANT_NAMES: Final = _TEXT_NAMES | _LOCAL_TIME_NAMES | _LOCALE_NAMES | _PLOT_NAMES
+# Code that has one of the first names and none of the second draws into pyplot's current figure.
+_CURRENT_FIGURE_NAMES = frozenset(("savefig", "gcf", "gca"))
+_NEW_FIGURE_NAMES = frozenset(("figure", "Figure", "subplots", "subplot_mosaic"))
+RELEVANT_NAMES: Final = _TEXT_NAMES.union(
+    _LOCAL_TIME_NAMES, _LOCALE_NAMES, _PLOT_NAMES, _CURRENT_FIGURE_NAMES, _NEW_FIGURE_NAMES
+)
+CURRENT_FIGURE: Final = "matplotlib.figure"  # a run may change this setting, by drawing
 
 _DECIMAL_FIELDS = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps")
 _decimal_values_of = attrgetter(*_DECIMAL_FIELDS)
@@ -82,6 +91,7 @@ _TORCH_DEFAULTS = {
 }
 # These only affect windows, and a notebook or the first plot may set them.
 _MATPLOTLIB_WINDOW_SETTINGS = ("backend", "interactive", "toolbar", "webagg.", "savefig.directory")
+_SEABORN_COLORMAPS = ("rocket", "mako", "icefire", "vlag", "flare", "crest")  # added by its import
 _POLARS_FORMAT_DEFAULTS = {
     "set_fmt_float": "mixed",
     "set_thousands_separator": "",
@@ -102,16 +112,20 @@ class SettingGroup(NamedTuple):
     """Settings that are read together.
 
     Attributes:
-        module: The module that has them. Until it is loaded, they have their defaults.
+        module: The module that has them. Until it is loaded, only a file can change them.
         read: Returns those that differ from their defaults, for the calling thread.
         library: The distribution that the call has to use for them to matter, if any.
         names: The call has to use one of these names or libraries for them to matter, if given.
+        unless_names: They do not matter to a call that uses one of these names.
+        has_file: Returns whether a file will change them when the module is loaded.
     """
 
     module: str
     read: Reader
     library: str | None = None
     names: AbstractSet[str] | None = None
+    unless_names: AbstractSet[str] = frozenset()
+    has_file: Callable[[], bool] | None = None
 
 
 def groups_for(libraries: Collection[str], names: AbstractSet[str]) -> list[SettingGroup]:
@@ -120,6 +134,8 @@ def groups_for(libraries: Collection[str], names: AbstractSet[str]) -> list[Sett
     all_names = {*names, *libraries}
     for group in _GROUPS:
         if group.names is not None and group.names.isdisjoint(all_names):
+            continue
+        if not group.unless_names.isdisjoint(names):
             continue
         package = group.module.partition(".")[0]
         if (
@@ -137,6 +153,9 @@ def read_changed(groups: Collection[SettingGroup]) -> dict[str, Any]:
     for group in groups:
         if group.module in sys.modules:
             changed |= group.read(sys.modules[group.module])
+        elif group.has_file and group.has_file():
+            with suppress(ImportError):  # the function will get the same error, if it needs this
+                changed |= group.read(import_module(group.module))
     return changed
 
 
@@ -216,6 +235,65 @@ def _read_matplotlib(matplotlib: Any) -> Settings:
         if value != defaults.get(name) and not name.startswith(_MATPLOTLIB_WINDOW_SETTINGS)
     ]
     return {"matplotlib.rcParams": sorted(changed)} if changed else {}
+
+
+def _has_matplotlibrc() -> bool:
+    """Return whether there is a settings file in one of the places where Matplotlib looks."""
+    if "MATPLOTLIBRC" in os.environ:
+        return True
+    config_home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    folders = (
+        os.curdir,
+        os.environ.get("MPLCONFIGDIR") or os.path.join(config_home, "matplotlib"),
+        os.path.expanduser("~/.matplotlib"),
+    )
+    return any(os.path.isfile(os.path.join(folder, "matplotlibrc")) for folder in folders)
+
+
+def _read_matplotlib_colors(matplotlib: Any) -> Settings:
+    """Return the colormaps and the names of colors that the program has registered."""
+    settings = {}
+
+    registry = vars(matplotlib.colormaps)
+    added_names = registry.get("_cmaps", {}).keys() - set(registry.get("_builtin_cmaps", ()))
+    for name in added_names:
+        if name.removesuffix("_r") not in _SEABORN_COLORMAPS:
+            colormap = matplotlib.colormaps[name]
+            settings[f"matplotlib.colormaps.{name}"] = colormap(range(-1, colormap.N + 1)).tobytes()
+
+    colors = matplotlib.colors.get_named_colors_mapping()
+    defaults = _default_named_colors(matplotlib.colors)
+    if colors != defaults:
+        settings |= _differences("matplotlib.colors.", colors, defaults)
+    return settings
+
+
+@lru_cache(1)
+def _default_named_colors(module: Any) -> Settings:
+    colors = module.XKCD_COLORS | module.CSS4_COLORS | module.TABLEAU_COLORS | module.BASE_COLORS
+    other_spellings = {
+        name.replace(old, new): color
+        for name, color in colors.items()
+        for old, new in (("grey", "gray"), ("gray", "grey"))
+        if ":" in name
+    }
+    return dict(other_spellings | colors)
+
+
+class _UsedFigure:
+    """Stands for a figure that has been drawn into, which cannot be hashed."""
+
+    def __cache_key__(self) -> NoReturn:
+        raise TypeError("pyplot's current figure is not empty; call plt.figure() in the function")
+
+
+def _read_current_figure(pyplot: Any) -> Settings:
+    if not pyplot.get_fignums():
+        return {}
+    figure = pyplot.gcf()
+    if figure.axes or figure.texts:
+        return {CURRENT_FIGURE: _UsedFigure()}
+    return {CURRENT_FIGURE: repr((figure.bbox.bounds, figure.dpi, figure.get_facecolor()))}
 
 
 def _read_polars_formats(config: Any) -> Settings:
@@ -311,7 +389,17 @@ _GROUPS = (
     ),
     SettingGroup("sklearn._config", _read_sklearn, "scikit-learn"),
     SettingGroup("torch", _read_torch, "torch"),
-    SettingGroup("matplotlib", _read_matplotlib, "matplotlib", _PLOT_NAMES),
+    SettingGroup(
+        "matplotlib", _read_matplotlib, "matplotlib", _PLOT_NAMES, has_file=_has_matplotlibrc
+    ),
+    SettingGroup("matplotlib", _read_matplotlib_colors, "matplotlib", _PLOT_NAMES),
+    SettingGroup(
+        "matplotlib.pyplot",
+        _read_current_figure,
+        "matplotlib",
+        _CURRENT_FIGURE_NAMES,
+        unless_names=_NEW_FIGURE_NAMES,
+    ),
     SettingGroup("polars.config", _read_polars_formats, "polars", _TEXT_NAMES),
     SettingGroup("xarray.core.options", _read_xarray, "xarray", {"xarray"}),
     _attribute_group("mpmath", "mpmath", "mp.prec", default=53),

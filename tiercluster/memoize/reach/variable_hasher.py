@@ -10,6 +10,7 @@ import io
 import os
 import re
 import sys
+import threading
 from collections import OrderedDict, defaultdict
 from collections.abc import Collection
 from datetime import timezone
@@ -46,7 +47,6 @@ from tiercluster.values.library_shapes import library_name
 from .guards import Guards
 from .variables import CONTAINERS, defining_global
 
-MIN_TRUSTED_BYTES: Final = 2**20  # a smaller read-only array is hashed at each call all the same
 MAX_PARTLY_SEEN: Final = 1000  # objects in a library's callable that cannot be hashed completely
 
 # In a global, these only report on a computation or stop it. As arguments they may carry its data.
@@ -304,22 +304,10 @@ class VariableHasher(Hasher):
     def _describe_table(self, name: str, value: Any, max_depth: int) -> Any:
         """Describe an array or a table, whose class is called ``name``, for hashing.
 
-        Such data can change in place, so it is hashed again at each call. Data that is both large
-        and read-only is exempt.
+        Such data can change in place, so it is hashed again at each call. That includes read-only
+        data, since another view of the same memory may be writable.
         """
-        is_large_array = name == "numpy.ndarray" and value.nbytes >= MIN_TRUSTED_BYTES
-        is_large_arrow_data = name.startswith("pyarrow.") and value.nbytes >= MIN_TRUSTED_BYTES
-
-        if is_large_array and _is_read_only(value):
-            # It is enough to check that the array stays read-only, and is not reshaped.
-            layout = (value.shape, value.dtype)
-
-            def is_unchanged() -> bool:
-                return _is_read_only(value) and (value.shape, value.dtype) == layout
-
-            self.guards.expect(is_unchanged, value=True)
-        elif not is_large_arrow_data:  # Arrow data is always read-only
-            self.needs_rehashing = True
+        self.needs_rehashing = True
         return super()._describe_table(name, value, max_depth)
 
     def _sentinel_state(self, value: Any) -> State:
@@ -410,7 +398,8 @@ class VariableHasher(Hasher):
     def _watch_attributes(self, value: Any) -> bool:
         """Add guards that detect a change of an object's class or attributes.
 
-        Return False if the object has state that guards cannot see, in slots or native code.
+        Return False if the object has state that guards cannot see: in slots, in native code or
+        in a `threading.local`.
         """
         cls: type = type(value)
         has_native_state = native_base(cls) not in _IMMUTABLE_BASES
@@ -421,6 +410,7 @@ class VariableHasher(Hasher):
         if cls.__dictoffset__:  # its instances have a `__dict__`
             attributes = self.guards.watch_attribute(value, "__dict__")
             self._watch_container(attributes)
+            return threading.local not in map(type, attributes.values())
         return True
 
     def _require_rehashing(self) -> None:
@@ -442,13 +432,6 @@ class UnguardedHasher(VariableHasher):
 
 def _is_third_party_class(cls: type) -> bool:
     return not is_user_code(cls) and not is_stdlib_class(cls)
-
-
-def _is_read_only(array: Any) -> bool:
-    """Return whether a NumPy array is read-only, and so is the memory that it is a view of."""
-    while hasattr(array, "flags") and not array.flags.writeable and not array.dtype.hasobject:
-        array = array.base
-    return array is None or type(array) is bytes
 
 
 def _cannot_affect_result(value: Any) -> bool:

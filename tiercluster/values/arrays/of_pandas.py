@@ -11,7 +11,7 @@ import math
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import MAXYEAR, MINYEAR, timedelta, timezone, tzinfo
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from importlib import import_module
 from itertools import groupby
 from operator import attrgetter
@@ -25,8 +25,9 @@ from pandas._libs.lib import is_string_array
 from pandas.api.extensions import ExtensionArray
 from pandas.tseries.frequencies import to_offset
 
-from tiercluster.values.allowed import checked_keys, checked_text, require_type
+from tiercluster.values.allowed import checked_keys, checked_text, code_objects_of, require_type
 from tiercluster.values.classes import (
+    MAX_CLASSES,
     WouldBeLost,
     calendar_of,
     check_no_added_attributes,
@@ -1040,19 +1041,31 @@ def _decode_interval_array(cls: Any, left: Any, right: Any, closed: Any) -> Any:
 # --- The table of supported classes ---------------------------------------------------------------
 
 
+@lru_cache(MAX_CLASSES)
+def _is_pandas_private_attribute(cls: type, name: str) -> bool:
+    """Return whether pandas itself uses a private attribute in an array or scalar of this class.
+
+    These vary with the version of pandas, so look for the name in the code of the class.
+    """
+    if not name.startswith("_"):
+        return False
+    if name == "_cache" or hasattr(cls, name):  # Compiled code sets ``_cache``.
+        return True
+    members = (member for base in cls.__mro__ for member in vars(base).values())
+    return any(name in code.co_names for member in members for code in code_objects_of(member))
+
+
 def _refuse_user_attributes(shape: Shape) -> Shape:
     """Wrap the codec of a pandas array or scalar so that it refuses objects with added attributes.
 
-    Storing such an object would lose those attributes. Private attributes are ignored: pandas sets
-    its own, which vary with its version and with what has been done to the object.
+    Storing such an object would lose those attributes.
     """
-
-    def is_private(name: str) -> bool:
-        return name.startswith("_")
 
     def check_and_split(split: Callable[[Any], Collection[Any]], value: Any) -> Collection[Any]:
         if getattr(value, "__dict__", None):
-            check_no_added_attributes(value, is_private, "store it separately")
+            cls: type = type(value)
+            is_set_by_pandas = partial(_is_pandas_private_attribute, cls)
+            check_no_added_attributes(value, is_set_by_pandas, "store it separately")
         return split(value)
 
     encode = partial(check_and_split, shape.components)
