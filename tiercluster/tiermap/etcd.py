@@ -1,5 +1,7 @@
 """Keeps the tier map in an existing etcd cluster, as a snapshot and a log of commands.
 
+The tier map is the cluster's record of its nodes. etcd numbers all writes with *revisions*.
+
 etcd holds a snapshot, and the log of the commands since then:
 
     NAME/state           a state, compressed
@@ -281,13 +283,17 @@ class EtcdDriver:
     def exchange(self, entry_id: str, frames: list[bytes]) -> list[ConsensusEvent[MapState]]:
         """Append the encoded commands to the command log in etcd, and then read its new entries.
 
+        A barrier is the node's request to be told once its map is up to date, so a successful read
+        completes all barriers. States that were read just before a request failed stay in
+        `_unreported`, and the next call reports them.
+
         Returns:
             An event for each new state, followed by one for each barrier that this read completed.
 
         Raises:
             EtcdError: A request failed. The commands may have been lost.
         """
-        has_just_failed = self.pause_s > 0
+        has_just_failed = self.pause_s > 0  # Only a failure sets a pause before the next try.
         if has_just_failed:
             # An etcd whose disk is full still answers reads, so a read alone does not prove that it
             # has recovered. The node would never give up on it and ask another member for maps.
@@ -298,7 +304,8 @@ class EtcdDriver:
 
         if frames:
             self._log.append(entry_id, frames)
-        if frames or not has_just_failed:
+        needs_read = bool(frames) or not has_just_failed  # After a failure, we have read above.
+        if needs_read:
             self._unreported += self._log.read()
 
         applied = [Applied(state) for state in self._unreported]
@@ -318,7 +325,12 @@ class EtcdDriver:
         return events
 
     def on_failure(self, reason: str, now: float) -> list[ConsensusEvent[MapState]]:
-        """Record a failed exchange with etcd, back off, and return the events for the node."""
+        """Record a failed exchange with etcd, back off, and return the events for the node.
+
+        Requests that wait for an up-to-date map (barriers) fail once they are overdue. If etcd
+        stays unusable for TIMEOUT_S, the node is also told so, with a `Sick` event that gives the
+        reason.
+        """
         if self.pause_s:
             self.pause_s = min(2 * self.pause_s, MAX_PAUSE_S)
         else:

@@ -126,10 +126,15 @@ def _upgrade_tier(record: Any) -> Any:
 
 
 def _upgrade_event(event: Any) -> Any:
-    """Append to an event the reason code that its wording and its states imply."""
+    """Add to an event of the old format the reason code with which the new format ends.
+
+    The old format gave the reason only as text, so the code is looked up by its wording. A tier
+    that went DOWN for a reason that is not listed has failed. Malformed input is returned
+    unchanged.
+    """
     match event:
         case [_version, _time, str(ref), from_state, to_state, _by, str(reason), _evidence]:
-            is_about_tier = "/" in ref
+            is_about_tier = "/" in ref  # "n1/cold" is a tier, and "n1" a member.
             if is_about_tier:
                 code = _find_code(_TIER_REASONS, reason)
             elif to_state in tuple(NodeState):

@@ -53,7 +53,11 @@ def standby(tier_map: TierMap) -> Member | None:
 
 
 def next_in_line(tier_map: TierMap) -> list[Member]:
-    """Return the members that may be promoted to Raft voter now, preferring zones without one."""
+    """Return the members that may be promoted to Raft voter now, preferring zones without one.
+
+    The third voter (the standby) is chosen before the second, but is promoted after it. Members on
+    a machine that has a voter are left out.
+    """
     is_change_pending = bool(tier_map.voter_change.since)
     if is_change_pending or tier_map.is_stopped:
         return []

@@ -1,5 +1,8 @@
 """Defines the tier map: the cluster's agreed record of its members and their storage tiers.
 
+Keys are hashed into *slots*, each with an owner and replicas. The *ledger* is a node's database of
+persistent entries.
+
 All types here are frozen and plain, so they cross threads, sockets and snapshots unchanged. Their
 annotations carry their limits, which `encoding` enforces.
 
@@ -1221,6 +1224,7 @@ class TierMap:
         # It is not enough to own a slot then and now, if it was elsewhere in between:
         # 1. A's disk hangs. B joins, takes the slot of x, and acknowledges a delete of x.
         # 2. B dies, so the slot is A's again. Then the power fails, and A's ledger still has x.
+        # `slot_returned_after` is the last version that took away a slot which may be back by now.
         may_have_regained_slot = self.slot_returned_after > earlier.version
         return was_disk_emptied or may_have_regained_slot
 

@@ -1,4 +1,8 @@
-"""Applies one committed command to the tier map, the replicated record of the cluster's nodes."""
+"""Applies one committed command to the tier map, the replicated record of the cluster's nodes.
+
+Keys are hashed into *slots*. The hash *ring* gives each slot an owner and replicas, which together
+are its *holders*.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,11 @@ _COMMANDS_THAT_MOVE_KEYS = (
 
 
 def apply_frame(state: MapState, frame: bytes) -> MapState:
-    """Apply an encoded command from the log. An invalid one changes nothing, on any member."""
+    """Apply an encoded command from the log. An invalid one changes nothing, on any member.
+
+    The log may still hold commands in the previous release's encoding (format 3). Each map has a
+    digest of all commands so far, which the nodes compare to check that they agree.
+    """
     try:
         format_version, command = decode_with_format(frame)
     except ValueError:
@@ -227,10 +235,16 @@ def _build_next_version(before: TierMap, verdict: Verdict, command: Command) -> 
 
 
 def _record_slot_movements(before: TierMap, after: TierMap, version: int) -> TierMap:
-    """Return the new map with the fields updated that say when slots last moved, and in what way.
+    """Return the new map, with ``version`` noted for each way in which slots may have moved.
 
-    A node that has missed some versions of the map uses these fields to decide whether its entries
-    are still current. `TierMap` describes each of them.
+    A node that has missed some versions of the map compares these fields with the last version that
+    it knew, to decide whether its entries are still current:
+
+    - ``ring_version``: a slot may have another owner.
+    - ``holders_version``: a slot may have another owner or other replicas.
+    - ``displaced_version``: a serving member may have stopped storing a slot.
+    - ``slot_taken_version``: a serving member may have stopped owning a slot.
+    - ``slot_returned_after``: a slot that was taken up to this version may have been given back.
     """
     may_lose_slot, may_gain_slot = _moves_of_slots(before, after)
     may_displace = _may_displace(before, after)
@@ -241,14 +255,14 @@ def _record_slot_movements(before: TierMap, after: TierMap, version: int) -> Tie
         previous_holders_version = holders_version
         holders_version = version
 
+    returned_after = before.slot_taken_version if may_gain_slot else before.slot_returned_after
+
     return replace(
         after,
         ring_version=version if _may_change_owners(before, after) else before.ring_version,
         displaced_version=version if may_displace else before.displaced_version,
         slot_taken_version=version if may_lose_slot else before.slot_taken_version,
-        slot_returned_after=before.slot_taken_version
-        if may_gain_slot
-        else before.slot_returned_after,
+        slot_returned_after=returned_after,
         holders_version=holders_version,
         previous_holders_version=previous_holders_version,
     )
@@ -287,7 +301,12 @@ class _SlotMoves(NamedTuple):
 
 
 def _moves_of_slots(before: TierMap, after: TierMap) -> _SlotMoves:
-    """Determine whether a change of the tier map may move slots to or from a serving member."""
+    """Determine whether a change of the tier map may move slots to or from a serving member.
+
+    A member that starts to serve takes slots from the others, and one that stops leaves its slots
+    to them. While the whole cluster is stopped, a member keeps its slots for as long as its disk is
+    valid, which a non-empty ``saved_incarnation`` shows.
+    """
     if before.is_stopped:
         # In a stopped cluster, owners change only if a member's saved disk has become invalid.
         valid_disks_before = {member.id for member in before.members if member.saved_incarnation}
@@ -372,7 +391,9 @@ def _has_guest_given_up_slot(before: TierMap, after: TierMap) -> bool:
 def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
     """Return whether this map change may take a slot away from a temporary replica.
 
-    That can happen only while some regular replica is out of sync or catching up.
+    A temporary replica stands in for a regular replica that its owner cannot reach (out of sync),
+    or that is still copying the writes it has missed (catching up). It loses the slot when that
+    replica is back, or when another member becomes the better substitute.
     """
     old_members = {member.id: member for member in before.members if member.can_hold_entries}
     new_members = {member.id: member for member in after.members if member.can_hold_entries}

@@ -91,13 +91,16 @@ class Guard:
         """Explain why a map change takes too many tiers of one kind (say cold) out of service.
 
         Both their number and their share of the members' weight are limited by ``max_unavailable``.
-        Returns None if the change is allowed.
+        Any number may be out if they are all on one host, or in one zone, that the cluster can do
+        without. ``is_planned`` is true for an operator's drain. Returns None if the change is
+        allowed.
         """
         out_before = unavailable(before, tier)
         out_after = set(unavailable(after, tier))
         if out_after.issubset(out_before):
             return None
 
+        # A failed disk whose data other members now store does not block a drain.
         if is_planned and tier is Tier.COLD:
             out_after -= _failed_disks_with_stand_ins(after)
         members = after.present

@@ -1,5 +1,8 @@
 """Handles the tier map commands for nodes that join the cluster, stop, or are removed.
 
+Each join gives the node a new *incarnation* id. A member's ``saved_incarnation`` names the one that
+wrote its disk, and is empty unless that disk is still valid.
+
 `MemberState` describes each state. The usual path runs along the top:
 
     (not in the map)
@@ -135,7 +138,7 @@ def _accept_join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verd
     The first member founds the cluster, and fixes the shared settings. A later member with
     different settings is told that they are ignored.
     """
-    is_first_join = not command.expected
+    is_first_join = not command.expected  # It replaces no earlier incarnation.
     if is_first_join and _joins_drained_machine(tier_map, member):
         member = _mark_all_tiers_drained(member)
 

@@ -1,8 +1,10 @@
 """Handles the tier map commands about replicas, and about planned moves of keys between members.
 
-A planned move copies the entries first, even with ``replicas = 1``.
+A replica is *out of sync* while its owner cannot reach it, and *catching up* while it copies the
+writes that it missed. A new member *backfills*: it copies its entries before it serves. During a
+rebalance, ``old_ring`` keeps the keys with their old owners.
 
-A new member backfills: it receives copies of its keys, and owns them once it has them all.
+A planned move copies the entries first, even with ``replicas = 1``.
 
 Independently of its lifecycle, a replica is in one of three states towards each owner:
 
@@ -118,10 +120,14 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
     """Let members that are stopping or being drained give up their slots.
 
     The command is rejected as stale if the remaining members may be missing some of their entries.
+
+    Several members of one machine can leave in one command: ``command.along`` lists the others.
+    ``command.keeping`` names those that leave with values for which no other member had room.
     """
     after = tier_map
     leaving_owners = set[str]()
-    for node, incarnation in ((command.node, command.incarnation), *command.along):
+    leaving_members = ((command.node, command.incarnation), *command.along)
+    for node, incarnation in leaving_members:
         member = _member_to_hand_over(tier_map, node, incarnation, is_stopping=command.stops)
         if isinstance(member, Verdict):
             return member
@@ -301,6 +307,7 @@ def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap
         updated_member = _clear_handover_if_back(previous, member)
         members.append(_with_replication_state(previous, updated_member, is_still_up, version))
 
+    # If no member serves, there is nobody to copy entries from.
     if not any(member.serves for member in members):
         members = [_skip_backfill(member, before, after) for member in members]
 
@@ -416,6 +423,10 @@ def _with_replication_state(
     out_of_sync_before = () if previous is None else previous.out_of_sync
     is_newly_out_of_sync = any(owner not in out_of_sync_before for owner in out_of_sync)
     begins_backfill = _begins_backfill(previous, member)
+
+    # A member that begins a backfill starts empty. It then has no old values to pass on, which is
+    # the purpose of its guest slots.
+    keeps_guest_slots = member.may_be_guest and not begins_backfill
     return replace(
         member,
         backfilling=member.can_hold_entries and (begins_backfill or member.backfilling),
@@ -423,5 +434,5 @@ def _with_replication_state(
         catching_up=tuple(catching_up),
         out_of_sync_version=version if is_newly_out_of_sync else member.out_of_sync_version,
         emptied_version=version if begins_backfill else member.emptied_version,
-        guest_slots=member.guest_slots if member.may_be_guest and not begins_backfill else (),
+        guest_slots=member.guest_slots if keeps_guest_slots else (),
     )

@@ -1,4 +1,8 @@
-"""Marks a member DOWN once half of the grantors, which monitor all nodes, report it unreachable."""
+"""Marks a member DOWN once half of the grantors, which monitor all nodes, report it unreachable.
+
+The *grantors* are the few nodes that give every node its lease to serve. A member gets a new
+*incarnation* id at each join.
+"""
 
 from __future__ import annotations
 

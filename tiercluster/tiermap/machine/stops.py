@@ -1,5 +1,8 @@
 """Records a stop of the whole cluster, and resumes it from the disks that are still valid.
 
+A member's ``saved_incarnation`` names the process that wrote its disk, and is empty unless that
+disk is valid. A stopped cluster waits for exactly the members that have one.
+
 See docs/design/persistence.md#cluster-stops.
 
     running --StopCluster, all UP members are stopping, or AwaitDisks--> stopped
@@ -108,7 +111,12 @@ def must_stop_first(after: TierMap) -> bool:
 
 
 def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
-    """Record what a member has saved to disk during a cluster stop."""
+    """Record what a member has saved to disk during a cluster stop.
+
+    Besides the counts, the map notes whether the member's replicas had confirmed all its changes,
+    and whether it had all its entries. The next start uses both facts to decide which copies to
+    trust.
+    """
     member = up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -219,7 +227,12 @@ def _discard_needless_disks(tier_map: TierMap, members: tuple[Member, ...]) -> t
 
 
 def _have_replicas_survived(tier_map: TierMap, members: tuple[Member, ...]) -> bool:
-    """Return whether entries are missing only in one host or zone, and others have their copies."""
+    """Return whether every entry that some members lost in the stop still has a copy elsewhere.
+
+    Replicas are spread over hosts and zones. So the members that have crashed, lost their disk or
+    not finished copying must all be in one host or zone. In addition, either the cluster can do
+    without that host or zone, or the other members must have saved their entries.
+    """
     # A new member is not in the hash ring yet, and has had nothing to lose.
     nodes_in_ring = {node for node, *_ in tier_map.ring}
     ring_members = [m for m in members if m.state is not NodeState.LEFT and m.id in nodes_in_ring]
@@ -305,7 +318,10 @@ def _are_in_one_domain(affected: list[Member], all_members: list[Member]) -> boo
 def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
     """Derive the consequences of a change of the map, for a running or a stopped cluster.
 
-    A running cluster updates its replication state, and stops once all UP members are stopping.
+    - A running cluster updates its replication state, and stops once all UP members are stopping.
+    - A cluster that has just stopped records which members served until then.
+    - A cluster that was already stopped keeps its assignment of keys.
+
     ``version`` is the version that ``after`` will get.
     """
     if not after.is_stopped:
@@ -316,7 +332,7 @@ def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
         # `with_stop` dates the stop one version after the map that it is given.
         after = with_stop(replace(after, version=version - 1))
     elif before.is_stopped:
-        # A stopped cluster keeps its assignment of keys, even if members come or go.
+        # If members have come or gone, `old_ring` keeps the keys where they were.
         old_ring = before.ring if before.ring != after.new_ring else ()
         after = replace(after, old_ring=old_ring)
 
@@ -345,14 +361,17 @@ def _update_stopped_members(before: TierMap, after: TierMap) -> TierMap:
 
 
 def _check_saved_disk(previous: Member, member: Member, *, has_ledgers: bool) -> Member:
-    """Return a member of a stopped cluster, no longer awaited if its disk has become invalid.
+    """Return a member of a stopped cluster, with ``saved_incarnation`` cleared if its disk is lost.
 
-    ``has_ledgers`` says that the members keep persistent entries on their disks.
+    The cluster then resumes without waiting for that member. A disk is lost if it was emptied, if
+    it can supply no entries, or if its member was removed. ``previous`` is the member's record in
+    the previous map, and ``has_ledgers`` says that the members keep persistent entries on their
+    disks.
     """
     # Going DOWN normally completes a drain. With a valid disk, the drain continues after the start.
     has_gone_down = previous.state is NodeState.UP and member.state is NodeState.DOWN
     if has_gone_down and member.saved_incarnation:
-        member = replace(member, tiers=previous.tiers)
+        member = replace(member, tiers=previous.tiers)  # Undo the completion.
 
     disk = member.tier(Tier.COLD)
     was_emptied = disk.generation != previous.tier(Tier.COLD).generation

@@ -1,5 +1,8 @@
 """Handles the tier map commands that change which members vote in Raft.
 
+The *autopilot* promotes members by itself until there are three voters. A member's ``raft`` address
+is empty unless it votes, and the *learner* is the member that is about to get a vote.
+
     none --ChangeVoters--> waiting --VoterReady of a majority of the resulting voters--> changed
       ^-----------------------+ ChangeVoters back, or RemoveNode of a member that it needs
 
@@ -64,6 +67,7 @@ def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
     if member is None:
         return unknown(command.node)
 
+    # Drop any change that the autopilot has begun, and begin the operator's instead.
     if tier_map.voter_change.is_automatic:
         tier_map = replace(tier_map, voter_change=NO_CHANGE)
     verdict = _begin_or_cancel_change(tier_map, member, command)
@@ -71,12 +75,15 @@ def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
     # The autopilot must not promote a member whose vote the operator removes. That does not apply
     # if the operator only cancels an earlier request to add the vote.
     is_removal = not command.raft
+    cancels_addition = tier_map.voter_change.learner == member.id
     updated_member = member
-    if is_removal and tier_map.voter_change.learner != member.id:
+    if is_removal and not cancels_addition:
         updated_member = replace(member, declines_vote=True)
 
-    # Even a request that changes no vote may have to be recorded for the autopilot.
-    affects_autopilot = updated_member != member or member.id == tier_map.autopilot.second
+    # Even a request that changes no vote must be recorded, if it makes the member decline future
+    # promotions, or confirms a vote that the autopilot might take back.
+    has_provisional_vote = member.id == tier_map.autopilot.second
+    affects_autopilot = updated_member != member or has_provisional_vote
     if verdict.code is OutcomeCode.NOOP and affects_autopilot:
         verdict = done(tier_map, verdict.reason)
     if verdict.after is None:
@@ -196,6 +203,7 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
     if not is_pending or member not in next_voters:
         return stale("that change of the voters is no longer pending")
 
+    # Rebuild the list of ready voters, with this member's new answer in place of its old one.
     ready_voters = [m for m in next_voters if m is not member and tier_map.is_ready_to_vote(m)]
     if command.is_ready:
         ready_voters.append(member)
@@ -228,6 +236,7 @@ def _complete_change(tier_map: TierMap, member: Member) -> Verdict:
             autopilot = AutopilotState(standby=member.incarnation)
             after = replace(tier_map, voter_change=NO_CHANGE, autopilot=autopilot)
             return done(after, f"{member.id} is ready to become the third voter")
+        # The member keeps this vote only if the standby follows as the third voter.
         autopilot = replace(autopilot, second=member.id)
     elif change.is_automatic:
         autopilot = AUTOPILOT_IDLE

@@ -1,5 +1,8 @@
 """Keeps a Raft member with an empty disk, which may have forgotten votes, from voting too soon.
 
+The member first asks all other voters for their term and the end of their log. It may vote once its
+own log has caught up with theirs.
+
 A member without an admitted marker (first start, or a wiped disk: it cannot tell which) asks every
 other voter. Each answers in a hello that echoes the member's session, so old answers do not count.
 
@@ -179,7 +182,12 @@ class VoterAdmission:
         return Admit()
 
     def _is_needed_for_first_election(self) -> bool:
-        """Return whether a new group of voters cannot elect its first leader without our vote."""
+        """Return whether a new group of voters cannot elect its first leader without our vote.
+
+        Each change of the voters begins a new log, whose initial state is at `_initial_index`. A
+        peer with a later term or a longer log shows that there has been an election, and so does a
+        peer that has already moved on to a later group (a successor).
+        """
         answers = self._answers.values()
         has_had_election = self._has_successor or any(
             answer.term > FIRST_TERM or answer.last_index > self._initial_index

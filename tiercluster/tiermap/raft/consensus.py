@@ -1,5 +1,8 @@
 """One member's Raft algorithm: the library pysyncobj, with fixes for its bugs (named H1 to H18).
 
+Names that begin with ``_SyncObj__`` are the library's private attributes and methods, which this
+module reads and overrides.
+
 The library keeps the terms, counts the votes, sends the log and advances a leader's commit index.
 `HardenedSyncObj` overrides the private methods around that core, and handles every message first:
 
@@ -350,7 +353,12 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
                 self._admit()
 
     def _SyncObj__onMessageReceived(self, node: Node, message: Body) -> None:
-        """Handle a peer's message ourselves, pass it to pysyncobj, or drop it if a guard fails."""
+        """Handle a peer's message ourselves, pass it to pysyncobj, or drop it if a guard fails.
+
+        A member that has started with an empty disk may have forgotten its votes, so it ignores
+        elections and leaders until `_admission` allows them. `_record_vote` is false for a vote
+        that must not count, such as a duplicate.
+        """
         pass_to_library = super()._SyncObj__onMessageReceived
         match message["type"]:
             case "pre_vote":
@@ -627,6 +635,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         if entries and index_of(entries[0]) != previous_index + 1:
             return  # The message is malformed.
 
+        # Check that our log agrees with the leader's at that entry, if we still have the entry.
         if previous_index < journal.first_index:
             # Skip the entries that we have trimmed. They were committed, so every leader has them.
             skipped = min(journal.first_index - previous_index, len(entries))
@@ -893,8 +902,9 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             and index_of(journal[position]) == snapshot.index
             and term_of(journal[position]) == term_of(snapshot.last)
         )
-        if has_last_entry and position == 1:
-            return  # The log already starts there.
+        is_already_trimmed = has_last_entry and position == 1  # `snapshot.previous` is at 0.
+        if is_already_trimmed:
+            return
 
         # H8. The library clears a log that does not begin where its snapshot ends:
         #   1. B and C acknowledge an entry. A commits it, and dies before they know that.

@@ -209,6 +209,7 @@ class RaftDriver(Generic[S]):
         if current is reported:
             return events
 
+        # The versions of different clusters cannot be compared, so such a state is always reported.
         is_up_to_date = version_of(current) >= version_of(reported)
         if is_up_to_date or are_different_clusters(cluster_of(current), cluster_of(reported)):
             self._reported_state = current

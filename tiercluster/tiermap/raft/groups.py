@@ -1,5 +1,8 @@
 """Manages the Raft logs on disk: each change of the voters starts a new "group" with its own log.
 
+A group's number is the map version that named its voters (`TierMap.voters_since`). Group 0 has the
+voters that the cluster was founded with.
+
     group 0, the voters of --peer --its log names others at version 17--> group 17 --> ...
 
 Within a group the voters never change, so all guarantees of fixed-membership Raft hold. A group
@@ -71,7 +74,7 @@ class Participation:
         voters_in_map = {node for node, _ in tier_map.raft_voters}
         is_map_outdated = tier_map.voters_since < self.group
         if not voters_in_map or is_map_outdated:
-            return True
+            return True  # Such a map says nothing about the current voters.
         if tier_map.voters_since > self.group:
             return False  # The voters have changed since.
 
@@ -94,6 +97,8 @@ class Participation:
         )
         is_voter = self.node in dict(tier_map.raft_voters)
 
+        # A voter may skip the usual checks before its first vote only on entering a new group, and
+        # only if it cannot have forgotten an earlier vote in that group.
         may_vote_at_once = False
         if is_voter and group > self.group:
             member = tier_map.member(self.node)
@@ -172,6 +177,10 @@ def peers_of(data: Path, group: int) -> tuple[tuple[str, str], ...] | None:
 
 def founder_commands(directory: Path) -> list[bytes] | None:
     """Read all commands from a Raft log that a sole voter began from an empty state.
+
+    The caller replays them, to find out whether the node ever founded a cluster. The directory's
+    marker file lists the other voters, and the files ``known`` and ``snapshot`` each hold a state
+    from before the log.
 
     Returns:
         The encoded commands; None for any other directory, and once the log has been trimmed.

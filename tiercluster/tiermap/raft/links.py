@@ -1,8 +1,11 @@
 """Keeps a link to each other Raft voter, by exchanging hellos (handshakes and keep-alives).
 
+Each side has a *session* number, which rises when it restarts. A hello gives the sender's session,
+and *echoes* the receiver's. The link is up once each side has seen its own number echoed.
+
 A hello names the member that it is meant for, and any other member ignores it: addresses change
-hands. A link is up once both sides know each other's session. Other messages count only
-between the two sessions they were sent for, so those from or to another process are dropped.
+hands. Other messages count only between the two sessions they were sent for, so those from or to
+another process are dropped.
 
 A peer that speaks another version of the protocol gets no link. Nor does one of another cluster of
 the same name: terms and indices of two logs say nothing about each other. Nor does one that counts
@@ -215,7 +218,7 @@ class Links(Transport):  # type: ignore[misc]
     def _update_sessions(self, peer: _Peer, hello: PeerHello) -> None:
         """Learn the peer's session from its hello, and bring the link up once the peer knows ours.
 
-        ``hello.echo`` is our own session number, as far as the peer knows it.
+        A higher session than before shows that the peer has restarted, which ends the old link.
         """
         peer.greeted_at = self._clock()
 
@@ -223,7 +226,7 @@ class Links(Transport):  # type: ignore[misc]
         if hello.session < peer.session:
             self._send_hello(peer)  # Our echo tells the peer to choose a higher number.
             return
-        if hello.echo > self._session:
+        if hello.echo > self._session:  # The peer remembers a higher number from before our start.
             self._renew_session(hello.echo + 1)
 
         is_new_session = hello.session > peer.session
