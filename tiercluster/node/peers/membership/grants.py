@@ -1,5 +1,9 @@
 """Tracks the leases that this node grants, to confirm to new owners that old ones have stopped.
 
+A node may serve only while it has leases from most *grantors*, a few nodes that monitor all others.
+After keys have moved, a grantor *confirms* the new tier map once no previous owner can still be
+using its lease.
+
     confirms --a new ring, other grantors, or a new incarnation of this node--> awaits
        ^--each member has applied that map, or is out and has no lease from us----'
 
@@ -95,12 +99,15 @@ class Grants:
             return
 
         for node in view.others_up:
-            self._record_for(view.members[node])
+            self._record_for(view.members[node])  # Creates the record if it is missing.
+
+        # After a rejoin or a change of the grantors, there may be leases that we know nothing of.
         is_starting_afresh = view.has_new_grantors or view.incarnation != self._incarnation
         if is_starting_afresh:
             self._begin_granting(now)
         self._forget_ended_leases(now)
 
+        # Decide which map version the other processes must apply before we confirm the map.
         if is_starting_afresh:
             self._await_all(view.version)
         elif view.map.ring_version != view.previous.ring_version:  # Slots may have moved.
@@ -125,16 +132,19 @@ class Grants:
         self._awaited = {process for process in self._awaited if self._must_wait_for(process, now)}
 
     def _note_removed_members(self, now: float) -> None:
-        """Remember the members that the new tier map has removed or replaced while they were UP.
+        """Remember each member that was running when the new map removed or replaced it.
 
-        Such a member may still be serving, on leases from other grantors. If the set of grantors
-        changes, `_begin_granting` uses this list to wait for those leases.
+        Such a member may not know of its removal, and can go on serving until the leases from other
+        grantors run out. So it stays in `_removed_while_up` for the longest possible lease. If
+        those grantors are replaced meanwhile, this node waits for the member in their place
+        (`_begin_granting`). Otherwise the member and its successor could serve the same keys.
         """
+        # Forget the members whose leases have certainly ended.
         self._removed_while_up = [
             (member, lease_end) for member, lease_end in self._removed_while_up if now < lease_end
         ]
 
-        # If we forgot these members, two nodes could serve the same keys:
+        # Add the newly removed members. This is the race that the list prevents:
         # 1. Node A no longer receives maps, and is removed by force. It has leases from the
         #    grantors B and C, but none from us.
         # 2. We report that no previous owner is serving. A's successor needs such reports from half
@@ -169,6 +179,7 @@ class Grants:
         # lone node serves without a lease until it notices that it receives no new maps.
         view = self._view
         for member in self._possible_lease_holders():
+            # Our previous process may have been granted a lease until it ended, just now.
             is_own_predecessor = member.id == view.node
             last_grant_at = now if is_own_predecessor else self._grantors_changed_at
 
@@ -206,8 +217,9 @@ class Grants:
         if member.id == view.node:
             # Only our previous process counts, and only if other nodes could grant it a lease.
             process_id = member.process or None  # A restored member has none.
-            is_predecessor = process_id == view.predecessor
-            if not is_predecessor or len(view.grantors) <= 1:
+            is_our_previous_process = process_id == view.predecessor
+            has_other_grantors = len(view.grantors) > 1
+            if not is_our_previous_process or not has_other_grantors:
                 return False
 
         if member.state is NodeState.UP:
@@ -237,7 +249,7 @@ class Grants:
 
         member = self._view.members.get(process.node)
         if member is None or not member.incarnation:
-            return False
+            return False  # The map no longer says what became of the process.
         if member.process == process.process_id:
             return member.has_stopped_cleanly
 

@@ -1,5 +1,8 @@
 """Sends and answers the pings that show which members are alive, and renew their leases to serve.
 
+The *grantors* are the few members that monitor all others, and grant a lease in each answer
+(*pong*). A node is *fully synced* if it has all entries of the slots that it stores.
+
     A --Ping(its map, its clock)--> B       if B is a grantor, its failure detector hears A
     A <--Pong(its map, a grant)---- B       A's serving lease grows, and A has contact with B
 
@@ -165,6 +168,10 @@ class Heartbeats:
         """Update, for a new tier map, whom to ping and who must renew this node's lease.
 
         See `MapSteps.in_order` for the order of the calls.
+
+        A member that has rejoined is treated as new: its earlier timings and grants no longer
+        count. If this node is a grantor, it may also be able to confirm the map at once, which
+        allows the new owners of moved slots to serve.
         """
         view = self._view
         rejoined = self._members_with_new_incarnation()
@@ -337,7 +344,11 @@ class Heartbeats:
         self._contact_missing_members(now)
 
     def _members_to_watch(self, now: float) -> list[str]:
-        """Return the members to ping regularly: the grantors, and those that we wait for."""
+        """Return the members to ping regularly: the grantors, and those that we wait for.
+
+        We wait for replicas that are out of sync or late with confirming writes, and, as a grantor,
+        for members that have not applied the newest map.
+        """
         heartbeat_s = self._settings.detector.heartbeat_s * self._lease.timeout_multiplier
         late_replicas = self._sender.late_replicas(now - heartbeat_s)
         members = [
@@ -353,8 +364,8 @@ class Heartbeats:
 
         # To recognize retried writes, a replica must have heard from their owner. An owner without
         # writes sends nothing by itself.
-        unheard_owners = self._replica_state.dedup_window.unheard_slots_by_owner()
-        members.extend(islice(unheard_owners, MAX_AWAITED_PER_BEAT))
+        owners_not_heard_from = self._replica_state.dedup_window.unheard_slots_by_owner()
+        members.extend(islice(owners_not_heard_from, MAX_AWAITED_PER_BEAT))
 
         return self._sender.contact.update_watched_members(members)
 
@@ -403,6 +414,7 @@ class Heartbeats:
         fully_synced_version = self._sender.contact.fully_synced_version
 
         def priority(node: str) -> tuple[bool, float]:
+            """Return a sort key, which is lowest for the member to ping first."""
             has_reported = wants_ping_back and fully_synced_version.get(node) == self._view.version
             last_pinged_at = self._renewals.pinged_at.get(node, -math.inf)
             return has_reported, last_pinged_at
@@ -545,7 +557,7 @@ class Heartbeats:
 
         contact = self._sender.contact
         can_be_relied_on = is_fully_synced and not ping.leaving
-        fully_synced_version = ping.map_version if can_be_relied_on else 0
+        fully_synced_version = ping.map_version if can_be_relied_on else 0  # 0: under no map
         contact.ping_received(ping.node, fully_synced_version, ping.hands_over)
         contact.note_commit(ping.node, ping.commit)
         contact.has_suspended[ping.node] = ping.has_suspended
@@ -643,7 +655,7 @@ class Heartbeats:
         if is_grantor and lease_s != 0:
             # A longer grant shows that the grantor has lengthened its timeouts.
             self._timeout_multiplier_of[node] = round(lease_s / usual_lease_s, 1)
-            self.set_timeout_multiplier(self._timeout_multiplier)
+            self.set_timeout_multiplier(self._timeout_multiplier)  # Recomputes our timeouts.
 
 
 def _is_worth_contacting(member: Member, tier_map: TierMap) -> bool:

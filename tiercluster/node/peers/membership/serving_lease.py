@@ -1,5 +1,8 @@
 """Tracks this node's lease to answer requests, which a majority of the grantors keeps renewing.
 
+The *grantors* are the few nodes that monitor all others. Each answers a ping with a *grant*, its
+permission to serve for a few more seconds.
+
     HELD --no grants for lease_s--> WAITING --silence for quorum_grace_s--> MINORITY
       ^-------------grants--------------+  ^-------------an answer-------------+
 
@@ -261,6 +264,7 @@ class ServingLease:
         if is_within_grace or are_own_pings_late or is_map_outdated:
             return LeaseState.WAITING
 
+        # A majority that still answers, although without grants, shows that we are not cut off.
         lease_s = self._settings.lease_s * self.timeout_multiplier
         last_answered_at = self._time_reached_by_majority(self._answered_at)
         if last_answered_at > now - lease_s - grace_s:

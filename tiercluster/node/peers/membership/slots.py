@@ -1,5 +1,8 @@
 """Tracks which slots this node owns, and serves a gained one once the grantors confirm the map.
 
+The *grantors* give each node its lease to serve, so they can *confirm* that a slot's previous owner
+has stopped. The wait for that is the *handoff*. A node gets a new *incarnation* id at each join.
+
     NOT_MINE --ASSIGNED--> HANDOFF --CONFIRMED--> SERVED
        ^                    |                      |
        '-----UNASSIGNED-----'----------------------'
@@ -162,7 +165,8 @@ class SlotOwnership:
             return
 
         is_serving = me.serves and not self._map.is_stopped
-        if me.incarnation != self.incarnation or not is_serving:
+        has_rejoined = me.incarnation != self.incarnation
+        if has_rejoined or not is_serving:  # Each incarnation starts without slots.
             self.incarnation = me.incarnation
             self._drop_all()
 
@@ -218,6 +222,7 @@ class SlotOwnership:
         Gained slots, including those still waiting from earlier maps, are served only after the
         grantors have confirmed this ring.
         """
+        # Each table gives a slot's next state, indexed by its current state.
         state_if_assigned = _TRANSLATION_TABLES[SlotEvent.ASSIGNED]
         state_if_unassigned = _TRANSLATION_TABLES[SlotEvent.UNASSIGNED]
         owners = ring_of(new).owners(serving_nodes(new))
@@ -231,7 +236,8 @@ class SlotOwnership:
                 new_state = state_if_unassigned[old_state]
 
             self.slots[slot] = new_state
-            if new_state != old_state and new_state == SlotState.HANDOFF:
+            is_newly_gained = new_state != old_state and new_state == SlotState.HANDOFF
+            if is_newly_gained:
                 self.gained[slot] = new.ring_version
                 has_gained_slots = True
 

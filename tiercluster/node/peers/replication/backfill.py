@@ -1,7 +1,10 @@
 """Runs backfills, which copy a slot's existing entries to a node that is missing them.
 
-The slot's owner does the work: it sends entries to a replica, or fetches its own from the replicas.
-It lists the keys a page at a time, and then reads and copies their values.
+The slot's owner runs each job, for a replica or for itself (_THIS_NODE). It lists the keys a *page*
+at a time, and then copies their values. A *position* is a key's rank in an order that all nodes
+share: its slot, followed by its hash.
+
+An owner sends entries to a replica, or fetches its own from the replicas.
 
     for a replica that asks:  what it has (`check`) --> a page of the other keys --> into its stream
     for itself:               a page of the replicas' keys --> those that it lacks --> stored
@@ -15,8 +18,7 @@ small step is in the stream at a time, and the next waits for both nodes' budget
 A backfill waits for a tier that is out of service, and after a while skips it. The tier's entries
 stay, and the other holders are backfilled again if it returns with them (`returns`).
 
-A *position* is a key's rank in an order that all nodes share (`entries.walk`): its slot, followed
-by its hash. A *page* is the keys between two positions.
+`entries.walk` defines the order of the positions.
 """
 
 from __future__ import annotations
@@ -155,7 +157,7 @@ class Backfill(Job):
         """
         stream_epoch = self.sender.epoch(node)
         job = self._jobs.get(node)
-        if job is None or job.epoch != stream_epoch:
+        if job is None or job.epoch != stream_epoch:  # A job ends with its replication stream.
             job = _BackfillJob(node, stream_epoch)
             self._jobs[node] = job
 
@@ -168,7 +170,7 @@ class Backfill(Job):
         for slot in unstarted_slots:
             job.loss_numbers[slot] = loss_number
 
-        self.sender.note_room(node)
+        self.sender.note_room(node)  # A node asks only while it has room for entries.
 
     def repair(self, node: str, keys: Sequence[bytes]) -> None:
         """Schedule the copying of these keys to a replica, or to this node if ``node`` is empty.
@@ -293,9 +295,9 @@ class Backfill(Job):
             backfill.next_step_at = now + PAUSE_AFTER_REPAIR_S
             backfill.check = None
 
-        has_no_stream = job.node != _THIS_NODE and not self.sender.epoch(job.node)
+        is_no_longer_replica = job.node != _THIS_NODE and not self.sender.epoch(job.node)
         is_finished = not job.requested_keys and not job.is_busy and now >= job.next_step_at
-        if has_no_stream or is_finished:
+        if is_no_longer_replica or is_finished:
             del self._repairs[job.node]
             return
 
@@ -338,7 +340,8 @@ class Backfill(Job):
             if not self.store.owned[slot] or not isinstance(outcome, Found):
                 continue
             # When this node repairs itself, only the values that came from a replica are new to it.
-            if job.node != _THIS_NODE or outcome.tier_index == REMOTE:
+            is_new_to_receiver = job.node != _THIS_NODE or outcome.tier_index == REMOTE
+            if is_new_to_receiver:
                 self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
 
         self._charge_for_step(job, now)
@@ -355,7 +358,7 @@ class Backfill(Job):
         The search for such slots is slow. While there are clients, it therefore runs only every
         OWN_SCAN_INTERVAL_S, or after a new loss.
         """
-        loss_number = self._completeness.loss_number
+        loss_number = self._completeness.loss_number  # rises whenever this node loses entries
         has_new_loss = loss_number != self._loss_number_at_own_scan
         can_scan_wait = now < self._next_own_scan_at and not has_new_loss
         if can_scan_wait and self.background.has_clients(now):
@@ -384,8 +387,12 @@ class Backfill(Job):
     def _list_next_keys(self, job: _BackfillJob, now: float) -> None:
         """Take the next step in finding out which keys to copy.
 
-        To backfill this node, ask the replicas for a page of their keys. To backfill a replica, ask
-        which versions it has, compare them with the local disk, and then list the remaining keys.
+        To backfill this node, ask the replicas for a page of their keys. A replica may still have
+        many entries on its disk, so its backfill takes three steps, tracked in ``job.check``:
+
+        1. Ask the replica which versions of the entries it has.
+        2. Compare those with the local disk.
+        3. List the local keys that the replica does not have.
         """
         self._choose_page_slots(job)
         check = job.check
@@ -488,7 +495,10 @@ class Backfill(Job):
 
         keys, next_position = page
         job.position = next_position
+        # The work is charged to the budget for background work at the end of the step.
         job.unpaid_s += PAGE_OVERHEAD_S + estimate_work_s(checks=len(keys))
+
+        # The page may have filled up before it reached all the slots that were chosen for it.
         job.page_slots = [slot for slot in job.page_slots if _start_of(slot) < next_position]
         job.keys = [(key, slot_of(key)) for key in keys]
         job.prefetched = {
@@ -569,6 +579,7 @@ class Backfill(Job):
             if isinstance(outcome, Unknown):
                 job.keys.append((key, slot))
             elif check and check.replica_has(slot, outcome.version):
+                # Instead of sending the value, tell the replica below to keep its own copy.
                 shared_entries.append((slot, outcome.version, outcome.expires))
                 job.unpaid_s += estimate_work_s(len(outcome.value))
             elif job.node != _THIS_NODE or outcome.tier_index == REMOTE:
@@ -638,7 +649,8 @@ class Backfill(Job):
             job.check = None
         job.position %= END_OF_SCAN  # After the last slot, wrap around to the first.
 
-        # Report the oldest loss number: whatever the receiver has lost since may still be missing.
+        # The receiver numbers its losses of entries, and each request names the latest one. Report
+        # the oldest of those numbers: whatever the receiver has lost since may still be missing.
         loss_numbers = [job.loss_numbers.pop(slot) for slot in finished_slots]
         oldest_loss_number = min(loss_numbers, default=0)
         if job.node == _THIS_NODE:

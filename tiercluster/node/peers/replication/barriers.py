@@ -1,5 +1,8 @@
 """Delays an owner's answers to clients, with barriers, until a replica has caught up.
 
+A barrier lasts until the replica has received a log of changed keys, or has committed a change to
+its *ledger*, the database in which each persistent entry is a *row*.
+
 A response about a key waits in two cases. A replica may not have received the log of changed keys
 that lists this key (`peering`). Or a replica's ledger may still have the key's value from before a
 change (`lag`), which a crash would bring back (invariant I8). This module does no I/O.
@@ -96,7 +99,11 @@ class Barriers:
         self.active.append(barrier)
 
     def _must_delay(self, barrier: ReplicaBarrier, keys: Sequence[bytes]) -> bool:
-        """Return whether the barrier must delay an answer about these keys."""
+        """Return whether the barrier must delay an answer about these keys.
+
+        A barrier covers single keys, a prefix delete (``clear``), or the slots whose logs of
+        changed keys the replica has yet to receive.
+        """
         if not keys:
             return True  # An answer without keys, such as a listing, may concern any key.
         if not barrier.keys.isdisjoint(keys):

@@ -1,6 +1,9 @@
 """Compares a replica's disk with its owner's, so that a backfill skips the entries that match.
 
-The two compare their entries' versions, one page at a time (`positions`).
+The two compare their entries' versions, one *page* at a time. A page lies between two *positions*,
+each a slot and a key hash. A *backfill* copies the entries that a replica is missing.
+
+`positions` encodes the limits of a page.
 
     owner                                         replica
       |--which versions are on your disk, here?----->|   a page, unchecked entries included
@@ -198,6 +201,9 @@ class DiskComparisons:
             if is_live and check.replica_has(slot, version):
                 shared_entries.append((slot, version, expires))
                 check.shared.add(address)
+
+                # A persistent entry, which has a negative address, may also be cached in memory.
+                # The backfill lists that copy by its key, and must skip it too.
                 is_in_ledger = address < 0
                 key_in_hot = ledger.key_of_hot_copy(row_id_at(address)) if is_in_ledger else None
                 if key_in_hot is not None:
@@ -245,8 +251,9 @@ class DiskComparisons:
         if not may_answer(sorted(requested_slots), version) or self.store.is_loading:
             return RETRY_LATER_ANSWER
 
-        # Leave out the slots with divergent writes. The end of the backfill deletes such keys here
-        # unless the owner has sent their values, so the owner must not skip them.
+        # Leave out the slots with divergent writes, which a previous owner sent here but not to the
+        # current owner. The end of the backfill deletes such keys here unless the owner has sent
+        # their values, so the owner must not skip them.
         divergent_slots = self.sender.uncommitted.slots_of_divergent_writes()
         slots = sorted(requested_slots - divergent_slots)
         start = join_position(request.slot, request.key_hash)

@@ -1,4 +1,8 @@
-"""Tracks since when this node would recognize the retry of any write to each slot."""
+"""Tracks since when this node would recognize the retry of any write to each slot.
+
+Clients retry a write whose answer was lost. A node that has seen all writes to a slot since the
+first try can tell whether that try was applied, and so never applies a write twice.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,9 @@
 """Lets a returning node pass on its values, by joining slots that have moved as a guest replica.
 
+As a *guest*, it is an extra replica until the slot's regular owner and replicas (its *holders*)
+have fetched the values. Its persistent entries (*rows*) are *suspended*, that is hidden, until a
+log of the changed keys shows which of them can be *restored*.
+
 While a node is away, its slots move to other nodes, which may not get all its persistent values.
 
     suspended while the member is away --it serves, but does not hold the slot--> a guest
@@ -101,14 +105,16 @@ class GuestSlots(Job):
             self.slots_to_share.add(slot)
 
             is_suspended = slot in self.store.ledger_index.suspended_slots
-            if not is_suspended:
+            if not is_suspended:  # Suspended rows are announced when they are restored.
                 # Marking the values as never sent makes `ReturnNotices` notify the new owner.
                 completeness.note_unshared_entries((slot,))
 
     def tick(self, now: float) -> None:
-        """Ask the next holder whether it has fetched the values that this node returned with.
+        """Take the next step in handing over the values that this node returned with.
 
-        Once all holders have, this node stops being a guest of those slots.
+        1. Wait until the values are readable here, and the holders have been told of them.
+        2. Ask the holders, one at a time, whether they have fetched the values.
+        3. Once all have, stop being a guest of those slots.
         """
         if not self.slots_to_share:
             return
@@ -130,7 +136,7 @@ class GuestSlots(Job):
         )
         are_values_available = active_slots.isdisjoint(unfinished_slots)
         if not are_values_available or not self.returns.are_notices_acknowledged(active_slots):
-            self._questions = None
+            self._questions = None  # Earlier answers do not cover the values that are yet to come.
             return
 
         if self._questions is None:
@@ -143,8 +149,11 @@ class GuestSlots(Job):
     def _leave(self, slots: set[int]) -> None:
         """Stop being a guest of these slots, now that the holders have fetched our values.
 
-        This node stays in a slot whose rows it could not restore, because only a backfill from the
-        owner shows which values are lost. It also stays until those losses have been counted.
+        There are two exceptions, which ensure that every lost value is counted:
+
+        - A slot whose rows could not be restored, because nobody knows which keys have changed.
+          This node stays until a backfill from the owner has shown which of its values are lost.
+        - A slot that is complete, but whose lost values have not been counted yet.
         """
         store = self.store
         unrestorable_slots = {
@@ -215,7 +224,8 @@ class GuestSlots(Job):
         if not self.replica_state.has_same_holders_as(version):
             return RETRY_LATER_ANSWER
 
-        # The replicas must first know that there is more to fetch.
+        # Our replicas must first know that there is more to fetch. They learn that from the slots'
+        # logs of changed keys, and from our notices.
         have_replicas_got_logs = slots.isdisjoint(self.sender.slots_awaiting_logs())
         if not have_replicas_got_logs or not self.returns.are_notices_acknowledged(slots):
             return RETRY_LATER_ANSWER

@@ -1,5 +1,9 @@
 """Decides which copies of other nodes' entries this node stores when its disk is nearly full.
 
+A *row* is a persistent entry in the *ledger*, the node's database. An entry's *worth* packs its
+size, its hit count and the computing time that it saves into one integer, which is 0 for a missing
+row. A slot is *partly stored* here if some of its entries did not fit.
+
 `store/second_copies.py` says what may be evicted for a copy.
 
 a backfill brings an entry --the disk admits it--> stored
@@ -117,6 +121,7 @@ class CopyAdmission:
             self._decline(record, slot, may_evict, now)
             return
 
+        # If the copy is due to a fault or a rebalance, what it evicts is not ordinary eviction.
         if is_persistent and not is_on_disk and self._second_copies.is_repair(may_evict):
             store.missing.note_copy(bytes_of_worth(worth_of(record)), now)
         self.place(record, slot, expires, now)
@@ -138,6 +143,8 @@ class CopyAdmission:
             store.completeness.postpone((slot,), now + SHORT_OUTAGE_S)
             return
 
+        # Mark the slot if the entry may be needed here: it was expensive to compute, another holder
+        # is stopping, or this node owns the slot or may be about to.
         is_persistent = record.flags & PERSISTENT
         is_costly = record.flags & COST
         is_wanted_later = is_costly or (
@@ -277,14 +284,16 @@ class CopyAdmission:
             The answer for the offering node.
         """
         may_evict = self._second_copies.evicts(self._view.node, slot, now)
+        will_sender_return = offer.returns
         if offer.is_last:
-            # The sender is leaving with the only copy. If it will return, the entry is not lost.
-            may_evict = Evicts.CHEAP if offer.returns else Evicts.ALWAYS
+            # The sender is leaving with the only copy, so evict anything to save it. If the sender
+            # will return, the entry is not lost, and only cheap entries make way.
+            may_evict = Evicts.CHEAP if will_sender_return else Evicts.ALWAYS
 
         state = self._answer_offer(key, slot, worth, may_evict, postponed_slots, now)
 
         # A returning member restores its entries only in slots that are known to be missing some.
-        stays_with_sender = offer.returns and state in NO_ROOM
+        stays_with_sender = will_sender_return and state in NO_ROOM
         is_missing_on_owner = state == RowState.FULL and self._store.owned[slot]
         if stays_with_sender or is_missing_on_owner:
             self._store.completeness.note_partly_stored((slot,))
@@ -321,8 +330,9 @@ class CopyAdmission:
 
         me = self._view.me
         is_backfilling = me is not None and me.is_backfilling
-        has_hidden_row = store.ledger_index.worth(key, slot)  # on disk, but possibly stale
-        is_left_to_backfill = has_hidden_row or is_backfilling or slot in postponed_slots
+        has_possibly_stale_row = store.ledger_index.worth(key, slot)
+        # If the whole slot is going to be copied here (a backfill), do not fetch single entries.
+        is_left_to_backfill = has_possibly_stale_row or is_backfilling or slot in postponed_slots
         if slot in store.completeness.incomplete and is_left_to_backfill:
             # The backfill will bring the entry without its hit count, so remember the count now.
             # Otherwise the entry would seem unread, and could be evicted before the next offer.

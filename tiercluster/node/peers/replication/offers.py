@@ -1,5 +1,9 @@
 """Offers this node's valuable ledger rows to the peers that may lack a copy, the best first.
 
+A *row* is a persistent entry on disk, and its *worth* is the computing time that it saves per byte
+(0 once the row is gone). A *pass* offers each such row once. It is a generator (`Steps`), which
+yields whenever it has to wait for a later tick or for a reply.
+
 This is the sending side of the copies that `reconciler.py` describes. A pure core.
 """
 
@@ -180,7 +184,7 @@ class Offers:
         offers, and checks again which values the other disks are missing.
         """
         me = self.view.me
-        is_leaving = me is None or not takes_parts(me)
+        is_leaving = me is None or not takes_parts(me)  # It stops, or its disk is not usable.
         # A leaving node needs only one copy on a member that stays, which then makes the others.
         needs_all = me is not None and counts_as_copy(me)
 
@@ -238,7 +242,8 @@ class Offers:
     def _find_slots_short_of_disks(self, table: Sequence[tuple[str, ...]]) -> None:
         """Work out which of this node's slots have too few other disks, or none at all.
 
-        ``table`` lists the nodes that store each slot.
+        ``table`` lists the nodes that store each slot. The results are kept in
+        `under_replicated_slots` and `slots_without_other_disk`.
         """
         view = self.view
         held_slots = [slot for slot, holders in enumerate(table) if view.node in holders]
@@ -248,7 +253,8 @@ class Offers:
             slot for slot in held_slots if len(self._other_disks[slot]) < needed_disks
         }
 
-        # Without replicas, the members that replace a failed disk have received nothing from it.
+        # If our disk has failed in a cluster without replicas, other disks are assigned to its
+        # slots, but they could not copy its rows. So they do not count.
         has_only_copies = view.map.copies == 1 and not self.store.is_disk_readable
         self.slots_without_other_disk = {
             slot for slot in held_slots if has_only_copies or not self._other_disks[slot]
@@ -264,18 +270,21 @@ class Offers:
         if not ledger.row_count:
             self._slots_to_recheck.clear()
 
-        has_nothing_to_offer = not self._slots_to_recheck and not ledger.worths.lacking.count
+        rows_lacking_copies = ledger.worths.lacking.count
+        has_nothing_to_offer = not self._slots_to_recheck and not rows_lacking_copies
         if has_nothing_to_offer:
             self.copies = CopyStatus.COMPLETE
             self._eviction_candidates.clear()
             self._next_pass_at = min(self._next_pass_at, now + MIN_PAUSE_S)
 
+        is_pass_running = not self._pass.is_idle
         if not self._can_offer or ledger.unloaded_slots:
             self._pass.cancel()
-        elif not self._pass.is_idle:
+        elif is_pass_running:
             self._pass.tick(now)
         elif self.rows_to_copy:
-            # Start early if an absent member is no longer expected, as peers then accept more.
+            # Peers evict nothing for copies while an absent member is expected back soon. So start
+            # early if the set of such members has changed.
             expected_back = self.second_copies.members_expected_back(now)
             if now >= self._next_pass_at or expected_back != self._members_expected_back:
                 self._members_expected_back = expected_back
@@ -321,7 +330,7 @@ class Offers:
         The scan pauses until the next tick after about ROWS_PER_TICK rows, to let requests through.
         """
         worths = self._ledger_index.worths
-        # Group the rows by worth. Arrays keep the many ids compact.
+        # Group the rows by band, a logarithmic grade of worth. Arrays keep the many ids compact.
         ids_by_band = defaultdict[int, "array[int]"](lambda: array("Q"))
         rows_since_pause = 0
 
@@ -495,7 +504,8 @@ class Offers:
         """
         failures = yield from self._offer_until_fetched(rows, is_last=True)
 
-        # Give up on the values for which waiting would not help.
+        # Give up on the values for which waiting would not help. If this disk will return, refused
+        # values can stay on it. Otherwise keep trying, unless a value can never fit.
         final_states = NO_ROOM if self._will_return else (RowState.TOO_LARGE,)
         hopeless_keys = [key for key, state in failures.items() if state in final_states]
         for key in hopeless_keys:

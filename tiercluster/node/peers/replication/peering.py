@@ -1,7 +1,10 @@
 """Logs the keys that change while a node is away, so that it can restore its other ledger rows.
 
-This exchange is called *peering*. There is one log for each slot. It is divided into *intervals*: a
-new one begins whenever the slot changes its owner or loses a replica.
+A *row* is a persistent entry on disk. A node *suspends* (hides) its rows while it may miss writes,
+and later *restores* those that the slot's log does not name. A slot's log begins a new *interval*
+whenever the slot changes its owner or loses a replica.
+
+This exchange is called *peering*.
 
     a holder leaves a slot     it suspends its rows; the others begin to log the keys that change
     the holders change again   the owner sends its log to the replicas, ahead of any later change
@@ -91,6 +94,9 @@ class Peering(Job):
     def changes_in_flight(self, *, only_persistent: bool = False) -> defaultdict[int, ChangedKeys]:
         """Return, by slot, the changes that may not have reached every copy or its disk.
 
+        These are the changes that a replica has not confirmed, and those that were unconfirmed at
+        the last stop. Nobody knows which copies have them, so their keys must never be restored.
+
         Args:
             only_persistent: Include only the keys that have a value in this node's ledger.
         """
@@ -157,7 +163,7 @@ class Peering(Job):
         store = self._store
         if not store.ledger_index.is_used:
             return
-        hidden_slots = store.slots_hidden_by(self._state.min_epochs)
+        hidden_slots = store.slots_hidden_by(self._state.min_epochs)  # by the new map
         if not hidden_slots:
             return
 
@@ -192,6 +198,9 @@ class Peering(Job):
     def use_map(self, now: float) -> list[SlotHistory]:
         """Update the change logs for a new map, and return those to send to the replicas.
 
+        The result has the logs of the owned slots that have changed their holders or lost entries.
+        This node also uses those logs to restore its own rows.
+
         Call this after the store has the new slots, and before the sender does.
         """
         old = self._map
@@ -203,6 +212,8 @@ class Peering(Job):
         saved_logs = self._saved_logs  # A previous process's logs are valid for this one map only.
         self._saved_logs = {}
 
+        # The logs are useless if this node has stopped receiving writes, or if an operator has
+        # replaced the voters by force, which starts a new history of the map.
         holds_slots = bool(self._state.incarnation)
         was_reconfigured_by_force = new.recovery != old.recovery
         if was_reconfigured_by_force or not holds_slots:
@@ -213,6 +224,7 @@ class Peering(Job):
         if new.holders_version <= old.version:
             return []  # No slot has changed its holders.
 
+        # Update the logs, and extend them backwards with those of the previous process.
         moved_slots = self._update_logs(old, new)
         for slot in saved_logs.keys() & moved_slots:
             self._logs[slot].prepend_saved(saved_logs[slot])
@@ -240,6 +252,7 @@ class Peering(Job):
         moved_slots = []
         holder_pairs = zip(_holders_in(old), _holders_in(new), strict=True)
         for slot, (old_holders, new_holders) in enumerate(holder_pairs):
+            # Equal holders prove nothing if one has restarted, or if we have skipped a map.
             has_any_restarted = not change.continuing.issuperset(old_holders)
             is_unchanged = change.is_direct and old_holders == new_holders and not has_any_restarted
             if is_unchanged:
@@ -302,6 +315,29 @@ class Peering(Job):
         if not is_holder or not begins_interval or is_first_map:
             return
 
+        self._begin_log_interval(slot, old_holders, new_holders, change, previous_start)
+
+    def _begin_log_interval(
+        self,
+        slot: int,
+        old_holders: Sequence[str],
+        new_holders: Sequence[str],
+        change: _HolderChange,
+        previous_start: int,
+    ) -> None:
+        """Begin a new interval in a slot's change log, and create the log if there is none.
+
+        The interval records which holders have just left, and the last disk commit of each. When
+        one of them returns, the log can then tell which changes it has missed.
+
+        Args:
+            slot: A slot that this node stores.
+            old_holders: The nodes that stored it under the previous map, the owner first.
+            new_holders: The nodes that store it now.
+            change: What the change of map means for all slots.
+            previous_start: The map version with which the previous interval began.
+        """
+        is_copy_new = slot in self._state.reset_slots
         log = self._logs.setdefault(
             slot,
             SlotLog(since=previous_start, began=previous_start, was_owner_incomplete=is_copy_new),
@@ -360,8 +396,9 @@ class Peering(Job):
     def tick(self, now: float) -> None:
         """Discard the change logs once no absent member needs them, and announce new losses.
 
-        If a slot that this node owns has just lost entries, its log is sent to the replicas, which
-        then restore their suspended rows whose keys have not changed.
+        If a slot that this node owns has just lost entries, the replicas may still have them among
+        their suspended rows. So the slot's log is sent to the replicas, which then restore the rows
+        whose keys have not changed.
         """
         if self._changes_in_unconfirmed_logs and not self._sender.slots_awaiting_logs():
             self._changes_in_unconfirmed_logs = {}  # All replicas have confirmed the logs.
@@ -384,6 +421,7 @@ class Peering(Job):
     def _note_losses(self) -> list[int]:
         """Record in the change logs which of this node's own slots have just lost entries.
 
+        The store numbers its losses, and `_loss_number` is the last one that was recorded here.
         Return the slots whose log had not recorded any loss before.
         """
         store = self._store
@@ -448,6 +486,7 @@ class Peering(Job):
             log = self._logs[slot]
             suspension = ledger.suspended_slots.get(slot)
             if suspension and (log.was_owner_incomplete or may_have_last_copies):
+                # The baseline is the last point at which the rows were up to date.
                 missed_changes = log.missed_by(self._view.node, suspension.baseline)
                 ledger.decide_on_suspended_rows(
                     slot, missed_changes, are_needed=log.was_owner_incomplete

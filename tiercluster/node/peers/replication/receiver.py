@@ -1,5 +1,9 @@
 """Keeps this node's replicas equal to their owners, by applying each owner's stream of changes.
 
+A *backfill* copies the entries of an *incomplete* slot from its owner. Entries from before an
+absence are *unchecked*, and hidden, until the owner says that they are current. The *ledger* is the
+node's database of persistent entries.
+
 An owner's messages are applied in order, each once (`sender`), and only if both nodes' maps agree
 on the holders. The changes are stored like this node's own entries, but clients cannot read them
 until this node owns the slot.
@@ -215,6 +219,7 @@ class ReplicationReceiver(Job):
         self._unchecked_deadline = min(self._unchecked_deadline, now + UNCHECKED_TIMEOUT_S)
         is_overdue = now > self._unchecked_deadline
 
+        # Drop the entries of slots that have moved away, unless they may still be needed.
         slots_not_held = {
             slot for slot in store.unchecked if store.min_epochs[slot] == EPOCH_NOT_KEPT
         }
@@ -226,17 +231,17 @@ class ReplicationReceiver(Job):
         else:
             # The backfill of an incomplete slot may still validate its entries.
             slots_to_keep = reserved_slots | store.completeness.incomplete
-        store.end_checks(store.unchecked - slots_to_keep)
+        store.end_checks(store.unchecked - slots_to_keep)  # This removes the unchecked entries.
 
         if is_overdue:
             self._unchecked_deadline = math.inf
 
     def _reserve_slots_for_later(self, slots: set[int], *, is_overdue: bool) -> set[int]:
-        """Choose which of these slots keep their unchecked entries, and return them.
+        """Return those of these slots whose unchecked entries must not be dropped yet.
 
-        All are kept while this node expects to get its slots back, until the wait is overdue.
-        Otherwise only the slots with persistent values to share with other nodes are kept. This
-        method also registers those slots with `guest_slots`, which does the sharing.
+        A node that is rejoining will probably get its slots back, so it keeps them all until the
+        wait is overdue. Beyond that, it keeps the slots with persistent values that other nodes may
+        be missing. This method also passes those to `guest_slots`, which hands the values over.
 
         Args:
             slots: The slots that have unchecked entries here, but that this node does not hold.
@@ -339,6 +344,7 @@ class ReplicationReceiver(Job):
         """
         ledger = self.store.ledger_index
         for source in self._sources.values():
+            # `source.waiting` is the owner's request, to which the confirmation is a second answer.
             if not source.lag.required_commit or source.waiting is None:
                 continue
 
@@ -387,6 +393,9 @@ class ReplicationReceiver(Job):
         """Return the reason to refuse a replication message, or "" if it may be applied.
 
         ``map_version`` is the version of the sender's map. The result is sent to the sender.
+
+        A node gets a new incarnation id at each join, and each new stream has a higher epoch. A
+        message for any earlier one is refused.
         """
         if map_version > self.view.version:
             return _BEHIND
@@ -529,8 +538,10 @@ class ReplicationReceiver(Job):
     def _add_to_uncommitted(self, message: Replicate, batch: Batch, clear: Clear | None) -> None:
         """Remember a message's changes, so that they can be resent if the owner dies.
 
-        Another replica, or the owner's disk, may still be missing them. Also forget the earlier
-        changes that, according to the message, are now safe everywhere.
+        Another replica, or the owner's disk, may still be missing them. Each message also says up
+        to which position of the stream all replicas have confirmed (``replicated``), and which
+        commit the owner's disk has completed (``durable``). Changes that are covered by both are
+        forgotten.
 
         Args:
             message: The owner's message. Its ``lag`` is set if the owner's disk is behind.
@@ -573,7 +584,7 @@ class ReplicationReceiver(Job):
         batch = Batch(slots, message.keys, message.versions, message.flags, expiries, values)
         self._applied_ops += len(slots)
 
-        kinds = message.kinds
+        kinds = message.kinds  # one byte for each change: a put, a backfill's copy, a delete, ...
         if self.store.change_log.slots:
             self._log_changed_keys(kinds, batch)
         if OP_COPY in kinds and self.intake.accepts_all(message.flags):
@@ -622,8 +633,9 @@ class ReplicationReceiver(Job):
     def _remember_results(self, message: Replicate, batch: Batch, markers: bytes) -> None:
         """Save the results of a message's writes, in case a client retries them on this node.
 
-        ``markers`` has one byte for each write. It is PER_KEY_RETRY_FLAG for a plain `set`, which
-        the caller has already recorded.
+        ``message.idempotency_keys`` has the fixed-size ids of the writes, one after the other, and
+        ``markers`` has one byte of each id. That byte is PER_KEY_RETRY_FLAG for a plain `set`,
+        which the caller has already recorded.
         """
         for index, marker in enumerate(markers):
             if marker == PER_KEY_RETRY_FLAG:
@@ -632,7 +644,7 @@ class ReplicationReceiver(Job):
             start = index * IDEMPOTENCY_KEY_BYTES
             idempotency_key = message.idempotency_keys[start : start + IDEMPOTENCY_KEY_BYTES]
             if idempotency_key == NO_IDEMPOTENCY_KEY:
-                continue
+                continue  # No client made this change, so none will retry it.
 
             self._remember_write(
                 idempotency_key,
@@ -688,6 +700,7 @@ class ReplicationReceiver(Job):
         self._request_at = now + interval_s
         self._messages_at_last_request = self._applied_messages
 
+        # `_request_backfills` sets these two again if they still apply.
         self._is_requesting_backfill = False
         self.is_backfill_postponed = False
         is_out_of_room = self.tiering.pressure & Pressure.NO_ROOM

@@ -1,5 +1,9 @@
 """Keeps a slot's holders in step on which valuable ledger rows they keep, and which they evict.
 
+The *holders* are the slot's owner and replicas, and a *row* is a persistent entry on disk. A row's
+*worth* packs its size, its hit count and the computing time that it saves into one integer. Its
+*band* is a logarithmic grade of that worth.
+
 - **Reads.** Only the owner sees them, so it tells the replicas.
 - **Evictions.** The replicas follow those of the owner, through the stream. A replica, or an owner
   that is short of space, says that it has evicted alone, and each other holder follows or not.
@@ -269,7 +273,7 @@ class Reconciler(Job):
         store = self.store
         missing_keys: list[bytes] = []
         for key, slot, worth in zip(note.keys, slots_of(note.keys), note.worths, strict=True):
-            # Otherwise only the hits are reported.
+            # If the owner has no row for a key, the worth has a hit count but no real size.
             is_persistent_on_owner = bytes_of_worth(worth) > 1
             if not is_persistent_on_owner:
                 self._note_read_without_row(key, slot, hits_of_worth(worth))
@@ -325,6 +329,7 @@ class Reconciler(Job):
 
         for key, slot in keys:
             if is_joining or slot in self.second_copies.extra_slots:
+                # This node's copy was an additional one, so its eviction must not spread.
                 self.store.completeness.note_partly_stored((slot,))
                 others_must_keep.append((key, slot))
             elif slot in self.second_copies.kept_by_larger_disk(self.view.node):
@@ -390,7 +395,8 @@ class Reconciler(Job):
             if expires <= now:
                 continue
 
-            # A tag token is evicted only when it is unused, so it then has the lowest worth.
+            # Decide whether this disk would have evicted the value too. A token, the internal entry
+            # behind a tag, is evicted only when it is unused, so it then has the lowest worth.
             band = band_of_worth(ledger.worths.get(row_id))
             evicted_band = 0 if is_token(key) else band
             should_evict = self.store.budget.should_also_evict(
@@ -403,6 +409,7 @@ class Reconciler(Job):
             if should_evict and not is_recent and ledger.is_open:
                 self._evict(key, slot)
             elif not self._offers.is_leaving:
+                # Keep the value, and offer it to the peer again.
                 ledger.worths.note_copies(row_id, is_lacking=True)
                 if should_evict and is_valuable(band):
                     # The eviction is only postponed, until the peer has said that it has no room.

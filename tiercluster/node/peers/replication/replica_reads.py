@@ -1,13 +1,15 @@
 """Lets an owner that is missing entries read them, and lists of keys, from the slot's replicas.
 
+A *backfill* copies all such entries in the background. A *divergent write* is a previous owner's
+write that reached a replica, but not the current owner.
+
 A replica has every acknowledged change of a key, deletes included. So its answer is the newest
 value, unless a change was on its way when the owner asked, or has been made since. The sender
 removes such a key from the answers (`ReplicationSender.watch`), and the owner asks again.
 
-A replica may also have a divergent write (`uncommitted_suffix`): an earlier owner's write that this
-owner never saw. If the owner merely passed it on to a reader, the older value could return later,
-from the owner's disk or from another replica. So the replica marks it DIVERGENT, and the owner
-writes it as its own.
+If the owner merely passed a divergent write (`uncommitted_suffix`) on to a reader, the older value
+could return later, from the owner's disk or from another replica. So the replica marks it
+DIVERGENT, and the owner writes it as its own.
 """
 
 from __future__ import annotations
@@ -181,11 +183,15 @@ class ReplicaReads:
         now: float,
     ) -> None:
         """Ask one replica for these keys. ``on_reply`` gets None if sending fails or times out."""
+        # These flags keep the replica from reporting an entry in a failed tier as absent: the first
+        # while backfills wait for that tier, and the second even afterwards.
+        is_backfill = query.reports_out_of_service
+        must_be_sure = is_backfill and query.asks_replicas_if_absent
         request = ReplicaGet(
             keys=tuple(keys),
             heads=query.metadata_only,
-            is_backfill=query.reports_out_of_service,
-            must_be_sure=query.reports_out_of_service and query.asks_replicas_if_absent,
+            is_backfill=is_backfill,
+            must_be_sure=must_be_sure,
             step_bytes=query.max_bytes if query.is_background else 0,
         )
         time_left_s = query.until - now
@@ -476,7 +482,8 @@ class ReplicaAnswers:
         if not self.may_answer(slots, version):
             return _NO_REPLICA
 
-        # The owner may never have seen a divergent write, and will store it. So send it in full.
+        # The owner stores any divergent write, so it needs that value even if it has asked only for
+        # the metadata (`request.heads`).
         is_divergent = [self.uncommitted.is_divergent(key) for key in request.keys]
 
         def on_lookup_done(outcomes: list[Outcome], now: float) -> Answer:
@@ -512,24 +519,29 @@ class ReplicaAnswers:
         ``is_divergent`` says for each key whether to flag its value as a divergent write.
         """
         count = len(request.keys)
+        # Begin with a marker in place of each size, and then fill in the entries that were found.
         sizes = [MISS if outcome is None else LEFT_OUT for outcome in outcomes]
-        gathering = PartialAnswer(meta=True, sizes=sizes, flags=[0] * count, values=[b""] * count)
+        partial_answer = PartialAnswer(
+            meta=True, sizes=sizes, flags=[0] * count, values=[b""] * count
+        )
 
         for index, outcome in enumerate(outcomes):
             if not isinstance(outcome, Found):
                 continue
             if is_divergent[index]:
-                gathering.fill(index, outcome._replace(tier_index=DIVERGENT))
+                partial_answer.fill(index, outcome._replace(tier_index=DIVERGENT))
             elif request.heads:  # The owner wants only the metadata.
-                gathering.fill(index, outcome._replace(value=head_of(outcome.value, outcome.flags)))
+                partial_answer.fill(
+                    index, outcome._replace(value=head_of(outcome.value, outcome.flags))
+                )
             else:
-                gathering.fill(index, outcome)
+                partial_answer.fill(index, outcome)
 
         if request.step_bytes:  # Charge background work to its time budget.
-            size_bytes = sum(len(value) for value in gathering.values)
+            size_bytes = sum(len(value) for value in partial_answer.values)
             self._throttle.spend(estimate_work_s(size_bytes, checks=count), now)
 
-        return gathering.answer(now, MAX_VALUE_BYTES)
+        return partial_answer.answer(now, MAX_VALUE_BYTES)
 
     def keys(self, request: ReplicaKeys, version: int, origin: Origin, now: float) -> Answer | None:
         """Answer an owner's request for a page of keys. ``version`` is that of the owner's map.

@@ -1,5 +1,9 @@
 """Tracks which slots this node holds, and hides a slot's entries by epoch once they may be stale.
 
+A slot's *holders* are its owner and replicas. Each entry carries the *epoch* in which it was
+stored, so raising a slot's minimum epoch hides all its older entries. A slot is *incomplete* until
+a *backfill* has copied its missing entries here.
+
 An owner answers a write only when all replicas have it. So a node that has kept a slot without a
 gap has no entry older than the newest acknowledged write, and may serve its entries as soon as it
 becomes the owner. Entries from before a gap may be stale. The process counts its gaps in *epochs*:
@@ -245,6 +249,7 @@ class ReplicaState:
         old_table = self.table
         self._use_holders(new, me.guest_slots)
 
+        # A cluster's id is its founder's incarnation. A new cluster has no entries to lose.
         joins_existing_cluster = starts_empty and new.cluster_id not in ("", me.incarnation)
         if joins_existing_cluster and me.serves and new.copies > 1:
             # The node serves at once, which means that no member was left to backfill it.
@@ -302,7 +307,7 @@ class ReplicaState:
         assert me is not None
         self._map = saved_map
         self.incarnation = me.incarnation
-        self._holders_signature = None
+        self._holders_signature = None  # Makes the next `use_map` compare the holders.
         self._use_holders(saved_map, me.guest_slots)
 
         # A slot that was not saved gets the new epoch as its minimum, which hides its old entries.
@@ -470,6 +475,7 @@ class ReplicaState:
         if is_gained:
             return self._gained_event(slot, old_holders, has_skipped=has_skipped)
 
+        # The copy is current, but under a new owner it may differ in the old owner's last writes.
         if owner not in old_holders:
             # The new owner was not a replica of the old one, so it cannot resend the last changes
             # to make the replicas equal. It takes its entries from only one of them instead.
@@ -514,9 +520,12 @@ class ReplicaState:
     ) -> CopyEvent:
         """Classify a slot that this node starts to store, by whether other nodes have its entries.
 
-        The result is GAINED if entries must be copied here, and one of the other GAINED events if
-        the slot starts empty. ``old_holders`` stored the slot in the last map that this node
-        applied, and ``has_skipped`` says that there were other maps in between.
+        The result is GAINED if entries must be copied here. If this node is the owner and there is
+        nobody to copy from, it is GAINED_EMPTY, or GAINED_UNREPLICATED in a cluster without
+        replicas.
+
+        ``old_holders`` stored the slot in the last map that this node applied, and ``has_skipped``
+        says that there were other maps in between.
         """
         owner, *replicas = self.table[slot]
         if owner != self._node:

@@ -1,5 +1,8 @@
 """Tells other nodes when entries that a backfill had to skip, as unreadable, can be fetched again.
 
+A *backfill* copies a slot's entries to a node that is missing them. It skips those in a failed
+tier, and records their slots as having *unshared entries*.
+
     1. A and B hold x, and both disks are out. B has lost x, or C takes its place.
     2. The backfill waits for A's disk for a while, and then completes the slot without x.
     3. A's disk returns. Unless the others are told, x has one copy, or the owner never finds it.
@@ -93,6 +96,9 @@ class ReturnNotices(Job):
 
         is_serving = self._view.me in self._view.map.serving
         recoverable_slots = moved_slots if is_serving else set()
+
+        # Ordinary entries (packed in blocks) are always lost, and persistent ones (in the ledger)
+        # only if they cannot be handed over later.
         store.removed_counts["unreadable"] += _count_entries(store.packed.index, moved_slots)
         store.removed_counts["unreadable"] += _count_entries(
             store.ledger_index.index, moved_slots - recoverable_slots
@@ -109,6 +115,7 @@ class ReturnNotices(Job):
         if skipped_slots:
             is_rebalancing = bool(self._view.map.old_ring)
             if is_rebalancing and self._store.has_entries_out:
+                # These slots may move away before their new holders have fetched the entries.
                 self._skipped_in_rebalance |= skipped_slots
 
             # Once the skipped entries are readable, queue a notice for the slots still held here.

@@ -1,5 +1,9 @@
 """Sends an owner's changes to its replicas, and holds answers until the replicas confirm them.
 
+Each replica has a *stream* of numbered messages. A *barrier* delays answers further, until a
+replica has a change on its disk. The *position* counts the bytes queued in slots that have several
+replicas, and a *clear* is a prefix delete.
+
 A stream (`stream`) is a reliable queue over links that may lose messages. The receiver applies
 message n + 1 only after n, so at any time it has exactly what this node had at some earlier time.
 An answer about a key waits until every stream has confirmed what was queued for
@@ -10,9 +14,8 @@ sync with this node. Without a quorum the map cannot change, and the answers wai
 
 A pure core. Times are monotonic seconds.
 
-The sender's *position* counts the bytes queued in slots that have several replicas. Each message
-says up to which position all replicas have confirmed, so that they can trim their uncommitted
-suffixes.
+Each message says up to which position all replicas have confirmed, so that they can trim their
+uncommitted suffixes.
 """
 
 from __future__ import annotations

@@ -1,14 +1,17 @@
 """The queue of numbered messages from an owner to one replica, and the answers that wait for it.
 
+If confirmations are overdue, the owner sends a *query*, an empty message that asks the replica what
+it has received. A *keep* tells a returning replica which entries on its disk are current.
+
 An owner keeps each change in a *stream* until the replica has confirmed it. Answers to clients wait
 for those confirmations.
 
     queued --> in the open message --flush--> sent --confirmed--> gone; its answers are released
 
-Silence does not mean that a message is lost: a large one may still be under way, or the replica
-may be busy. More copies would only fill the link, and hold up everything else that is sent on that
-connection. So the stream first sends a *query*, an empty message without a number. Messages keep
-their order, so whatever the answer to the query does not confirm is lost, and only that is resent.
+Silence does not mean that a message is lost: a large one may still be under way, or the replica may
+be busy. More copies would only fill the link, and hold up everything else that is sent on that
+connection. So the stream first sends a query, which has no number. Messages keep their order, so
+whatever the answer to the query does not confirm is lost, and only that is resent.
 
     SENDING --silence, or a refusal--> QUERYING --a query is answered--> RESENDING
        ^                                                                    |

@@ -1,5 +1,8 @@
 """Keeps recent changes that some replica may be missing, to send them again if their owner dies.
 
+A *changeset* holds the changes of one replication message, and its *source* is the owner that sent
+it. A *clear* is a prefix delete.
+
 These changes are the *uncommitted suffix*. An owner sends to each replica separately, so when it
 dies, two replicas may differ by its last changes:
 
@@ -262,7 +265,8 @@ class UncommittedSuffix:
                 changes.append(Change(changeset.source, ops=(), clear=changeset.clear))
 
         for op, last_changeset in self._last_changes.values():
-            # On disk, "" marks a divergent write.
+            # A change without a changeset is a divergent write, which the slot's current owner
+            # never received. On disk, it has an empty source.
             source = last_changeset.source if last_changeset else ""
             changes.append(Change(source, ops=(op,), clear=None))
 
