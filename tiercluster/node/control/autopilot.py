@@ -1,7 +1,7 @@
 """Automatically grows a cluster from one Raft voter to three, once it has three machines.
 
-A node offers its vote, and is a learner while its promotion to a voter is under way. The standby is
-a node that has shown that it could vote.
+A candidate offers its vote, and is the *learner* while its promotion is under way. The *standby*
+has shown that it could vote, and waits to become the third voter.
 
     one voter --C offers, and is ready--> C stands by --B offers, and is ready--> two voters
         ^                                                                          |      |
@@ -121,7 +121,7 @@ class Autopilot:
         """
         is_healthy = me.serves and not me.unreachable_by and me in growth.candidates(tier_map)
         situation = (is_healthy, me.incarnation, tier_map.voters_since)
-        unchanged_s = self._health_timer.observe(situation, now)
+        unchanged_s = self._health_timer.observe(situation, now)  # restarts at any change
 
         # Two voters are worse than one, so the designated third voter follows without a wait.
         has_second_voter = bool(tier_map.autopilot.second)

@@ -1,5 +1,8 @@
 """Passes events to the components that decide which tier map commands this node proposes.
 
+The *tier map* is the cluster's agreed record of its nodes. The *shard* is this node's thread that
+serves requests. The node is *caught up* once it knows that its map is current.
+
 The coordinator holds the last applied map, the shard's reports and the state of the consensus. At
 every event and tick it compares the three and returns the actions needed. No action is remembered
 as done: whatever the map does not show is proposed again, so a lost proposal does no harm.
@@ -268,7 +271,7 @@ class Coordinator:
         """
         self._shard_report = report
         if report.is_news:
-            self._skip_checks_until = None
+            self._skip_checks_until = None  # The next tick has to react.
 
         stalled_s = self._detector.record_shard_report(report)
         self._log_stall(stalled_s, worker="shard")
@@ -281,7 +284,7 @@ class Coordinator:
         )
         self._record_copy_progress(node, report, now)
 
-        # A node that is not voting is subscribed to a peer, and must switch if that one is silent.
+        # A node that is not voting gets its maps from a peer, and must replace a silent one.
         if not self._quorum.is_voting:
             self._actions += [Suspect(member_id) for member_id in sorted(report.unreachable)]
 
@@ -684,7 +687,7 @@ class Coordinator:
         # An outdated map would lead to wrong proposals about the rest of the cluster.
         if is_caught_up:
             proposals += self._resumption_proposals(now)
-            self._actions += self._room.begin(tier_map)
+            self._actions += self._room.begin(tier_map)  # Checks the disks' sizes before a join.
             if self._lifecycle.is_active_member and not self._may_cluster_be_stopped:
                 proposals += self._running_cluster_proposals(now)
 
@@ -697,7 +700,8 @@ class Coordinator:
         )
         self._actions += actions
 
-        # When the whole cluster stops, those reports must come first, or the exit would drop them.
+        # When the whole cluster stops, the reports about this node's disk must be committed before
+        # its own stop is, or the exit would drop them.
         must_report_first = bool(disk_reports) and self.is_stopping and tier_map.is_stopped
         if not must_report_first:
             proposals += membership_proposals
@@ -818,7 +822,7 @@ class Coordinator:
         timeout_multiplier = self._detector.timeout_multiplier
 
         # Which incarnation has saved this node's disk is unknown until the disk is open.
-        has_disk_reported = lifecycle.joining.cold is not None
+        has_disk_reported = lifecycle.joining.cold is not None  # "cold" is the disk tier.
         saved_incarnation = lifecycle.joining.saved_incarnation if has_disk_reported else None
         proposals = self._resumption.detect_unrecorded_stop(
             tier_map, lifecycle.joining.incarnation, saved_incarnation, timeout_multiplier, now
@@ -850,12 +854,8 @@ class Coordinator:
         is_being_drained = me is not None and me.is_draining_all_tiers
         are_keys_moving = bool(tier_map.old_ring) or is_being_drained
 
-        if (
-            self._is_idle
-            and not are_keys_moving
-            and self._tiers.are_all_healthy
-            and self._admin.is_idle
-        ):
+        is_storage_quiet = not are_keys_moving and self._tiers.are_all_healthy
+        if self._is_idle and is_storage_quiet and self._admin.is_idle:
             self._skip_checks_until = now + SKIP_CHECKS_S
         else:
             self._skip_checks_until = None

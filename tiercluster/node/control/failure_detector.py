@@ -1,5 +1,8 @@
 """Stops granting leases to members whose pings have stopped, then reports them as unreachable.
 
+Only the *grantors*, a few members that every node pings, do this. A member that half of them report
+is marked DOWN in the tier map. The *shard* is the thread that answers the pings.
+
 A grantor renews a member's lease in reply to each ping. It stops doing so before it reports the
 member, so that two nodes never serve the same keys.
 
@@ -287,6 +290,7 @@ class FailureDetector:
         window_start = min(self._peers[node].heard_at for node in newly_silent)
         window_end = window_start + window_s
 
+        # Wait while any of them has yet to be reported, but only until all would have timed out.
         wait_until = window_start + self._timeout_s + window_s
         if now >= wait_until:
             return False

@@ -1,9 +1,12 @@
 """Works out which cluster a starting node belongs to, and stops a node whose data does not fit.
 
-That happens if its data directory was emptied, or restored from an old backup.
+Each node saves its last *tier map*, the cluster's agreed record of its members, beside its Raft
+log. A *barrier* is an empty command, whose commit shows how far that log reaches.
 
-Every member saves its last tier map beside its Raft files. That map identifies the cluster and has
-the addresses of the members, so `plan_start` can start a node from it alone.
+A node's data does not fit if its directory was emptied, or restored from an old backup.
+
+The saved map identifies the cluster and has the addresses of the members, so `plan_start` can start
+a node from it alone.
 
 A node cannot tell by itself that its directory was emptied, or restored from an older copy. So
 members send a `ClusterInfo` to the address of every member that they miss, and `Identity` checks
@@ -167,7 +170,11 @@ def plan_start(settings: NodeSettings, stored: DataFound) -> Start:
 
 
 def is_only_machine(settings: NodeSettings, stored: DataFound) -> bool:
-    """Return whether the saved map shows this node as the only voter, with only its own shards."""
+    """Return whether the saved map shows this node as the only voter, with only its own shards.
+
+    A machine can run several members, its shards: n1.3, for example, is a shard of n1. Such a
+    cluster has no other machine from which it could get a lost Raft log back.
+    """
     saved_map = stored.saved.map
     if settings.map or settings.join or settings.peers:
         return False
@@ -221,9 +228,11 @@ def _usable_saved_map(settings: NodeSettings, stored: DataFound) -> MapState:
 def _with_stored_voters(
     settings: NodeSettings, stored: DataFound, saved_map: TierMap
 ) -> NodeSettings:
-    """Choose between the voters in the Raft directory and those given with --peer.
+    """Return the settings to run with, for a node that already has a Raft log on its disk.
 
-    The directory wins if the voters were changed at runtime, or if there is no --peer.
+    That log was made for certain voters, and --peer may name others. The stored voters win if an
+    operator has changed the voters since the cluster was founded, or if there is no --peer.
+    Otherwise --peer is kept.
 
     Raises:
         ValueError: --peer is given to the only voter of an existing cluster.
@@ -231,6 +240,7 @@ def _with_stored_voters(
     stored_peers = stored.peers
     assert stored_peers is not None
 
+    # Each change of the voters starts a new log, or "group". The founders' log is group 0.
     were_voters_changed = stored.group > 0
     if were_voters_changed:
         join = settings.join if stored_peers else ""  # The only voter has nobody to join.
@@ -239,10 +249,9 @@ def _with_stored_voters(
     if not settings.peers:
         return replace(settings, peers=stored_peers)
 
-    is_founding_sole_voter = not saved_map.voters_since and settings.is_sole_voter(
-        saved_map.raft_voters
-    )
-    if is_founding_sole_voter:
+    has_original_voters = not saved_map.voters_since
+    is_only_voter = has_original_voters and settings.is_sole_voter(saved_map.raft_voters)
+    if is_only_voter:
         # The nodes that --peer names would form a second cluster, while this one ran on alone.
         peers = listed(dict(settings.peers))
         raise ValueError(OTHER_VOTERS.format(data=settings.data, node=settings.id, peers=peers))
@@ -335,7 +344,11 @@ class Identity:
         return self.values_map is None and self._is_map_reliable(tier_map, now)
 
     def _is_map_reliable(self, tier_map: TierMap, now: float) -> bool:
-        """Return whether no doubt is left that a current ``tier_map`` is that of our cluster."""
+        """Return whether no doubt is left that a current ``tier_map`` is that of our cluster.
+
+        There is doubt while our Raft log may have been restored from an old backup, while a sole
+        voter may yet be contacted by its real cluster, and until a joining node has received a map.
+        """
         # A rollback means that the log has lost versions. Resolving it changes `recovery_version`.
         has_unresolved_rollback = (
             self.rollback is not None and self.rollback.since == tier_map.recovery_version
@@ -434,7 +447,8 @@ class Identity:
     def on_barrier_done(self, result: BarrierDone, tier_map: TierMap) -> list[Action]:
         """Use the result of a barrier to finish the test of whether our Raft log has lost versions.
 
-        A barrier sees every map version that was committed before it was requested.
+        A barrier sees every map version that was committed before it was requested. So the version
+        at which it completes must be at least ``check.committed``, which some member has applied.
         """
         check = self._log_check
         if check is None or not result.ok:
@@ -445,6 +459,7 @@ class Identity:
         self._log_check = None
 
         # If the voters changed during the test, the old log has ended, and is rightly behind.
+        # `recovery` identifies the last time that an operator replaced the voters by force.
         is_same_log = check.voters_since == tier_map.voters_since
         is_same_history = check.committed.recovery == tier_map.recovery
         if result.version is None or not is_same_log or not is_same_history:
@@ -454,13 +469,19 @@ class Identity:
     def _handle_missing_versions(
         self, committed: _CommittedVersion, log_version: int, tier_map: TierMap
     ) -> list[Action]:
-        """React if the Raft log, which ends at ``log_version``, is missing a committed version.
+        """React if this node's Raft log is older than a map version that is known to be committed.
 
-        That means that the voters' files were restored from an older copy. This node exits if the
-        real cluster still runs. Otherwise it sets `rollback`, which makes the map skip the lost
-        versions, so that no version is used twice.
+        The voters' files must then have been restored from a backup. There are two cases:
 
-        ``committed`` is a map version that this node has saved, or that another member has named.
+        - The real cluster still runs: a member with the later version has a quorum, or knows of a
+          later change of the voters. This node exits.
+        - Nothing newer is running. This node sets `rollback`, so that the map skips the lost
+          versions, and no version is used twice.
+
+        Args:
+            committed: A map version that this node has saved, or that another member has named.
+            log_version: The version at which the log ends.
+            tier_map: The map that the log has produced.
         """
         is_missing_versions = committed.version > log_version
         has_newer_voters = committed.voters_since > tier_map.voters_since

@@ -1,13 +1,16 @@
 """Decides when this process joins the cluster, and which data on its disk it offers to keep.
 
+Each join makes the process a new *incarnation*. A join *offers* the disk by naming the incarnation
+that wrote it (``saved_incarnation``). After a crash, only the disk's *ledger*, its database of
+persistent entries, can be offered.
+
 The process has a unique id, and each join makes it a new incarnation ``process_id#n``:
 
     OUTSIDE --caught up with the map, NodeJoined applied--> JOINED
     JOINED --DOWN in the map, or replaced by another incarnation--> OUTSIDE, n + 1
     any --LEFT: an operator removed it--> REMOVED --restored--> OUTSIDE, n + 1
 
-A join *offers* the disk by naming the incarnation that wrote it. A join without an offer discards
-the disk's entries, so the node first waits for its disk to open.
+A join without an offer discards the disk's entries, so the node first waits for its disk to open.
 """
 
 from __future__ import annotations
@@ -372,6 +375,7 @@ class Joining:
         me = self.map.member(self._settings.id)
         if me is None:
             return ""
+        # The cluster was stopped, but this process kept its entries.
         if self._has_run_through_stop:
             return me.saved_incarnation
 

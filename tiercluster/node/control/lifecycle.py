@@ -1,8 +1,9 @@
 """Ties this process's join and stop together, and exits if the cluster rejects this node.
 
-`joining.py` decides when the process joins, and `stopping.py` how it stops. The cluster rejects a
-node that an operator has removed. It also rejects an *abandoned* node, one without which the voters
-were replaced by force, if another process has taken that node's id since.
+The cluster rejects a node that an operator has removed. It also rejects an *abandoned* node, one
+without which the Raft voters were replaced by force, if another process has taken its id since.
+
+`joining.py` decides when the process joins, and `stopping.py` how it stops.
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ class Lifecycle:
         actions = self.joining.use_map(tier_map, now, is_stopping=self.stopping.is_stopping)
         if self.joining.stage is not old_stage:
             self._on_stage_changed(tier_map, now)
-        me = self.joining.member
+        me = self.joining.member  # None unless this process is a member
 
         # Find out whether the voters were replaced by force without this node. Usually another
         # member says so. But old voters that still have a quorum among themselves may learn of it
@@ -115,6 +116,7 @@ class Lifecycle:
         if me is None and (has_lost_split_brain or shows_forced_recovery):
             self._is_abandoned = True
 
+        # Stop if the map marks this node as stopping, or has a new order to stop the cluster.
         is_marked_stopping = me is not None and me.stopping
         # `stop.ordered` is the map version in which an operator stopped the whole cluster.
         is_cluster_stop_ordered = is_caught_up and tier_map.stop.ordered > old_map.version

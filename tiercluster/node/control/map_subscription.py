@@ -1,5 +1,8 @@
 """Gets tier maps by subscribing to another member (the upstream), on a node without a Raft worker.
 
+The upstream is *trusted* once it has sent a map of this node's cluster. A *barrier* is an empty
+command, whose result tells this node that its map is current.
+
 A subscriber delivers the same events as a Raft worker (Applied, LeaderStatus, BarrierDone), and
 forwards proposals and barriers to the upstream. It keeps only an upstream of its own cluster that
 sees a quorum first-hand: any other member's map may be outdated, and two non-voters that subscribed
@@ -349,12 +352,14 @@ class MapSubscriber:
 
         try:
             new_map = self._subscribed.map_after(update)
-        except ValueError:
+        except ValueError:  # for example, a delta from another version than ours
             has_missed_versions = update.base > known_map.version
             if has_missed_versions and was_trusted:
                 self._renewed_at = -math.inf  # Renew the subscription at once, to get them.
             return
 
+        # A node without a map trusts any upstream. Otherwise the map must not come from voters that
+        # have since been replaced.
         is_trusted = not known_map.members or _is_of_current_voters(new_map, known_map)
         self._is_upstream_trusted = is_trusted
         if is_trusted and new_map.version > known_map.version:

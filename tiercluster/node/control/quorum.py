@@ -1,5 +1,9 @@
 """Tracks whether this node has a Raft quorum, and whether it must get its tier maps from a peer.
 
+The *tier map* is the cluster's agreed record of its nodes. The node *subscribes* to a peer's maps
+while its own Raft worker cannot keep up. A *recovery* is an operator's replacement of lost voters
+by force.
+
     its own Raft worker --no log, left behind, lost split brain--> a subscription to a peer
              ^---------------it takes part again------------------------+
 

@@ -1,5 +1,9 @@
 """Tells the cluster when this node has copied its entries, or when a replica fails or recovers.
 
+A joining node *backfills*: it copies its entries from other nodes, and serves once it is *fully
+synced*. A replica is *out of sync* while its owner cannot reach it. The *shard* is the thread that
+owns the entries, and reports on both.
+
 A backfilling node proposes `NodeBackfilled`, and so begins to serve, once it has copies of all keys
 that it will own. An owner proposes `ReplicaOutOfSync` for a replica that does not confirm its
 writes, which would otherwise keep waiting. It proposes `ReplicaInSync` once the replica has been
@@ -115,8 +119,17 @@ class ReplicaHealth:
     ) -> list[Proposal]:
         """Return the commands that are due about this node's backfill and about its replicas.
 
-        They are `NodeBackfilled` once this node has its copies, `SetGuestSlots`, and
-        `ReplicaOutOfSync` or `ReplicaInSync` for replicas that have stopped or resumed answering.
+        These commands are urgent:
+
+        - `NodeBackfilled`, when this node has copied its entries after a join, and can serve.
+        - `SetGuestSlots`, when it has returned with values for slots that have moved to other
+          nodes.
+
+        These may be delayed in a large cluster:
+
+        - `ReplicaOutOfSync` or `ReplicaInSync`, when a replica has stopped or resumed answering.
+        - `NodeBackfilled` again, when this node serves already, and has copied writes that it
+          missed.
 
         Args:
             tier_map: The current map.
@@ -136,7 +149,8 @@ class ReplicaHealth:
         # 2. This node joins, and gets slots to backfill.
         # 3. The old report ends the backfill, and this node serves keys of which it has no copy.
         self._track_phase(_Phase(incarnation, me.backfilling), tier_map.version, now)
-        if self._shard_version < self._phase_version:
+        is_report_outdated = self._shard_version < self._phase_version
+        if is_report_outdated:
             return []
 
         urgent = []

@@ -1,7 +1,8 @@
 """Decides when a stopped cluster serves again, and detects stops that the tier map did not record.
 
 After a crash, the map still shows members as running. Declaring them dead would discard their
-disks, so a starting node first listens for their pings.
+disks, so a starting node first listens for their pings. Members ping mainly the *grantors*, which
+give out the leases to serve. Each join of a process is an *incarnation*.
 
     stopped --all awaited members are back, or `start_wait_s` is over--> ResumeCluster
 
@@ -161,8 +162,9 @@ class Resumption:
         if verdict is not self.verdict:
             self.verdict = verdict
             self._verdict_since = now
-        rules = RULES[verdict]
+        rules = RULES[verdict]  # whether to join meanwhile, and how long to listen for pings
 
+        # Joining in place of our previous process would invalidate the disk that it has left.
         would_replace_old_process = _lists_earlier_process(tier_map.member(node), incarnation)
         self.must_delay_join = would_replace_old_process and not rules.may_join
 
@@ -173,6 +175,7 @@ class Resumption:
         if now < self._verdict_since + wait_s and not has_nobody_to_hear:
             return []
 
+        # This command marks the cluster as stopped, so that it waits for the members' disks.
         command = AwaitDisks(id="", by=node, known_version=tier_map.version)
         return [Proposal(SUBJECT, key=("await", tier_map.ring_version), command=command)]
 
@@ -210,7 +213,12 @@ class Resumption:
     def _assess_from_map(
         self, tier_map: TierMap, incarnation: str, saved_incarnation: str | None
     ) -> StopVerdict:
-        """Work out from the map and this node's disk alone whether the cluster may have stopped."""
+        """Work out from the map and this node's disk alone whether the cluster may have stopped.
+
+        It may have stopped cleanly without a quorum to record that, or it may have crashed. A crash
+        is possible whenever the map still lists this node's previous process, but only a grantor
+        gets enough pings to find out.
+        """
         self._look_for_signs_of_stop(tier_map, saved_incarnation)
         if self._suspects_stop:
             return StopVerdict.SUSPECTED
@@ -274,14 +282,15 @@ class Resumption:
 
         # Without any suspicion, keep watching until this process has joined. Until then the map may
         # still show a crashed voter as serving.
-        if verdict is not StopVerdict.SUSPECTED and not self._has_seen_stopped_voter:
+        has_any_suspicion = verdict is StopVerdict.SUSPECTED or self._has_seen_stopped_voter
+        if not has_any_suspicion:
             return _has_joined(me, incarnation)
 
         # The disks of other serving members could still be lost.
         if _others_serving(tier_map, self._settings.id):
             return False
         if me is None or not _lists_earlier_process(me, incarnation):
-            return True
+            return True  # No previous process of this node has left a disk to protect either.
 
         # This node was the last to serve, so there is no member to copy entries from. The stop
         # matters if its disk may have any: unless the cluster is marked as stopped, the members
@@ -306,8 +315,9 @@ class Resumption:
         # One ping is enough if there are no persistent values to lose. It is also enough for a node
         # that suspects a stop but is not a grantor, because few members ping such a node.
         grantors = tier_map.grantors
-        needs_several_pings = tier_map.has_ledgers and (node in grantors or not self._suspects_stop)
-        if not needs_several_pings:
+        has_persistent_values = tier_map.has_ledgers
+        is_suspicious_non_grantor = self._suspects_stop and node not in grantors
+        if not has_persistent_values or is_suspicious_non_grantor:
             return True
 
         # The sender of a single ping may be the only survivor of a crash. If this node joined

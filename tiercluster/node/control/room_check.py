@@ -1,6 +1,7 @@
 """Checks, before a node joins, that the disks have room for the share of keys (weight) it asks for.
 
-A machine runs one or more members (shards), which divide its weight among them.
+A machine runs one or more members (*shards*), which divide its weight among them. Its *old weight*
+is the one in the map, and is 0 for a new machine.
 
     DUE --the machine has this weight already, or no other has a working disk--> PASSED
     DUE --> ASKING --the members' statuses--> PASSED, perhaps with the old weight, or REFUSED
@@ -97,7 +98,7 @@ class RoomCheck:
         """
         if self.stage is not RoomStage.DUE:
             return []
-        self.stage = RoomStage.PASSED
+        self.stage = RoomStage.PASSED  # unless there turns out to be something to check
 
         others = self._members_of_other_machines(tier_map)
         all_ids = {member.id for member in tier_map.present}
@@ -148,7 +149,10 @@ class RoomCheck:
     def judge_weight(self, statuses: Mapping[str, NodeStatus], tier_map: TierMap) -> list[Action]:
         """Accept or decline this node's weight, given the members' disk usage; return any warning.
 
-        If no member has answered, the weight is accepted.
+        The weight is compared with a fallback: the machine's old weight or, for a new machine, the
+        weight in proportion to its disk. Only a weight that is worse than the fallback is declined,
+        so that a cluster that is already full can still grow. If no member has answered, the weight
+        is accepted.
         """
         self.stage = RoomStage.PASSED
         sample = {
@@ -190,7 +194,8 @@ class RoomCheck:
     ) -> _DiskLoad:
         """Estimate which disk would be the fullest if this machine had the given weight.
 
-        Only valuable entries count. ``sample`` has the statuses of some members.
+        Each disk stores a share of the cluster's valuable entries, in proportion to its weight. The
+        total size of those entries is extrapolated from ``sample``, the statuses of some members.
         """
         # A new machine only relieves the others, so their disks need no check.
         disks = {self._settings.key_name: _Disk(weight, self._size_bytes)}
@@ -200,13 +205,13 @@ class RoomCheck:
 
         # A part of each disk is reserved for recently written values.
         usable_fraction = 1 - 1 / NEWCOMERS_SHARE
-        bytes_per_copy = _valuable_bytes(sample, tier_map) / usable_fraction
+        space_for_all_values = _valuable_bytes(sample, tier_map) / usable_fraction
         share_per_weight = self._share_per_weight(weight, tier_map)
 
         loads = []
         for node, disk in disks.items():
             share_of_values = min(1, disk.weight * share_per_weight)
-            fill_ratio = bytes_per_copy * share_of_values / disk.size_bytes
+            fill_ratio = space_for_all_values * share_of_values / disk.size_bytes
             loads.append(_DiskLoad(fill_ratio, node))
         return max(loads)
 

@@ -1,5 +1,9 @@
 """Takes this node through a clean stop: hands its keys over or saves them, and then exits.
 
+If the rest of the cluster keeps running, the node waits until others have copied its entries (the
+*handover*). If the whole cluster stops, it saves them to its disk. The *shard* is the thread that
+serves requests and owns the entries.
+
 A clean stop is announced with NodeStopping, and then goes one of two ways:
 
     others stay --its keys are handed over, or no progress for HAND_OVER_S--> the shard stops
@@ -165,7 +169,8 @@ class Stopping:
         # The map must show the stop first, unless committing that takes longer than an election.
         me = self._joining.member
         is_stop_unannounced = me is not None and not me.stopping
-        if self._joining.is_offering_disk or is_stop_unannounced:
+        is_join_pending = self._joining.is_offering_disk  # The join would bring our saved entries.
+        if is_join_pending or is_stop_unannounced:
             return now > self._stop_requested_at + MAX_ELECTION_S
 
         if me is None or self._map.is_stopped:
@@ -215,7 +220,7 @@ class Stopping:
 
         can_commit = quorum_lost_s <= MAX_ELECTION_S
         if can_commit and not self.may_leave(now):
-            return []
+            return []  # The stop is still being announced.
 
         is_in_running_cluster = self._joining.stage is JoinStage.JOINED and not tier_map.is_stopped
         if not (has_keys_to_hand_over and is_in_running_cluster):
@@ -329,6 +334,7 @@ class Stopping:
             is_disk_discarded = not me.saved_incarnation
         else:
             # With a quorum, the cluster goes on, and other nodes take over this node's keys.
+            # Without one, the next start reuses this disk, provided that this node was serving.
             is_disk_discarded = has_quorum or not me.serves
 
         if is_disk_discarded:
@@ -354,12 +360,13 @@ class Stopping:
 
         is_stopped_by_command = bool(tier_map.stop.ordered) and not self.is_signalled
         if is_stopped_by_command and self._settings.stay_after_stop:
-            return []  # A supervisor would restart the process, whatever its exit code.
+            return []  # Stay idle: a supervisor would restart the process, whatever its exit code.
 
+        # Work out for how long to keep running after the others have last needed this node.
         me = self._joining.member
         if me is not None and me.stopping:
-            # Keep running while a live member is saving. For silent members, wait only
-            # `linger_s`, because it may be impossible to mark them DOWN.
+            # Some members have yet to save. Keep running while a live one is saving. For silent
+            # ones, wait only `linger_s`, because it may be impossible to mark them DOWN.
             linger_s = MAX_ELECTION_S
             if _is_live_member_saving(tier_map, silent_members):
                 self._last_needed_at = now

@@ -1,5 +1,9 @@
 """Decides when to probe a failed storage tier, after a hold-down, and when it may return.
 
+A *probe* is a test of the tier, and the *hold-down* is the pause before the probes begin. A tier
+that keeps failing again (*relapses*) is *latched*: it stays out until an operator restores it. A
+*suspect* tier has failed, but the map has refused to mark it DOWN.
+
     IN_USE --out, by the map or by the breaker--> HELD_DOWN --hold-down over--> PROBING
     PROBING --probe failed--> HELD_DOWN (a relapse if one had succeeded before)
     PROBING --its breaker trips--> HELD_DOWN
@@ -159,9 +163,10 @@ class Prober:
             self._mark_in_service(state, now)
         elif was_restored:
             self._restart_recovery(state, now)
-        elif state.phase is Phase.IN_USE:
+        elif state.phase is Phase.IN_USE:  # The tier has just gone out of service.
             self._begin_recovery(state, now, jitter)
         elif has_failed_again and state.success_streak > 0:
+            # Its earlier successful probes no longer count.
             self._record_failed_probe(state, error=None, now=now, jitter=jitter)
         elif state.phase is Phase.LATCHED and record.suspect:
             # Only an operator's restore ends LATCHED, but a suspect tier is still UP in the map,

@@ -1,5 +1,8 @@
 """Responds to a failing storage tier by shrinking it, making it read-only, or taking it out of use.
 
+These strategies are named REALLOCATE, DEGRADE and TIER_FAILOVER. EMERGENCY means that no other tier
+is left.
+
     an operation failed --it began in another breaker epoch, or its tier is already out--> nothing
                         --a recovery since it began covers it--> nothing more
                         --decide--> REALLOCATE     the limit drops, the excess is evicted
@@ -177,7 +180,7 @@ class Recovery(Job):
         if is_outdated or not tier.is_readable:
             return Strategy.TIER_FAILOVER
 
-        if failure.counts:
+        if failure.counts:  # Some failures, such as overload, say nothing about the tier's health.
             self._last_failed_tier = TIERS[tier_index]
             self._last_failure_kind = str(failure.kind)
             if not operation.is_write:

@@ -1,5 +1,8 @@
 """Tells the cluster, through the tier map, when this node's storage tiers fail and recover.
 
+A tier *trips* when its circuit breaker opens after too many failures. It is then *probed* (tested)
+until it works again. A *suspect* tier has failed, but the map has refused to mark it DOWN.
+
 Every tick compares the tiers with the map, and proposes each difference again until the map shows
 it.
 """

@@ -1,17 +1,19 @@
 """Drains a storage tier of this node: moves its entries elsewhere, and then stops using the tier.
 
+Entries of the hot and warm tiers, in memory, move down to the cold tier, on disk (an *evacuation*).
+Those of the cold tier survive only as copies on other members. Entries that are given up are
+reported as *left behind*.
+
     DRAINING in the map --> moving --> waiting for other copies --> closing --> closed, DrainDone
 
-Entries that are not moved, which includes all of cold, survive only as copies on other members. So
-a drain waits until all other serving members are fully synced, or until the map says that a forced
-one has given up (`control/handovers.py`). A draining disk is excluded, so by then the
-next members have taken its copies. Two members must not rely on each other's copies, so drains take
-turns: each waits for earlier drains and for leaving members. During its turn, this node no longer
-reports itself as fully synced.
+Any entry that is not moved needs such a copy. So a drain waits until all other serving members are
+fully synced, or until the map says that a forced one has given up (`control/handovers.py`). A
+draining disk is excluded, so by then the next members have taken its copies. Two members must not
+rely on each other's copies, so drains take turns: each waits for earlier drains and for leaving
+members. During its turn, this node no longer reports itself as fully synced.
 
 A failed tier may also have the only copies, and may recover. Its drain waits in the same way, but
-for at most OUTAGE_S, or a dead disk could never be replaced. Entries that are given up are reported
-as *left behind*.
+for at most OUTAGE_S, or a dead disk could never be replaced.
 
 A closed tier is neither read nor written until the map shows another generation, or shows the tier
 in service with the same one: then the drain was cancelled just as it ended. DrainDone is repeated
@@ -113,6 +115,7 @@ class Drains(Job):
         has_draining_tier = me is not None and any(
             record.admin is AdminState.DRAINING for record in me.tiers
         )
+        # `_reported_loss_count` is how many lost entries need no report, or None between drains.
         if not has_draining_tier:
             self._reported_loss_count = None
         elif self._reported_loss_count is None:
@@ -339,7 +342,7 @@ class Drains(Job):
         synced_versions = {
             synced_version_by_member.get(member.id) for member in members_that_must_sync(others)
         }
-        are_fully_synced = synced_versions == {view.version}
+        are_fully_synced = synced_versions == {view.version}  # False if there is no such member.
 
         return (
             self.sender.has_replicas
@@ -373,9 +376,11 @@ class Drains(Job):
         is_tier_dead = now > drain.readable_at + OUTAGE_S
         are_entries_safe = self._are_entries_safe(drain)
         is_all_safe = are_entries_safe and self._are_parts_moved(drain)
-        if not (is_all_safe or is_given_up or is_tier_dead):
+        is_waiting_pointless = is_given_up or is_tier_dead
+        if not is_all_safe and not is_waiting_pointless:
             return
 
+        # A member that is drained completely has handed its slots over to other members.
         me = self.view.me
         is_handed_over = me is not None and me.handed_over and not is_given_up
         if is_handed_over and now < drain.began_at + AFTER_HAND_OVER_S:
@@ -412,6 +417,7 @@ class Drains(Job):
             left_behind += self.store.count(drain.tier_index)
 
         if drain.tier_index == COLD:
+            # Large values are stored as separate files, their parts, which are copied separately.
             uncopied_parts = self.part_replicator.sole_parts
             moved += len(self.store.parts) - uncopied_parts
             left_behind += uncopied_parts

@@ -1,5 +1,8 @@
 """Saves, at a clean stop, the changes that have not reached the ledger of persistent entries.
 
+The *ledger* is a database on the disk, in which each entry is a *row*. It misses changes while that
+disk is failing.
+
 The changes are saved beside Raft's log, with a new header and the ledger's index. A ledger and its
 missed changes together are up to date, and are trusted by the same rules as a ledger after a crash.
 With the index, the next process can go on where this one ended, even while the disk is out. So a
@@ -144,6 +147,7 @@ def _decode_slot(fields: Sequence[object]) -> SlotRows:
 def _count_unsaved(store: EntryStore, owned_slots: Container[int], now: float) -> int:
     """Count the users' persistent values that exist only in memory, and are lost by the stop."""
     ledger_index = store.ledger_index
+    # Collect the keys that have no row at all, and those whose new row is not committed yet.
     unwritten_keys = {
         key for key in ledger_index.unpersisted_keys if not ledger_index.find(key, slot_of(key))
     }

@@ -1,5 +1,9 @@
 """Decides which entries a starting node reuses, of those that a stop or a crash left on its disk.
 
+A clean stop leaves a *marker* and an *index* of all entries. A crash leaves only the *ledger*, the
+database whose *rows* are the persistent entries. Either way, a *snapshot* says which slots the
+previous process stored, and under which tier map.
+
     OPENING --> SAVED, CRASHED or NO_INDEX --this process is in a running map--> DECIDED
        '--it fails--> MISSING --the node has not joined, or a probe is due--> OPENING
 
@@ -388,7 +392,9 @@ class Startup(Job):
     def _use_opened_disk(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
         """Combine the opened disk with the changes that the last stop could not write to it.
 
-        Those missed changes are discarded unless they belong to the ``ledger`` that was found.
+        That stop has saved those missed changes in a separate file, in case the disk was failing.
+        They are discarded unless they belong to ``ledger``, the summary of the ledger that was
+        found on the disk.
         """
         missed_changes = self.missed_changes
         if ledger is None or missed_changes is None:
@@ -424,6 +430,8 @@ class Startup(Job):
             self.state = DiskState.NO_INDEX
             report = _NOTHING_TO_KEEP
 
+        # Decode the index ahead of the join. If there are values, also report the map that they
+        # were stored under, so that the node does not join a cluster that would erase them.
         if self.found_on_disk.index:
             self._prepare_index(self.found_on_disk.index, ledger)
             if self._has_values:
@@ -482,7 +490,7 @@ class Startup(Job):
             self.state = DiskState.DECIDED
             self._reopen_at = inf
 
-        if has_ledger:
+        if has_ledger:  # Only the other entries are gone, so record their log as empty.
             if self.found_on_disk is not None:
                 self.found_on_disk = replace(self.found_on_disk, oldest=0, size_bytes=0)
             return False
@@ -518,6 +526,8 @@ class Startup(Job):
         is_disk_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
         is_expected_to_recover = bool(me.saved_incarnation) and me.has_crashed
         if is_disk_closed and is_expected_to_recover:
+            # The cluster relies on this disk, so go on with the record of it that the last stop
+            # has saved elsewhere.
             self._resume_without_disk(now)
 
         if self.found_on_disk is not None:
@@ -544,6 +554,8 @@ class Startup(Job):
         That depends on how the process ended, and on how far the tier map still trusts its entries.
         """
         validity = self._assess_validity(me, disk)
+
+        # Without replicas, the entries of slots that moved away while this disk was out are lost.
         has_only_copies = self.saved_entry_count > 0 and self.view.map.copies == 1
         if has_only_copies and not me.disk_counts_as_copy:
             self._count_uncopied_slots(disk.snapshot, validity)
@@ -593,7 +605,14 @@ class Startup(Job):
         self._use_opened_disk(_EMPTY_DISK, self.missed_changes.ledger)
 
     def _assess_validity(self, me: Member, disk: _OpenedDisk) -> Validity:
-        """Work out from the tier map how far the entries on the disk can still be trusted."""
+        """Work out from the tier map how far the entries on the disk can still be trusted.
+
+        - CURRENT: they have missed no write.
+        - FOREIGN: they are values of another cluster, or of a later map than ours.
+        - UNWANTED: the disk is drained, or is another cluster's and has no values.
+        - OUTDATED: some may be stale, but other nodes can tell which.
+        - UNCHECKABLE: some may be stale, and nobody can tell which.
+        """
         if self._is_disk_current(me, disk):
             return Validity.CURRENT
 
@@ -649,8 +668,10 @@ class Startup(Job):
     def _hide_until_checked(self, disk: _OpenedDisk, slots: Sequence[int]) -> None:
         """Hide the saved entries of these slots until other nodes confirm that they are current.
 
-        Unless the ledger is invalid, its rows are also suspended, so that those whose keys have not
-        changed can be restored later.
+        Persistent entries can also be restored without such a confirmation, if their keys have not
+        changed while this node was away. For that they are "suspended" with a baseline: the last
+        map version and commit at which they were up to date. That is skipped if the ledger is
+        invalid, which means that writes were acknowledged without it before the crash.
         """
         store = self.store
         header = disk.header
@@ -705,6 +726,7 @@ class Startup(Job):
             return False
 
         is_backfilling = self.view.me is not None and self.view.me.is_backfilling
+        # Entries are checked either by a backfill, or, if persistent, by the logs of changed keys.
         if not is_backfilling and self._found_ledger is None:
             return False
 
@@ -812,8 +834,9 @@ class Startup(Job):
     def _valid_slots_after_crash(self, snapshot: SlotSnapshot) -> frozenset[int]:
         """Return the owned slots whose values on disk may be served after this node has crashed.
 
-        The last writes may have reached only this disk, or only a replica. If that replica is
-        intact, its values take precedence, unless the two are known to agree.
+        The last writes may have reached only this disk, or only a replica. A replica that has kept
+        all its entries through the crash is "intact", and its values take precedence. So a slot is
+        valid if it has no intact replica, or if this disk is known to agree with the replicas.
         """
         saved_holders = holders_and_guests(snapshot.map)
         current_holders = holders_and_guests(self.view.map)
@@ -833,8 +856,12 @@ class Startup(Job):
     def _valid_slots_after_clean_stop(self, snapshot: SlotSnapshot) -> frozenset[int]:
         """Return the slots whose saved entries may be served after a clean stop.
 
-        These are the slots that this node still owns, and those replicated slots in which its copy
-        cannot contradict another node's.
+        A slot is valid if this node's copy cannot contradict another node's. That is so in three
+        cases:
+
+        1. This node still owns the slot.
+        2. It is the first of the slot's holders that has kept all its entries (is "intact").
+        3. It has missed no write, and the slot's owner knows what its replicas have.
         """
         saved_holders = holders_and_guests(snapshot.map)
         intact_members = self._intact_members()
@@ -928,6 +955,7 @@ class Startup(Job):
             store.completeness.mark_incomplete(store.kept_slots, COLD)
         self.receiver.use_min_epochs()
 
+        # Queue the changes that the replicas may be missing.
         self._resend_changes(unreplicated, new_incarnations)
         # Do not resend in a slot whose owner may have gone on without us: that would undo writes.
         invalid_slots = set(range(SLOTS)) - valid_slots

@@ -1,5 +1,9 @@
 """Encodes and decodes the index of the entries on disk, so that a restarted node can reuse them.
 
+Ordinary entries are packed into blocks, which form the *log*, and are indexed by arrays called
+*leaves*. Persistent entries are *rows* in the *ledger*, a database. Large values are files, called
+*parts*. A *tombstone* records a prefix delete.
+
     with each commit of the ledger:  header
     at a clean stop:                 header | unreplicated changes | the log's table | columns
 
@@ -143,7 +147,17 @@ class Header(NamedTuple):
     def of(
         cls, store: EntryStore, snapshot: bytes, stamp: Stamp, unsettled: Mapping[int, ChangedKeys]
     ) -> Header:
-        """Build a header from the current state of the store, using only types that CBOR has."""
+        """Build a header from the current state of the store, using only types that CBOR has.
+
+        The header has what the next process needs to tell which entries on disk it may serve. That
+        includes the rows that are suspended (hidden) because they may have missed writes.
+
+        Args:
+            store: The store.
+            snapshot: The encoded record of the slots that this node stores, and of its tier map.
+            stamp: The current time, for converting expiry times to the next process's clock.
+            unsettled: By slot, the keys whose last change may not have reached every copy.
+        """
         ledger_index = store.ledger_index
         tombstones = [
             (tombstone.selector, bytes(tombstone.slots), tombstone.version)
@@ -249,6 +263,7 @@ class DecodedIndex(NamedTuple):
 def encode_index(store: EntryStore, header: Header, unreplicated: Unreplicated) -> bytes:
     """Serialize the index of the entries on disk at a clean stop, for the next process to load."""
     live_leaves = store.packed.index.leaves
+    # Dead leaves list entries that were deleted, but whose space is not released yet.
     dead_leaves = list(store.packed.leaves_to_release)
     for tombstone in store.tombstones:
         dead_leaves.extend(tombstone.cut)
@@ -391,14 +406,18 @@ def decode_index(store: EntryStore, index: bytes, ledger: FoundLedger | None) ->
     header = reader.read_header()
     parts_in_ledger = ledger.parts if ledger is not None else ()
 
-    if not reader.rest:
-        # After a crash there is only a header, and only the ledger lists the large values' parts.
-        known_parts = parts_in_ledger if ledger is not None else None
-        return DecodedIndex(header, SavedParts(known_parts, parts_in_ledger), log=None)
+    has_only_header = not reader.rest
+    if has_only_header:
+        # The node has crashed, so the ledger has the only list of parts, if there is any list.
+        parts_on_disk = parts_in_ledger if ledger is not None else None
+        log = None
+    else:
+        # A clean stop has saved the full list of parts, which may differ from the ledger's.
+        reader.read_section()  # Skip the unreplicated changes.
+        log = reader.read_log(store)
+        parts_on_disk = log.table.parts
 
-    reader.read_section()  # Skip the unreplicated changes.
-    log = reader.read_log(store)
-    return DecodedIndex(header, SavedParts(log.table.parts, parts_in_ledger), log)
+    return DecodedIndex(header, SavedParts(parts_on_disk, recorded=parts_in_ledger), log)
 
 
 def restore(
@@ -431,6 +450,7 @@ def restore(
     for selector, slot_mask, version in index.header.tombstones:
         store.tombstones.add(Tombstone(selector, bytearray(slot_mask), version))
 
+    # The whole index was loaded, so now drop what belongs to the unwanted slots.
     other_slots = [slot for slot in range(SLOTS) if slot not in slots]
     store.forget_packed(other_slots)
     store.tombstones.forget_slots(other_slots)

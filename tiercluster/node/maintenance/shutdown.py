@@ -1,5 +1,9 @@
 """Saves a stopping node's entries on its disk, for the next process to reuse (`restart.py`).
 
+A clean stop writes an *index* of the entries, and a *marker* that tells it from a crash. Persistent
+entries are already in the *ledger*, a database on that disk. Changes that the ledger has not
+received are saved elsewhere, as *missed changes*.
+
 sweeping --> moving --all moved, or the grace is over--> flushing --> closing --> over
 """
 
@@ -324,7 +328,7 @@ class Shutdown(Job):
         )
 
         # Do not wait twice for a disk that hangs: `docker stop` kills the process after 10 s.
-        last_progress_at = self._deadline - self._grace_s
+        last_progress_at = self._deadline - self._grace_s  # Progress renews the deadline.
         stalled_s = now - last_progress_at
         index_write_s = len(clean_stop.index) / SLOWEST_BYTES_PER_S
         timeout_s = max(SYNC_ALLOWANCE_S, SERVICE_DEADLINE_S - stalled_s) + index_write_s
@@ -449,7 +453,7 @@ class Shutdown(Job):
 
         tier_health = self.store.tier_health
         cold_tier = tier_health.tiers[COLD]
-        unused_disk = self.startup.found_on_disk
+        unused_disk = self.startup.found_on_disk  # None once this process has loaded or wiped it
         if (
             unused_disk is not None
             and unused_disk.marker is not None

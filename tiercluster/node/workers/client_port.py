@@ -1,8 +1,10 @@
 """The client port: the ZeroMQ socket on which clients and other members send their requests.
 
+A connection's *identity* is its ZeroMQ routing id, followed by its public key if it has one. A
+*private* node has no keys, and accepts only processes of its own user.
+
 The port knows each connection's credential, and counts the bytes that ZeroMQ buffers for it. The
-limits are in `node/access/backpressure.py`. A connection's *identity* is its ZeroMQ routing id,
-followed by its public key if it has one.
+limits are in `node/access/backpressure.py`.
 """
 
 from __future__ import annotations
@@ -305,6 +307,7 @@ class ClientPort:
             elif not unread.has_room_for(identity, size):
                 return False
             elif unread.needs_receipt(identity, size):
+                # The receipt tells later when ZeroMQ has released the message's memory.
                 receipt = self._send_with_receipt(routing_id, frames)
                 if trailer is not None:
                     receipt = self._send_with_receipt(routing_id, trailer)

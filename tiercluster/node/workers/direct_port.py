@@ -1,5 +1,8 @@
 """The direct port, on which our own clients send requests over TCP instead of through ZeroMQ.
 
+With security keys, a connection uses TLS and begins with an access *token*. It is *identified* once
+that token is accepted. A *turn* is one iteration of the node's event loop.
+
 A request costs half as much here, because no other thread is involved. Clients that cannot reach
 the port fall back to ZeroMQ. With keys it has TLS, and trust comes from the client port:
 
@@ -256,6 +259,9 @@ class DirectPort:
             now: The monotonic time.
         """
         self._now = now
+
+        # Queue the ready clients. Those that have not authenticated get a separate, limited share
+        # of the time, so that strangers cannot slow the others down.
         queue = self._queue
         for client, events in ready.items():
             if type(client) is not TcpClient:
@@ -448,10 +454,10 @@ class DirectPort:
             return
         client.send(self._now)
         if client.is_idle():
-            return
+            return  # Nothing is pending, so none of the steps below applies.
 
         has_output_room = not client.output.is_full
-        if client.stream.is_over and client.wants_input:
+        if client.stream.is_over and client.wants_input:  # The client has hung up.
             client.eof_received()
         if client.is_finished and not client.unsent_bytes:
             self._drop(client)
@@ -624,7 +630,7 @@ class TcpClient(Connection):
 
     def _data_received(self, data: bytes) -> None:
         """Parse received bytes into requests, and start as many of them as possible."""
-        if self.sender is None:
+        if self.sender is None:  # The client has not authenticated yet.
             data = self._read_token(data)
 
         reader = self._reader
@@ -632,8 +638,8 @@ class TcpClient(Connection):
             self._requests += reader.feed(data)
         except WireError:  # The peer does not speak our protocol.
             self.is_finished = True
-        self._body = reader.body
-        self.resume()
+        self._body = reader.body  # The rest of a large body is read directly into this buffer.
+        self.resume()  # This starts the requests, and updates `is_paused` and `held_bytes`.
 
         if self.is_paused:
             # Requests are waiting to start, so count their memory. This is an upper bound, and

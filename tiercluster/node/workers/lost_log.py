@@ -29,7 +29,10 @@ from .saved_map import examine
 
 
 def rebuild_lost_log(settings: NodeSettings) -> str | None:
-    """Replace the log if it is missing, damaged or older than the saved map. It is kept aside.
+    """Rebuild the Raft log from the saved map, if the log is missing, damaged or older than it.
+
+    This applies only to a cluster on a single machine, which has no other voter to get the log
+    from. The old log is renamed, not deleted.
 
     Returns:
         What was wrong with the log; None if nothing was done.
@@ -38,14 +41,16 @@ def rebuild_lost_log(settings: NodeSettings) -> str | None:
         OSError: The data directory is unusable, or another node is using it.
         JournalError: The log cannot be read for another reason than damage, or cannot be written.
     """
-    if not (settings.data / "cluster").exists():
+    if not (settings.data / "cluster").exists():  # the file with the saved map
         return None
 
     lock = lock_directory(settings.data)
     try:
         stored = examine(settings.data)
         saved_map = stored.saved.map
-        if not is_only_machine(settings, stored) or stored.group > saved_map.voters_since:
+        # Each set of voters has its own log, numbered by the map version that named those voters.
+        has_log_of_later_voters = stored.group > saved_map.voters_since
+        if not is_only_machine(settings, stored) or has_log_of_later_voters:
             return None
 
         directory = groups.directory_of(settings.data, saved_map.voters_since)
@@ -69,7 +74,10 @@ def _find_problem(directory: Path, saved_version: int) -> str | None:
 
 
 def _replay(directory: Path) -> MapState:
-    """Return the state at the end of the log."""
+    """Return the state at the end of a Raft log, by applying its commands to its snapshot.
+
+    Raises FileNotFoundError if the log is missing, or the snapshot of its trimmed entries is.
+    """
     if read_marker(directory) is None or not (directory / "journal").exists():
         raise FileNotFoundError(directory)
 
@@ -80,11 +88,11 @@ def _replay(directory: Path) -> MapState:
     with closing(Journal(directory)) as journal:
         entries = journal[:]
     for command, index, _ in entries:
-        if index > applied_index + 1:
+        if index > applied_index + 1:  # There is a gap between the snapshot and the log.
             raise FileNotFoundError(directory / "snapshot")
         if index > applied_index:
             applied_index = index
-            state = apply_frame(state, frame_of(command) or b"")
+            state = apply_frame(state, frame_of(command) or b"")  # An empty frame is a no-op.
     return state
 
 

@@ -1,12 +1,13 @@
 """A node's connections to the other members, over which it sends all its requests to them.
 
-Each member has a main connection (a ZeroMQ DEALER socket), and some have a second one for pings.
+Each member has a *main* connection, and some have a second one for pings, which large messages
+cannot hold up.
 
-`tune` sets up these sockets and the client port alike. libzmq 4.3.5 ends the process ("Assertion
-failed: !_io_error") if a connection is lost while its queue of received messages is full, and a
-heartbeat falls due or was received before the queue is read. So that queue is long, and only the
-connecting side sends heartbeats. They also tell the other side after how much silence it may
-consider the connection lost.
+Each connection is a ZeroMQ DEALER socket. `tune` sets up these sockets and the client port alike.
+libzmq 4.3.5 ends the process ("Assertion failed: !_io_error") if a connection is lost while its
+queue of received messages is full, and a heartbeat falls due or was received before the queue is
+read. So that queue is long, and only the connecting side sends heartbeats. They also tell the other
+side after how much silence it may consider the connection lost.
 
 A large message can take longer than a lease lasts, and ZeroMQ's heartbeats mistake it for silence.
 So a member's main connection has rare heartbeats, and the kernel ends it when its bytes are not

@@ -90,6 +90,7 @@ class Poller(zmq.Poller):
         # socket, even a send, may consume the signal on its descriptor. The poll below would then
         # miss a message that is already waiting.
         if used or self.has_used_zmq:
+            # `has_used_zmq` means that any socket may have been used, not only those in `used`.
             to_check = zmq_sockets if self.has_used_zmq else used
             for socket in to_check:
                 if socket in zmq_sockets and is_readable(socket):

@@ -1,6 +1,7 @@
 """Starts and stops this node's Raft threads as it gains or loses a vote, or the voters change.
 
-`tiercluster.tiermap.raft` defines the terms, such as group and learner.
+Each set of voters is a *group*, with its own Raft log. A *learner* is a node that is about to get a
+vote, and first tests its disk and its connections.
 """
 
 from __future__ import annotations
@@ -196,6 +197,7 @@ class RaftWorkers:
         if is_already_running:
             return
 
+        # Any running learner belongs to an earlier change of the voters.
         wait_for_old_threads = self._retire_threads()
         if change.learner != self._settings.id:
             return
@@ -231,7 +233,9 @@ class RaftWorkers:
     def next(self, state: MapState, had_vote: bool) -> RaftWorker[MapState] | None:
         """Create the Raft worker for the tier map's new voters. Stop the previous worker first.
 
-        All disk I/O is left to another thread.
+        The new voters begin a new log from ``state``, and the old logs are deleted. That disk I/O
+        may hang, so it is left to another thread: the new worker's, or a temporary one if this node
+        is no longer a voter.
 
         Args:
             state: The state with the new voters, from which the new log begins.
@@ -242,6 +246,7 @@ class RaftWorkers:
         """
         wait_for_old_threads = self._retire_threads()
         previous = self._participation
+        # The node's new role: whether it is a voter, and whether it may vote at once (`may_begin`).
         participation = previous.after(state.map, self._process_id, had_vote)
         self._participation = participation
 

@@ -116,8 +116,9 @@ class MapSaver:
         # If someone is deleting the data directory, a new file would make the deletion fail.
         # So a file that has vanished is written again only after a pause.
         has_vanished = self._has_written and not self._path.exists()
-        if has_vanished and not (self._has_failed or self._closing.is_set()):
-            self._has_failed = True
+        is_retry_or_last_chance = self._has_failed or self._closing.is_set()
+        if has_vanished and not is_retry_or_last_chance:
+            self._has_failed = True  # This makes the thread try again after the pause.
             return
 
         content = f"{self._node}\n".encode() + encode_state(replace(state, outcomes=()))
