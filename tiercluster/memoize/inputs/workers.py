@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Collection, Iterable
+from functools import lru_cache
 from itertools import count
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from tiercluster.common.clock import IMPORTED_AT_NS
-from tiercluster.values.classes import derives_from
+from tiercluster.values.classes import MAX_CLASSES, derives_from
 
 from .files import status_of
 
@@ -95,9 +96,13 @@ def live_workers() -> set[Any]:
 
 def has_initializer(value: Any) -> bool:
     """Return whether a value is a pool that runs a function at the start of each worker."""
-    if not any(derives_from(type(value), name) for name in _POOL_CLASSES):
-        return False
-    return vars(value).get("_initializer") is not None
+    cls: type = type(value)
+    return _is_pool_class(cls) and vars(value).get("_initializer") is not None
+
+
+@lru_cache(MAX_CLASSES)  # Each item of a batch is asked about.
+def _is_pool_class(cls: type) -> bool:
+    return any(derives_from(cls, name) for name in _POOL_CLASSES)
 
 
 def _is_forked(worker: Any) -> bool:
