@@ -24,6 +24,7 @@ class Admitted:
     def __init__(
         self, credentials: Mapping[bytes, Credential], before: Mapping[bytes, Credential]
     ) -> None:
+        """Compare the new ``credentials`` with those from ``before``. Both are by public key."""
         self._credentials = credentials
         self._rights = {
             credential.application: credential.rights for credential in credentials.values()
@@ -32,11 +33,11 @@ class Admitted:
         # An application that has kept its name but none of its keys was replaced, not rotated. What
         # it has acquired with the old keys is revoked.
         old_applications = {credential.application for credential in before.values()}
-        with_same_name = old_applications.intersection(self._rights)
-        with_same_key = {
+        still_listed = old_applications.intersection(self._rights)
+        with_a_kept_key = {
             credential.application for key, credential in before.items() if key in credentials
         }
-        with_only_new_keys = with_same_name - with_same_key
+        with_only_new_keys = still_listed - with_a_kept_key
         self._replaced = frozenset(with_only_new_keys - {TRUSTED})
 
     def knows(self, application: int) -> bool:

@@ -418,8 +418,9 @@ class UnreadAnswers:
     def sent(self, identity: bytes, size: int, receipt: Receipt | None, now: float) -> None:
         """Record that an answer of ``size`` bytes was queued for the client with this identity.
 
-        Only some answers have a ``receipt``, which tells when they have left the queue. The others
-        are counted together with the client's next answer that has one.
+        A ``receipt`` tells when ZeroMQ has really sent an answer. Only some answers get one. The
+        others are added to the client's next answer that has a receipt, because they are sent
+        before it.
         """
         uncounted_bytes = size + self._uncounted.pop(identity, 0)
 
@@ -551,10 +552,11 @@ class UnreadRequests:
         self._read_bytes[descriptor] += sum(map(len, frames)) + FRAME_BYTES * len(frames)
 
     def recount(self, now: float) -> list[bytes]:
-        """Re-estimate the unread request bytes of the next few connections, and of growing ones.
+        """Update the estimates of how many bytes of requests are queued on each connection.
 
-        Once all connections have been counted, the one with the most is closed if they exceed
-        their limit together.
+        To keep each call short, it covers only the next batch of connections, and those whose
+        queues were growing. After a round through all of them, the connection with the longest
+        queue is closed if their total exceeds the limit.
 
         Returns:
             The identities of the connections whose unread bytes have grown.

@@ -22,8 +22,8 @@ MAX_USED_TO_FREE_RATIO = 8  # so one application alone gets 8/9 of a limit
 def may_take(usage: Mapping[int, int], application: int, limit: int, amount: int = 1) -> bool:
     """Return whether an application may take more of a limited resource.
 
-    An application may hold at most MAX_USED_TO_FREE_RATIO times what would still be free. TRUSTED
-    may take all that is free.
+    An application may hold at most MAX_USED_TO_FREE_RATIO times what would still be free, so it
+    always leaves something for the others. The application TRUSTED may take all that is free.
 
     Args:
         usage: The amount that each application holds.
@@ -31,9 +31,9 @@ def may_take(usage: Mapping[int, int], application: int, limit: int, amount: int
         limit: The total amount of the resource.
         amount: How much more the application wants.
     """
-    # Work out how much would be free afterwards. Each other application counts with at most the
-    # largest share that it may take. It can hold more, for example after one large answer, and
-    # counting all of that would leave nothing for anybody else.
+    # Work out how much would be free afterwards. Another application may be above its largest
+    # share, for example after one large answer. Count it only up to that share, or it would leave
+    # nothing for anybody else.
     largest_share = (MAX_USED_TO_FREE_RATIO * limit + 1) // (MAX_USED_TO_FREE_RATIO + 1)
     free_afterwards = limit - amount
     for other, used_amount in usage.items():

@@ -90,17 +90,18 @@ class ActivityReporter:
             for operation in activity.operations
         }
 
-        # A busy node always awaits some answer, although this process is idle at most moments. So
-        # commands that came and went during the interval count as work too.
+        # Commands that came and went during the interval count as work too. A busy node sends many
+        # short ones, so this process may look idle at any single moment.
         is_busy_now = activity.commands > 0 or bool(activity.operations)
         if not is_busy_now and not self._command_arrived.is_set():
             return False
 
         self._read_from_disk()  # if the disk hangs, so does this, and the reports stop
         traffic = disk_traffic(self._directory).since(traffic_before)
-        is_waiting_for_disk = (
-            bool(activity.operations) or activity.commands > activity.commands_at_network
-        )
+
+        # A command that is not waiting for the network is waiting for the disk.
+        has_command_at_disk = activity.commands > activity.commands_at_network
+        is_waiting_for_disk = bool(activity.operations) or has_command_at_disk
         self.reports += 1
         report = ColdActivity(
             took_s=monotonic() - started_at,
@@ -113,17 +114,19 @@ class ActivityReporter:
         return True
 
     def _read_from_disk(self) -> None:
-        """Wait for the disk to answer. An error is an answer too, which the commands report."""
-        # First sit out any injected delay, which may change while we wait.
+        """Read a small file past the page cache, which blocks for as long as the disk hangs.
+
+        An error is ignored here: it shows that the disk responds, and the real commands report it.
+        """
+        # If a test has injected a delay into the disk, wait for it first. It may change meanwhile.
         started_at = monotonic()
         while True:
             remaining_s = started_at + self._stall_s() - monotonic()
             if remaining_s <= 0:
                 break
             time.sleep(min(remaining_s, REPORT_S))
-        with (
-            suppress(OSError),
-            open(os.path.join(self._directory, IDENTITY_FILE), "rb", 0) as identity,
-        ):
+
+        path = os.path.join(self._directory, IDENTITY_FILE)
+        with suppress(OSError), open(path, "rb", buffering=0) as identity:
             drop_cached(identity.fileno())
             identity.read()

@@ -1,5 +1,9 @@
 """Opens, reads, writes and probes the cold tier's files: the block log and the ledger.
 
+The *ledger* is the SQLite database of persistent entries, and the *log* has all other entries. A
+clean close writes a *marker* file with the log's index, without which the next process starts with
+an empty log.
+
 Every disk error is returned as a `Failure`. After a clean close, the next open restores everything.
 Without a marker the log starts empty, and only the ledger and the parts are kept. A damaged marker
 is set aside as ``clean.corrupt-N``, and a damaged ledger is removed.
@@ -91,7 +95,7 @@ class ColdStore:
         self._data_directory = data
         self._faults = faults
         self._directory: ColdDirectory | None = None
-        self._identity = (0, 0)
+        self._identity = (0, 0)  # the store's id, and that of the session since it was opened
         self._log: BlockLog | None = None  # kept after a close, for reopening
         self._ledger: LedgerFile | None = None
         self._was_marker_unreadable = False
@@ -531,9 +535,11 @@ class ColdStore:
         return result
 
     def _ensure_open(self, commits: range) -> None:
-        """Reopen the store if it is closed or its directory has changed; raise if its disk is gone.
+        """Make sure that the store is open, reopening it if it was closed or its disk was swapped.
 
-        Reopening deletes the ledger, unless the number of its last commit is in ``commits``.
+        ``commits`` has the commit numbers that the node expects the ledger to end with. A ledger
+        with any other last commit is not the node's current one, and is deleted. Raises OSError if
+        the disk is missing.
         """
         # Nothing is needed if the open directory still has our identity file. Without that check,
         # the probe would pass a replaced disk, which then fails once it is in use.

@@ -1,5 +1,8 @@
 """Locks the cold tier's directory, and checks that it is on the right disk and node.
 
+The node's data directory has a *record* of the disk that holds the store. It names the disk's mount
+point, its mount *source*, and a random *label* that is also saved in the store.
+
 Once a disk has been mounted there, a file in the node's data directory says which store belongs
 there. From then on a process opens only that store, or a new disk. Using anything else would
 outdate the values on the missing disk, and the bare mount point may be on the disk of Raft's log.
@@ -263,10 +266,10 @@ def _find_separate_disk(directory: Path, data: Path) -> _MountedDisk | None:
 
 
 def _is_acceptable_disk(recorded: _MountedDisk, directory: Path) -> bool:
-    """Return whether the recorded disk is mounted, or a new disk has replaced it.
+    """Return whether the store may use the disk that is now at the recorded mount point.
 
-    ``recorded`` describes the disk that the store in ``directory`` has used before. A label is a
-    random id that identifies a store.
+    That is so if it is the ``recorded`` disk, or a new disk that has replaced it. It is not so if
+    the disk is merely missing, or has the data of another store.
     """
     if not is_mounted(str(recorded.point)):
         return False
@@ -280,7 +283,7 @@ def _is_acceptable_disk(recorded: _MountedDisk, directory: Path) -> bool:
         if has_values:
             return False
 
-    if EMPTY_DIR in recorded.source:  # such a Kubernetes volume never comes back
+    if EMPTY_DIR in recorded.source:  # a Kubernetes emptyDir volume is always replaced by a new one
         return True
     if has_values and not recorded.source:  # the source is unknown, but the values show a disk
         return True
@@ -303,9 +306,11 @@ def _record_disk(disk: _MountedDisk, directory: Path, data: Path) -> None:
     if disk.label and disk == recorded:
         return
 
-    # Keep a label that this data directory has never seen. The disk may belong to another data
-    # directory, as after a start with the wrong --data, which would refuse it with a new label.
-    if disk.label and (recorded is None or recorded.label not in (b"", disk.label)):
+    # Do not replace a label that this data directory has never seen. The disk may belong to another
+    # data directory, as after a start with the wrong --data. With a new label, its real node would
+    # no longer accept it.
+    has_unknown_label = recorded is None or recorded.label not in (b"", disk.label)
+    if disk.label and has_unknown_label:
         disk.record_in(data)
         return
 
@@ -379,7 +384,10 @@ def remove_ledger(directory: str) -> None:
 
 
 def set_aside(directory: str, name: str) -> str:
-    """Rename a damaged file, remove the one set aside before it, and return the new name."""
+    """Keep a damaged file for inspection under a numbered name, and return that name.
+
+    For example, "clean" becomes "clean.corrupt-1". Files that were set aside earlier are deleted.
+    """
     earlier_names = [other for other in _list_names(directory) if SET_ASIDE_INFIX in other]
     highest_number = 0
     for earlier_name in earlier_names:

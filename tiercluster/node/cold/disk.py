@@ -182,7 +182,10 @@ class FairSemaphore:
 
     @contextmanager
     def taken(self) -> Iterator[threading.Event]:
-        """Join the queue, and yield an event that is set once the caller holds the semaphore."""
+        """Join the semaphore's queue, and yield an event that is set when it is the caller's turn.
+
+        Leaving the ``with`` block gives up the turn, or the place in the queue.
+        """
         admitted = threading.Event()
         with self._lock:
             self._queue.append(admitted)

@@ -1,5 +1,8 @@
 """Encodes and decodes the messages between a node and its cold process, which does the disk I/O.
 
+A frame has a CBOR header with the message's fields. Each field of bytes is replaced there by its
+length, and the bytes follow in the body, so that they need not be copied.
+
     length of the rest | length of the header | header | body
 
 The header is ``[number of the class, fields]`` in CBOR (`common.codec`). It holds only the

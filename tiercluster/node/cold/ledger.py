@@ -1,5 +1,9 @@
 """Keeps the ledger, the SQLite database of a node's persistent entries and of its parts.
 
+Each entry is a *row*, and a *part* is a file of a large value. Rows are evicted by *rank*, a pair
+of a *stamp* (0 unless recently written) and a priority. A tag's *token* is the entry that changes
+when the tag is invalidated.
+
 An entry has a narrow row, from which the next process builds its index, and a block with its key
 and value (`common/blocks.py`), which has a checksum. The key also stands in front of the block,
 with a checksum of its own, because SQLite reads a row only up to the last column that is asked for.
@@ -233,7 +237,8 @@ class LedgerTables:
     def block(self, id: int, metadata_only: bool = False) -> bytes | None:
         """Return the encoded key and value of the entry with this id, or None if it is absent.
 
-        With ``metadata_only``, only the key and the metadata are read.
+        With ``metadata_only``, the value is not read. The result is then assembled from two small
+        columns, the entry's header and its key.
         """
         columns = "head, key" if metadata_only else "block"
         query = f"SELECT {columns} FROM blocks WHERE number = ?"
@@ -301,14 +306,20 @@ class LedgerTables:
         """
         blocks = [self._encode_columns(put) for put in commit.puts]
         new_bytes = sum(_stored_bytes(block) for block in blocks)
+
+        # Limit what this commit may remove, so that it stays quick. Making room for the new rows is
+        # always allowed.
         max_removed_rows, max_removed_bytes = commit.removals
         self._removable_rows = min(max_removed_rows, commit.max_rows) + len(blocks)
         self._removable_bytes = max_removed_bytes + new_bytes
 
         with self._connection:
             self._run("BEGIN")
-            if not commit.is_retry:  # the node has received the previous list of removed rows
+            # The table `removed` lists the rows to report to the node as evicted or expired. After
+            # a failed commit, the node has not received that report yet.
+            if not commit.is_retry:
                 self._run("DELETE FROM removed WHERE true")  # writes nothing if it is empty
+
             newest_token_priority = self._newest_token_priority
             puts = _with_numbered_tokens(commit.puts, newest_token_priority)
 
@@ -376,6 +387,8 @@ class LedgerTables:
 
     def _apply_changes(self, commit: Commit) -> None:
         """Apply a commit's deletes and new expiries, and record the slots that it hides."""
+        # A gap says that the node may have missed writes to a slot. It hides each row of the slot
+        # until a later commit confirms that row, by updating its `checked_in`.
         self._insert("gaps", [(slot, commit.number) for slot in commit.gaps])
 
         deleted_ids = []
@@ -483,7 +496,8 @@ class LedgerTables:
             "WHERE expires < 9e999 AND expires <= :before", before=commit.expired_before
         )
 
-        # The commit may set a lower limit for hidden rows. Set the rest of the budget aside.
+        # `_remove_rows` spends `_removable_bytes`. If the commit sets a lower limit for hidden
+        # rows, take the rest out of that budget for now, and put it back at the end.
         reserved_bytes = 0
         if commit.max_swept_bytes is not None:
             reserved_bytes = max(self._removable_bytes - commit.max_swept_bytes, 0)
@@ -516,7 +530,7 @@ class LedgerTables:
             self._remove_rows(f"WHERE id IN ({id_list})", evict_bytes=self._removable_bytes)
 
         # Find the priority of the newest writes. Tag tokens have special, higher priorities.
-        clock, _, previous_write_priority = commit.ranking
+        clock, _written_bytes, previous_write_priority = commit.ranking
         new_priorities = [put.priority for put in puts if put.priority < TOKEN_PRIORITY]
         max_clock = max(new_priorities, default=previous_write_priority)
 
@@ -533,6 +547,8 @@ class LedgerTables:
             )
             if not evicted_ranks:
                 return clock
+
+            # Advance the clock, so that entries which are never read fall behind newer ones.
             highest_evicted = max(rank.priority for rank in evicted_ranks)
             clock = max(clock, min(highest_evicted, max_clock))
 
@@ -552,6 +568,7 @@ class LedgerTables:
         is_eviction = evict_bytes is not None
         bytes_to_free = inf if evict_bytes is None else evict_bytes
         key_column = _KEY_OF_ROW if is_eviction else _EMPTY_BLOB
+        # The column `word` has the key's hash.
         query = f"SELECT id, word, {key_column}, bytes, stamp, priority FROM entries {clause}"
 
         removed_rows = []
@@ -618,6 +635,7 @@ class LedgerFile:
     """
 
     def __init__(self, directory: str, *, is_new: bool = False) -> None:
+        """Open the ledger's database in ``directory``. With ``is_new``, start an empty one."""
         self._directory = directory
         self._path = os.path.join(directory, LEDGER_FILE)
         if is_new:
@@ -629,6 +647,7 @@ class LedgerFile:
 
         # The stack closes what is open if a step fails. After a success it becomes `close`.
         with ExitStack() as stack:
+            # A separate file has the number of the last commit, which reveals lost commits.
             self._counter_fd = os.open(f"{self._path}-commit", os.O_RDWR | os.O_CREAT, 0o600)
             stack.callback(os.close, self._counter_fd)
             with self._translate_errors():
@@ -671,6 +690,7 @@ class LedgerFile:
         self.last_commit = self._read_tables.last_commit
         acknowledged_commit = int.from_bytes(os.pread(self._counter_fd, _COUNTER.size, 0), "little")
         lost_commits = acknowledged_commit - self.last_commit
+        # An implausibly large difference means that the file is damaged, not the database.
         is_counter_damaged = self.last_commit > 0 and lost_commits > MAX_LOST_COMMITS
         if lost_commits > 0 and not is_counter_damaged:
             raise Damaged("the database of persistent entries lacks its last commits")
@@ -751,6 +771,7 @@ class LedgerFile:
             self._limit_log(log_bytes)
             committed = self._tables.commit(commit)
 
+            # Give free pages back to the file system, in steps of this size.
             step_bytes = min(SHRINK_BYTES, commit.max_bytes // SHRINK_SHARE)
             self._shrink(step_bytes, log_bytes)
             if commit.shrinks:  # also give back the few free pages that `_shrink` has left

@@ -1,8 +1,10 @@
 """The log on a node's disk: numbered blocks of entries, appended to a series of segment files.
 
+Each block has two checksums. One covers only its start, for readers that need just the key and
+metadata of a large entry.
+
     a stored block:  checksum of its start | length | number | checksum | content
 
-The first checksum is for readers that need only the key and metadata at the start of a large block.
 The oldest files are deleted to make room.
 
 A block exists only if it is in the in-memory table. So a failed or short write leaves nothing
@@ -137,6 +139,7 @@ class Segment:
 
     def find(self, number: int) -> tuple[int, int] | None:
         """Return the offset and the stored size of a block, or None if it is not in this file."""
+        # Block numbers are stored as differences from the segment's first number, to save memory.
         deltas = self._deltas
         offsets = self._offsets
         delta = number - self.first
@@ -370,7 +373,8 @@ class BlockLog:
         """
         locations = [self.find(number) for number in numbers]
         cached_blocks: list[Buffer | None] = [None] * len(numbers)
-        if len(numbers) > 1:  # this also makes the disk fetch the other blocks concurrently
+        if len(numbers) > 1:
+            # Take what the page cache has. That also starts the disk on all other blocks at once.
             cached_blocks = [self._read_cached(location, metadata_only) for location in locations]
 
         blocks: list[Buffer | None] = []

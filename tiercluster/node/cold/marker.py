@@ -127,7 +127,10 @@ def _unpack_table(table: bytes, index: bytes) -> CleanClose:
 
 
 def _unpack_segments(table: bytes, offset: int, count: int) -> Iterator[Segment]:
-    """Decode ``count`` segments from ``offset`` on. Each has a header and two columns."""
+    """Decode ``count`` descriptions of the log's files (segments), from ``offset`` on.
+
+    Each has a fixed header, followed by two arrays: its blocks' numbers, and their offsets.
+    """
     for _ in range(count):
         serial, first_number, end, block_count = SEGMENT_FORMAT.unpack_from(table, offset)
         offset += SEGMENT_FORMAT.size

@@ -1,5 +1,8 @@
 """Reads and writes the files of large values in threads, so that other I/O never waits.
 
+A *part* is one such file, and is moved in *pieces*. Its bytes travel either in the node's command
+and its answer, or over a *channel*: a TCP connection to a client or another node.
+
     one thread           creates, unlinks and lists files, in the order of the commands
     one                  syncs the files that the ledger is to record as durable, and checks sizes
     one for a transfer   moves pieces between a file and a channel, with a buffer of one piece
@@ -258,9 +261,11 @@ class PartWorkers:
             os.unlink(os.path.join(self.directory, name))
 
     def _run_watchdog(self) -> None:
-        """Check the running transfers every WATCHDOG_INTERVAL_S, forever.
+        """Watch the running transfers for stalls, every WATCHDOG_INTERVAL_S, forever.
 
-        The watchdog counts its own checks, not the time, so a pause of the process fails nothing.
+        Each transfer is told whether the disk and its queue have made progress, and decides whether
+        to keep waiting. Time is counted in checks, not by the clock, so that a pause of the whole
+        process does not look like a stall.
         """
         while self._transfer_started.wait():
             self._transfer_started.clear()
@@ -271,7 +276,7 @@ class PartWorkers:
                 if not transfers:
                     break
                 signs_of_life_before = self._signs_of_life()
-                counts_before = [transfer.finished_queue_items for transfer in transfers]
+                queue_progress_before = [transfer.finished_queue_items for transfer in transfers]
                 time.sleep(WATCHDOG_INTERVAL_S)
 
                 if self._signs_of_life() > signs_of_life_before:
@@ -279,9 +284,9 @@ class PartWorkers:
                 else:
                     disk_silent_s += WATCHDOG_INTERVAL_S
 
-                for transfer, count_before in zip(transfers, counts_before, strict=True):
+                for transfer, progress_before in zip(transfers, queue_progress_before, strict=True):
                     transfer.watch(
-                        has_queue_moved=transfer.finished_queue_items > count_before,
+                        has_queue_moved=transfer.finished_queue_items > progress_before,
                         is_disk_working=disk_silent_s < MAX_DISK_SILENCE_S,
                     )
 
@@ -383,18 +388,20 @@ class _Transfer:
             has_queue_moved: Whether the disk queue has advanced since the last call.
             is_disk_working: Whether the disk has recently shown a sign of life.
         """
-        # Only a patient caller is asked to wait for a queue that stands still. Any other caller
-        # can turn to another node.
+        # Waiting makes sense while the queue moves. If it stands still, the caller should try
+        # another node, unless it has said that it prefers to wait for any working disk.
         is_worth_waiting = has_queue_moved or (self._command.is_patient and is_disk_working)
 
         with self._lock:  # so that the transfer's own thread stays away from the channel
             step = self.step
             is_waiting_for_disk = step is not _Step.AT_NETWORK
             has_finished_handshake = self.secret is not None
-            is_serving_caller = has_finished_handshake and not self._command.to
+            is_incoming = not self._command.to  # `to` is the address of a node that we have called
+            is_serving_caller = has_finished_handshake and is_incoming
             if self._channel and is_serving_caller and is_waiting_for_disk and is_worth_waiting:
                 self._channel.send_notice()
 
+        # Abort the transfer if it has made no progress for too long.
         if step is _Step.IN_QUEUE and has_queue_moved:
             self._waited_s = 0.0
         else:
@@ -576,7 +583,7 @@ class _Transfer:
         buffer = self._get_buffer(max_pieces=1)
         shorter_part = b""
         for start in pieces(command.start, command.end):
-            piece = buffer[: min(command.end - start, bytes_of(1))]
+            piece = buffer[: min(command.end - start, bytes_of(piece_count=1))]
             received_bytes = channel.receive_written(piece)
             if received_bytes < len(piece):
                 shorter_part = self._end_early(file, start, piece[:received_bytes]).pack()
@@ -585,7 +592,7 @@ class _Transfer:
 
         # The node must know about the part before the sender hears that it is stored.
         self._answer(ColdPartDone(command.request_id, shorter_part))
-        channel.send(MAGIC)
+        channel.send(MAGIC)  # the confirmation
 
     def _send_from_file(self, channel: Channel, file: PartFile) -> None:
         """Send the file's bytes on a channel, to a reading client or to another node."""
@@ -593,7 +600,7 @@ class _Transfer:
         is_copy_to_node = bool(command.to)
         buffer = self._get_buffer(max_pieces=1)
         for start in pieces(command.start, command.end):
-            piece = buffer[: min(command.end - start, bytes_of(1))]
+            piece = buffer[: min(command.end - start, bytes_of(piece_count=1))]
             self._read(file, start, piece)
             if is_copy_to_node:
                 channel.send_written(piece)
@@ -619,7 +626,7 @@ class _Transfer:
         read.
         """
         command = self._command
-        buffer = memoryview(bytearray(bytes_of(1)))
+        buffer = memoryview(bytearray(bytes_of(piece_count=1)))
         drop_cached(file.descriptor)
         for start in pieces(command.start, command.end):
             self._read(file, start, buffer[: command.end - start])

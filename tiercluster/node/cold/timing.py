@@ -77,7 +77,10 @@ class DelayReporter:
                 self._send(ColdDelayed(timing))
 
     def _sample_one_period(self) -> float:
-        """Return for how many seconds of the next PERIOD_S some operation waited for the disk."""
+        """Sample for PERIOD_S, and return how much of that time was spent waiting for the disk.
+
+        An interval counts if some disk operation has lasted through all of it.
+        """
         ends_at = monotonic() + PERIOD_S
         waited_s = 0.0
         while monotonic() < ends_at and self._operations.wait_for_any(ends_at - monotonic()):

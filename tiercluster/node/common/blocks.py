@@ -1,12 +1,12 @@
 """Packs a few cache entries into one compressed block, for the warm tier and for the disk.
 
+A large entry has a block of its own, which begins with a *preamble*: a small block that has only
+the entry's key and metadata. A reader that needs no values verifies only the preamble.
+
     checksum (8 bytes) | method (1) | number of entries (1) | end of each entry (4) | the entries
 
 The method says whether the rest is compressed, and seeds the checksum. An entry consists of a
 header (version, flags, length of the key), the key and the value.
-
-A large entry has a block of its own, which begins with a *preamble*: a small block that has only
-the entry's key and metadata. A reader that needs no values verifies only the preamble.
 """
 
 from __future__ import annotations
@@ -110,6 +110,7 @@ class Packer:
         if metadata_only and preamble_end:
             return block[_PAYLOAD_OFFSET:preamble_end]
 
+        # After any preamble come the checksum, a byte for the compression method, and the payload.
         method = block[preamble_end + _CHECK_BYTES : preamble_end + _PAYLOAD_OFFSET]
         payload = block[preamble_end + _PAYLOAD_OFFSET :]
         if method == _STORED:

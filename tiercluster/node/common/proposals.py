@@ -1,13 +1,15 @@
 """Proposes commands that change the tier map, and resends each one until its outcome is known.
 
+A command's *subject* is what it is about, such as a node or a tier. Each subject has at most one
+command in flight.
+
 At every tick, the components say which proposals they still want.
 
     WANTED --proposed--> IN FLIGHT --outcome applied--> DECIDED --a pause, still wanted--> WANTED
     IN FLIGHT --no longer wanted, or superseded--> dropped (its conditions make it harmless)
 
-Each subject has at most one command in flight. It is resent under the same id, so a late duplicate
-changes nothing. A report that a peer is unreachable is never dropped, and the peer gets no lease
-until the report's outcome is known.
+A command is resent under the same id, so a late duplicate changes nothing. A report that a peer is
+unreachable is never dropped, and the peer gets no lease until the report's outcome is known.
 """
 
 from __future__ import annotations

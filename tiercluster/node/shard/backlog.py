@@ -1,5 +1,8 @@
 """Postpones very large requests, and the reads of clients that are not reading their answers.
 
+A *bulk* request is a very large one. A connection is *clogged* while its client has too many unread
+answers. ``identity`` identifies a connection.
+
 A very large request is called *bulk*. Sixteen requests of 2,000 keys take a second, and a ping
 behind them would get this node voted out. So bulk requests wait until the loop has time.
 

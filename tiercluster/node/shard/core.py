@@ -1,5 +1,9 @@
 """The shard's state machine, which passes each event to the component that handles it.
 
+The shard is the thread that serves a node's requests. A *turn* is one iteration of its event loop,
+and a *tick* is one run of its periodic work. A node may serve only while it holds a *lease*, which
+its peers renew through heartbeats.
+
 It takes one event at a time, such as a request or a timer, and returns the messages to send:
 ``step(event, now) -> effects``.
 
@@ -249,7 +253,11 @@ class ShardCore:
         self._jobs.extend_timeouts(pause_s - self._longest_normal_gap_s)
 
     def _end_turn(self, turn: events.TurnEnded, now: float) -> None:
-        """End an iteration of the event loop: run due timers, flush writes, and plan the next."""
+        """End an iteration of the event loop: run due timers, flush writes, and plan the next.
+
+        If the turn has already taken long (``turn.is_long``), its tick is postponed to the next
+        turn, so that waiting requests are served first.
+        """
         self.has_work = False
 
         # Run the timers if they are due. An answer from the disk or a peer also lets background
@@ -318,7 +326,8 @@ class ShardCore:
         self.engine.replica_reads.use_timeout_multiplier(self._lease.timeout_multiplier)
         self._report_turn(now)
 
-        # Retries are decided by when the previous owners of our slots have stopped serving.
+        # Record when the previous owners of our slots have stopped serving. That time decides
+        # whether a retried write could have been applied by one of them.
         have_previous_owners_stopped = now >= self._ownership.agreed_at
         if have_previous_owners_stopped:
             self.engine.replica_state.dedup_window.note_owners_agreed(now)
@@ -408,6 +417,7 @@ class ShardCore:
         outbox = self._outbox
         has_only_answered = is_simple and len(outbox) == 1 and type(outbox[0]) is ToClient
         may_have_claims_to_send = origin.claims and self._sender.is_busy
+        # A GET may also have stored claims (placeholders for missing keys), which need replicating.
         if not has_only_answered or may_have_claims_to_send or self.engine.tiering.was_full:
             self.has_work = True
 
@@ -731,7 +741,8 @@ class ShardCore:
         report = replace(report, is_news=essentials != self._reported_essentials)
         self._reported_essentials = essentials
 
-        # Our pings pass the report on to the peers, and say whether we have suspended rows.
+        # Our pings pass the report on to the peers. They also say whether this node has entries
+        # that are hidden or were skipped, which it may still have to offer them.
         has_suspended = (
             bool(engine.store.ledger_index.suspended_slots) or engine.returns.has_skipped_entries
         )
@@ -772,10 +783,11 @@ class ShardCore:
 
 
 def _essentials_of(report: ShardTurn) -> object:
-    """Return the parts of a report whose change counts as news for the control worker.
+    """Return the fields of a report that the control worker must hear about when they change.
 
     The result is only ever compared with that of the previous report.
     """
+    # The number of values that only this node has changes often. Only whether it is 0 matters.
     has_sole_parts = report.sole_parts > 0
     return (
         report.withheld,

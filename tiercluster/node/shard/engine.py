@@ -1,5 +1,8 @@
 """Connects the components that store and replicate a node's entries, and runs their jobs.
 
+The *cold process* does the node's disk I/O. A *backfill* copies the entries of *incomplete* slots
+from other nodes, and a *part* is a file of a large value.
+
 The components are created here, and given their collaborators.
 
     verbs --> lookup, walk --> block reads --> cold queue --> the cold process
@@ -484,7 +487,7 @@ class ShardEngine:
                 return self._checks.answer_version_request(
                     fields, map_version, origin, may_answer, now
                 )
-            case StartBackfill(has_more=True):
+            case StartBackfill(has_more=True):  # a returning node has entries to offer
                 return self.returns.handle_notice(fields, map_version)
             case StartBackfill():
                 return self.receiver.start_backfill(fields)
@@ -544,7 +547,8 @@ class ShardEngine:
             self._slow_disk.record(answer.timing, now)
             return
 
-        # An ordinary read frees no room in any tier, so it gives no reason to move entries.
+        # After most answers, entries may be able to move down a tier. An ordinary read frees no
+        # room, so skip that work for it, unless writers are waiting.
         is_ordinary_read = isinstance(answer, ColdBlocks) and not self._second_chance.is_reading
         self.cold_queue.receive(answer, now)
 

@@ -303,6 +303,7 @@ class ShardLoop:
             self._refuse_misdirected(identity, request, now)
             return
 
+        # A credential lists the kinds of request for which its rights have to be checked.
         if request.kind in sender.checked:
             refusal = self._access.refusal(sender, request.kind, request.fields)
             if refusal is not None:
@@ -324,6 +325,7 @@ class ShardLoop:
                 return
             self._reservations.note_write(identity, request, now)
 
+        # Defer a large request late in the turn, or a read whose client is not taking its answers.
         is_out_of_time = now >= self._serve_bulk_until
         may_have_to_wait = (
             is_out_of_time or self._unread_answers.size_bytes or self._backlog.held_reads

@@ -1,5 +1,8 @@
 """Applies a new tier map to all components of a shard, as one ordered list of steps.
 
+The tier map lists the cluster's nodes, and so decides which slots each stores. An *incarnation* is
+one period of a node's membership: the node gets a new one each time that it joins.
+
 Each step takes the same `MapChange`, and updates one component or a few related ones. No request is
 handled between two steps, and nothing is sent until the last step has run.
 
@@ -229,14 +232,14 @@ class MapSteps:
         until their owners confirm them (see `ReplicaState`).
         """
         view = self.engine.view
-        if not view.incarnation:
-            return
+        is_member = bool(view.incarnation)
         me_before = change.old.member(view.node)
-        if me_before is not None and me_before.incarnation == view.incarnation:
+        was_already_member = me_before is not None and me_before.incarnation == view.incarnation
+        if not is_member or was_already_member:
             return
 
-        # After the voters were replaced by force, a version may stand for another value than the
-        # one on the disk. So the entries are kept only if the cluster's history is the same.
+        # A forced recovery of the cluster can roll back its history, so that the same version
+        # number stands for different values. Keep the entries only if none has happened.
         history = change.new.cluster_id, change.new.recovery
         if history == self._history_at_last_join and not self.engine.store.is_frozen_for_shutdown:
             self.engine.store.keep_disk()
@@ -296,8 +299,8 @@ class MapSteps:
         engine = self.engine
         replica_state = engine.replica_state
 
-        # The ledger's rows are suspended first, so that the unchanged ones can be restored later.
-        # Once the store has hidden them as stale, that is no longer possible.
+        # First set the persistent entries of the affected slots aside, so that the unchanged ones
+        # can be restored later. That is no longer possible once the store has hidden them as stale.
         engine.peering.suspend()
 
         # The first holder of a slot is its owner. A slot may have no holders at all.

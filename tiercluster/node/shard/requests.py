@@ -1,7 +1,7 @@
 """Takes a client's read or write from its arrival at a node to its answer.
 
 A request is admitted, carried out, and answered once the replicas have its changes. Its `Origin`
-says where the answer goes, and carries the request's state while it waits.
+says where the answer goes, and carries the request's state while it waits. ``rid`` is a request id.
 
     arrived --its id is known--> the answer that was saved for it (`retries`)
             --the gate refuses it--> refused, and nothing has been applied
@@ -140,11 +140,15 @@ class Requests:
     def serve(self, origin: Origin, request: Request, now: float, has_room: bool = True) -> None:
         """Admit a data request and carry it out, unless it is a write that was applied before.
 
+        A client that gets no answer sends its write again. To the same node it sends the same id
+        with ``request.retry`` set. To a new owner it sends a new id, with the first one in
+        ``request.prior``.
+
         ``has_room`` is False if the request's connection is beyond the node's limit.
         """
         if request.kind in WRITES:
-            # A write is a duplicate if its id is on record, or its first attempt still waits.
-            # A long wait for the disk can outlast the record.
+            # A write is a duplicate if this node remembers its id. Ids are forgotten after a while,
+            # so also check whether the first attempt is still waiting, for example for the disk.
             is_duplicate = self.retries.answers.knows(request.client, request.rid) or (
                 request.retry and self._replies.is_write_deferred(request.client, request.rid)
             )
@@ -157,7 +161,7 @@ class Requests:
             # The write's id is remembered for as long as a retry may arrive.
             origin.remembered_until = origin.deadline
 
-            if request.slow or request.retry:
+            if request.slow or request.retry:  # `slow` is set for a write over a slow link
                 prepared_write = self._prepare_slow_or_retried_write(origin, request, now)
                 if prepared_write is None:
                     return
@@ -194,6 +198,8 @@ class Requests:
             The write with its complete body, or None if it has been refused.
         """
         if write.slow:
+            # Such a client may retry for longer. It may also leave out the body, if this node has
+            # kept that from an attempt that it refused.
             origin.remembered_until += write.slow.kept_ms / 1000
             complete_write = self._with_kept_body(write, write.slow)
             if complete_write is None:
@@ -262,7 +268,8 @@ class Requests:
                 self._refuse(origin, request, Status.RETRY, _OVER_QUOTA, now)
                 return
 
-            # Hot path: this is `_remember_write` without an answer, written out to save a call.
+            # Remember the write's id, so that a retry is recognized. Hot path: this is
+            # `_remember_write`, written out to save a call.
             application = request.sender.application
             self.retries.answers.begin(
                 request.client, request.rid, origin.remembered_until, now, None, application
@@ -308,6 +315,8 @@ class Requests:
         """Handle the retry of a write, other than a SET, that an earlier owner may have applied."""
         earlier_answer = self.retries.earlier_answer(request, slots, now)
         if earlier_answer is None:
+            # No earlier attempt is known, so apply the write. If applying it twice would do harm,
+            # flag it: the lookup checks again in case it fetches the key from a replica.
             origin.is_in_doubt = request.kind not in REPEATABLE_WRITES
             self._apply(origin, request, slots, now)
             return
@@ -394,6 +403,7 @@ class Requests:
             self._replies.defer(origin, now)
             return
 
+        # A GET may ask to claim the keys that it misses, because its client will compute them.
         if origin.claims and type(fields) is Values and MISS in fields.sizes:
             fields = self._claim_missing_keys(origin, fields, now)
         self._send_final_answer(origin, status, fields, body, now)
@@ -558,6 +568,7 @@ class Requests:
             self._engine.parts.inliner.inline_and_send(origin, fields, body, now)
             return
 
+        # If this node is busy but making progress, have the client restart its timeout first.
         if status is _RETRY and self._engine.is_worth_waiting_for(now):
             self._replies.send_waiting(origin, now)
 
@@ -566,6 +577,7 @@ class Requests:
             saved_answer = SavedAnswer(status, fields, slot, self._engine.replica_state.epoch)
             self.retries.answers.finish(origin.client, origin.rid, saved_answer)
 
+            # A retry may have arrived on another connection while this write was waiting.
             if self._waiting_duplicates:
                 duplicate = self._waiting_duplicates.pop((origin.client, origin.rid), None)
                 if duplicate is not None and duplicate.identity != origin.identity:

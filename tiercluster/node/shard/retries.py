@@ -1,5 +1,8 @@
 """Finds out whether a write was applied already, so that its retry is not applied again.
 
+A retry at the same node has the same id. A retry after a change of owner has a new id, and names
+the first request as its ``prior``. A node's *epoch* rises whenever it may have missed writes.
+
 A retry at the same node has the same id, and gets the answer that `RequestDedup` has saved. A retry
 after a change of owner has a new id, and names the earlier request as its ``prior``. The earlier
 owner's writes were replicated here with their idempotency keys, and `Retries` decides by those.
@@ -118,7 +121,11 @@ class _WriteTable:
         arrived_at: float,
         application: int,
     ) -> None:
-        """Add or update a write, and forget the oldest writes if the table is then too large."""
+        """Add or update the record of a write, and forget the oldest if there are too many.
+
+        ``answer`` is None while the write is still running. The table limits both the number of
+        writes, and the total number of keys in their answers.
+        """
         # The memory that an answer takes depends on the number of keys in it.
         key_count = 0
         if answer is not None:
@@ -352,10 +359,11 @@ class Retries:
     # --- decisions --------------------------------------------------------------------------------
 
     def may_have_forgotten(self, request: Request, deadline: float) -> bool:
-        """Return whether the record of this retry's earlier attempt may have been evicted.
+        """Return whether this node may have dropped its record of a retry's earlier attempt.
 
-        If so, this node cannot tell whether the write was applied. ``deadline`` is the time until
-        which that record should have been kept.
+        Records are dropped early if too many writes arrive, and the node then cannot tell whether
+        the write was applied. ``deadline`` is the time until which the record should have been
+        kept.
         """
         answers = self.answers
         application = request.sender.application
@@ -364,6 +372,7 @@ class Retries:
             return may_have_lost_direct_write
 
         # An earlier attempt went to another owner, which may have replicated the write here.
+        # Records of replicated writes are kept apart from those of each application.
         may_have_lost_record = (
             is_set(request)
             or may_have_lost_direct_write
@@ -387,8 +396,8 @@ class Retries:
         if request.kind in REPEATABLE_WRITES:  # applying these twice does no harm
             return None
 
-        # A saved RETRY was a refusal by this process, and says nothing about other nodes. Any other
-        # answer that cannot be repeated means that the key has been elsewhere since the write.
+        # A saved RETRY only means that this node refused the write. Any other answer that cannot be
+        # repeated means that another node has owned the key since, and may have changed it.
         has_key_moved = saved_answer is not None and saved_answer.status is not Status.RETRY
         if has_key_moved or self._may_have_missed_attempt(request, slots, now):
             return _OWNED_TOO_BRIEFLY
@@ -411,14 +420,11 @@ class Retries:
     def _may_have_missed_attempt(self, retry: Request, slots: Sequence[int], now: float) -> bool:
         """Return whether an earlier owner may have applied this write without this node knowing.
 
-        It is not enough that the write was first sent after this node became the owner:
-        1. The earlier owner lags behind the map, and still applies an INCR.
-        2. This node fetches the new value from a replica, without the write's id.
-        3. The retry arrives here, and would be applied a second time.
+        That is assumed for any slot that this node has gained recently, with two exceptions.
+        Applying the write again would then be unsafe: an INCR, for example, could count twice.
         """
-        # If this node was the replica of the only node that could have applied the write, it would
-        # have seen the write. Without this case, every return of a node would fail the INCRs under
-        # way.
+        # This node was the replica of the only node that could have applied the write, so it would
+        # have seen the write.
         replica_state = self._replica_state
         first_sent_at = retry.began_ms / 1000
         if replica_state.dedup_window.would_have_seen(slots, first_sent_at):
@@ -428,7 +434,8 @@ class Retries:
         if replica_state.began_empty(slots):
             return False
 
-        # If the slots changed hands long ago, no client is still retrying a write from that time.
+        # It does not help that the write was first sent after this node became the owner: the
+        # earlier owner may have lagged behind the map, and still applied it.
         return replica_state.is_new(slots, now)
 
     def earlier_versions(

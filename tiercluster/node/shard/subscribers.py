@@ -1,4 +1,8 @@
-"""Sends the tier map, and then each change of it, to the clients and peers that subscribe."""
+"""Sends the tier map, and then each change of it, to the clients and peers that subscribe.
+
+A peer subscribes with ``replay``, to be sent each change that it has missed since its own version
+of the map.
+"""
 
 from __future__ import annotations
 
@@ -111,9 +115,9 @@ class Subscribers:
             dropwhile(lambda change: change.base != version, self._recent_changes)
         )
 
-        # After a split brain, the peer's map may be from the other history, but have one of our
-        # version numbers. None of our changes would apply to it, and the peer would ask again
-        # forever. So it gets the whole map instead.
+        # After a forced recovery, a peer with an old version may have a map from the abandoned
+        # history, to which none of our changes apply. A replay in several batches would then repeat
+        # forever, so send the whole map instead.
         may_be_split_brain = version < self._view.map.recovery_version
         if may_be_split_brain and len(missed_changes) > REPLAYED_CHANGES:
             return []

@@ -38,16 +38,16 @@ _PER_KEY_FLAG = PER_KEY_RETRY_FLAG << _REQUEST_ID_BITS
 
 
 def idempotency_key_of(origin: Origin, now: float) -> bytes:
-    """Return the id by which a replica recognizes a retry of this write if it becomes the owner.
+    """Encode the client's id, the request's id, and how long a replica must remember them.
 
-    A SET of several keys may be split among owners, and differently in each attempt. So its retries
-    are recognized key by key, under the id of the first attempt. Other writes of several keys get
-    no idempotency key.
+    A write of one key is recognized as a whole. A SET of several keys may be split among the owners
+    differently in each attempt, so it is recognized key by key, under the id of its first attempt.
+    Other writes of several keys get NO_IDEMPOTENCY_KEY.
     """
     if not origin.client:
         return NO_IDEMPOTENCY_KEY
 
-    # The flags go into the high bits of the request id.
+    # Flags in the high bits of the request id tell the replica which kind of write it is.
     if origin.first_attempt_rid:  # a retry of a SET
         flagged_id = origin.first_attempt_rid | _PER_KEY_FLAG
     elif len(origin.keys) == 1:
@@ -73,10 +73,10 @@ def read_idempotency_key(idempotency_key: bytes) -> tuple[bytes, int, float, boo
 
 
 def sets_in(message: Replicate) -> Iterator[SetKeys]:
-    """Yield the keys that each multi-key or retried SET in a replication message has stored.
+    """Yield what each multi-key or retried SET in a replication message has stored.
 
-    The replica remembers them, so that it can deduplicate a retry key by key (flag
-    PER_KEY_RETRY_FLAG).
+    The replica remembers these keys and versions. If it becomes the owner and the client retries
+    the SET, it then stores only the keys that are still missing.
     """
     # Consecutive operations with the same idempotency key belong to one request.
     idempotency_keys = iter_unpack(f"{IDEMPOTENCY_KEY_BYTES}s", message.idempotency_keys)

@@ -1,5 +1,8 @@
 """Frees a full disk by evicting extra copies, which this node stores only for an absent node.
 
+They are *rows* (persistent entries) and *parts* (files of large values). A value's *band* is the
+compute time that it saves per byte, on a logarithmic scale.
+
 A copy is *extra* if this node has it in place of a node or a disk that is away, while one of the
 slot's usual holders has it too (`SecondCopies.extra_slots`). Such copies only borrow space:
 
@@ -74,10 +77,10 @@ class ExtraCopies:
             self._choose_extra_rows(needed_bytes)
 
     def _make_bytes_to_free_function(self, needed_bytes: int) -> Callable[[int], int]:
-        """Return a function that maps a worth band to the bytes that must be freed for it.
+        """Return a function that tells how many bytes to free by evicting copies of a given band.
 
-        Extra copies of that band are evicted until so many bytes are free. The number is lower for
-        a more valuable band, because its copies may take the place of more other values.
+        The goal is room for ``needed_bytes``, plus a safety margin. The result is lower for a
+        higher band, because such copies may stay at the expense of less valuable data.
         """
         budget = self._store.budget
         ledger = self._store.ledger_index
@@ -85,9 +88,8 @@ class ExtraCopies:
         # The rows that were already chosen will free their space with the next commit.
         chosen_worths = [ledger.worths.get(row_id) for row_id in ledger.rows_to_evict_first]
         chosen_bytes = sum(bytes_of_worth(worth) for worth in chosen_worths if worth)
-        wanted_bytes = needed_bytes + (
-            budget.margin_bytes - budget.disk_bytes_of_rows(chosen_bytes)
-        )
+        missing_margin_bytes = budget.margin_bytes - budget.disk_bytes_of_rows(chosen_bytes)
+        wanted_bytes = needed_bytes + missing_margin_bytes
 
         @cache
         def bytes_to_free(band: int) -> int:
@@ -103,7 +105,7 @@ class ExtraCopies:
         freed_bytes = 0
 
         for _ in range(min(len(table.extra_copies), COPIES_PER_TURN)):
-            if freed_bytes >= bytes_to_free(_LOWEST_BAND):
+            if freed_bytes >= bytes_to_free(_LOWEST_BAND):  # no band needs more than the lowest
                 break
 
             # Rotate the queue, so that the next call continues with other parts.
@@ -143,15 +145,13 @@ class ExtraCopies:
                 is_unwritten = row_id in ledger.pending_rows
                 is_exempt = is_manifest or is_unwritten or row_id in ledger.rows_to_evict_first
                 is_commit_full = len(ledger.rows_to_evict_first) >= MAX_ROWS_PER_COMMIT
-                if (
-                    is_exempt
-                    or is_commit_full
-                    or freed_bytes >= bytes_to_free(band_of_worth(worth))
-                ):
+                is_space_needed = freed_bytes < bytes_to_free(band_of_worth(worth))
+                if is_exempt or is_commit_full or not is_space_needed:
                     skipped_rows += 1
                     continue
 
                 ledger.rows_to_evict_first[row_id] = ledger.next_commit
                 freed_bytes += self._store.budget.disk_bytes_of_rows(bytes_of_worth(worth))
-                # Mark the slot now, as a read can find the row gone before the commit is reported.
+                # From now on, a miss in this slot must ask the other nodes. A read may find the row
+                # gone before the commit is reported.
                 self._store.completeness.note_partly_stored((slot,))

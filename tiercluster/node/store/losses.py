@@ -1,4 +1,7 @@
-"""Finds out whether the rows and parts that this node has lost still exist on another node.
+"""Finds out whether lost rows (persistent entries) and parts (files) survive on another node.
+
+A *row* is a persistent entry, and a *part* is a file of a large value. Both are only *unreachable*,
+not lost, while a node that may have them is away.
 
     an unreadable row              --a backfill of its slot has not brought it back--> lost
     a row evicted for a repair     --no slots are moving, and its owner lacks it-----> lost
@@ -83,7 +86,7 @@ class Losses(Job):
     def tick(self, now: float) -> None:
         """Continue the current pass over the missing copies, or start a new one if it is due."""
         missing = self._missing
-        if self._completeness.unaccounted:
+        if self._completeness.unaccounted:  # slots whose rows no running node could supply
             self._report_unaccounted_slots()
         if missing.slots and self._is_drained:  # a drain itself reports what it leaves behind
             missing.forget_slots(missing.slots)
@@ -93,7 +96,7 @@ class Losses(Job):
             self._task.tick(now)
         elif not is_anything_missing:
             self._unreachable_count = 0
-            missing.forget_excused()
+            missing.forget_excused()  # no loss is left for earlier evictions to offset
             self._next_pass_at = now + PAUSE_S
         elif now >= self._next_pass_at:
             self._task.start(self._run_pass(now), now)
@@ -161,10 +164,10 @@ class Losses(Job):
     # --- slots ------------------------------------------------------------------------------------
 
     def _report_unaccounted_slots(self) -> None:
-        """Report the slots whose ledger rows no running node has.
+        """Report the slots whose persistent entries no running node has.
 
-        If an absent node may still have such a slot on its disk, that node is reported as having
-        the last copies. Otherwise the slot counts as lost.
+        If an absent node may still have such a slot on its disk, that node is reported as AWAY with
+        the last copies, so that the cluster waits for its data. Otherwise the slot counts as lost.
         """
         ledger = self.store.ledger_index
         slots = self._completeness.unaccounted.difference(ledger.restoring_slots)
@@ -190,11 +193,15 @@ class Losses(Job):
             self._missing.lost[Loss.UNACCOUNTED] += lost_slot_count
 
     def last_copies(self) -> Iterator[LastCopies]:
-        """Yield this node's reports, for the tier map, on who may have a slot's last copies."""
+        """Yield this node's reports on nodes whose disks may have the last copies of some slots.
+
+        The reports go into the tier map. AWAY says that such a node is absent. When it returns, it
+        reports for itself whether the copies are BACK or GONE.
+        """
         # First, the absent nodes whose disks may have rows that no running node has.
         yield from self._absence_reports.values()
 
-        # If this node has been reported in that way, it says whether its rows have survived.
+        # Then this node itself, if the map says that it has last copies.
         me = self.view.me
         if not (me and me.keeps_last_copies and me.can_hold_entries and self._is_running):
             return
@@ -225,6 +232,7 @@ class Losses(Job):
         unreachable_count = 0
         rows_since_pause = 0
         for slot in list(missing.slots):
+            # The slot may have been removed during a pause, or its rows may still be on their way.
             if slot not in missing.slots or not self._is_backfilled(slot):
                 continue
 

@@ -1,5 +1,8 @@
 """Probes the health of a storage tier, by writing a test entry and reading it back.
 
+A failed tier's circuit breaker allows a trial probe now and then, whose success lets the tier
+return to service.
+
 `Probes` decides whether a tier that is out of service may return. `RoutineProbes` decides whether a
 tier in use has failed, and `ReadOnlyProber` whether a read-only disk takes writes again.
 """
@@ -146,10 +149,12 @@ class Probes:
         Returns:
             Whether all of the tier's data is gone.
         """
+        # Compare what the probe has found with what this node believes to be on the disk.
         has_lost_log = is_empty and self.store.budget.log_bytes > 0
         had_ledger = any(self.ledger_writer.commits_on_disk)
         has_lost_index = is_empty and self.found_empty(has_ledger)
 
+        # The persistent entries have survived, so at most the log of the other entries is gone.
         if has_ledger:
             if has_lost_log:
                 self.store.abandon_log()

@@ -1,5 +1,7 @@
 """Gives the disk space of deleted entries back to the file system, when a client asks for that.
 
+The work is done in numbered *rounds*, which all clients share.
+
 Normally a node frees space slowly, or only when it needs the room. A *round* does all of it at
 once:
 
@@ -54,8 +56,8 @@ class Reclaimer(Job):
     def poll(self, cursor: int, now: float) -> Count:
         """Answer a client that asks to free disk space, or polls whether that has finished.
 
-        Cursor 0 requests a new round of cleanup. The answer has the cursor with which to poll
-        again, or 0 once the round is done.
+        The cursor is the number of the round for which the client waits, or 0 to request a new one.
+        The answer has the cursor with which to poll again, or 0 once that round is done.
         """
         self._asked_at = now
         next_round = self._last_begun_round + 1

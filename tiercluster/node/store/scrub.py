@@ -1,4 +1,7 @@
-"""Scrubs the disk in the background, to find corrupt or missing parts and ledger rows.
+"""Scrubs the disk to find damaged parts (files of large values) and rows (persistent entries).
+
+A *part* is a file of a large value, and the ledger has a *row* for each persistent entry. A *pass*
+checks all of them once. After damage was found, the scrub *hurries*: it skips its usual pauses.
 
 As in Ceph there are two kinds of scrub, and each goes over the whole disk in *passes*:
 
@@ -285,7 +288,7 @@ class DeepScrub(_Scrub):
         """Verify the first page of rows in a range of key hashes. Return the rest of the range."""
         yield from self._task.until(self._is_due)
         ledger = self._store.ledger_index
-        lifetime_at_start = ledger.discard_count
+        discard_count_at_start = ledger.discard_count
         page, remaining_hashes = self._choose_page(slot, key_hashes)
 
         # A row is read like a block that has a single entry.
@@ -306,9 +309,11 @@ class DeepScrub(_Scrub):
             elif ledger.is_evicting:
                 continue  # absent rows may just have been evicted, which the commit will report
 
+            # Discard the unreadable rows, unless the whole ledger was discarded meanwhile.
             for row, block in zip(page.values(), outcome.blocks, strict=True):
                 is_unreadable = block is None
-                if is_unreadable and ledger.discard_count == lifetime_at_start:
+                is_same_ledger = ledger.discard_count == discard_count_at_start
+                if is_unreadable and is_same_ledger:
                     search_range = range(row.key_hash, row.key_hash + 1)
                     self._store.discard_damaged(slot, row.address, search_range)
         return remaining_hashes

@@ -1,5 +1,8 @@
 """Decides which values a full disk may evict in order to store a copy from another node.
 
+A slot's *holders* are the nodes that store it, which the hash ring chooses. A node is *backfilling*
+while it fetches the entries of its slots, after it has joined or returned.
+
 If a second copy could evict a value of equal worth, the loss of one node would turn into a loss of
 values. So what a copy may evict depends on why it is made:
 
@@ -96,8 +99,9 @@ class SecondCopies:
     def _find_extra_slots(self) -> set[int]:
         """Return the slots that this node would store only in place of an unavailable node.
 
-        A slot's *usual* holders are those that it has without any faults or restarts. In the
-        returned slots, one of them is unavailable, another is healthy, and this node is neither.
+        A slot's *usual* holders are those that it has when all nodes are healthy. For example, if
+        they are A and B, and A is down, this node may stand in for A. Its copies are then extra as
+        long as B can be relied on to keep the values.
         """
         tier_map = self._view.map
         me = self._view.me
@@ -175,7 +179,12 @@ class SecondCopies:
         return usual_limit
 
     def _usually_evicts(self, node: str, slot: int, now: float) -> Evicts:
-        """Return what a copy may evict on ``node``, if no returning node has the value too."""
+        """Return how much ``node`` may evict to make room for a copy of a value in this slot.
+
+        A redundant copy may evict only much cheaper values (LESSER), or else repairing one value
+        would destroy another. The special case that a returning node has the value too is left to
+        the caller.
+        """
         member = self._view.members.get(node)
         is_backfilling = member is not None and member.is_backfilling
         is_returning = is_backfilling and not is_new(self._view, node)
@@ -183,7 +192,8 @@ class SecondCopies:
         # A copy that moves the value, instead of duplicating it, may evict as a write does.
         is_move = is_returning or self._view.map.copies == 1 or slot in self._moving_slots
         if is_move:
-            return Evicts.LESSER if slot in self.kept_by_larger_disk(node) else Evicts.ALWAYS
+            is_safe_on_larger_disk = slot in self.kept_by_larger_disk(node)
+            return Evicts.LESSER if is_safe_on_larger_disk else Evicts.ALWAYS
         if is_backfilling:
             return Evicts.LESSER
 
@@ -221,7 +231,11 @@ def _find_slots_of_stopping_nodes(tier_map: TierMap) -> set[int]:
 
 
 def _find_slots_to_hand_back(tier_map: TierMap) -> set[tuple[str, int]]:
-    """Return the (node, slot) pairs in which a node holds a slot only until a peer is back."""
+    """Return the (node, slot) pairs in which a node holds a slot only until a peer is back.
+
+    The function compares the present holders with those that each slot will have once the returning
+    nodes have caught up.
+    """
     ring = ring_of(tier_map)
     returning = {
         member.id
@@ -244,9 +258,11 @@ def _find_slots_to_hand_back(tier_map: TierMap) -> set[tuple[str, int]]:
 
 
 def _find_slots_filling_first(tier_map: TierMap) -> dict[str, set[int]]:
-    """Return, by node, the slots in which its disk fills before a larger replica's does.
+    """Return, for each node, the slots that it shares with a larger disk that has more room.
 
-    The result applies to the placement after any running rebalance has finished.
+    Disks get slots in proportion to their weights, but a small disk may get more than its share
+    when there are few nodes. It then fills up first, and evicts values that the larger disk still
+    keeps. The result applies to the placement after any running rebalance.
     """
     weights = {member.id: member.weight for member in tier_map.members if has_working_disk(member)}
     are_disks_equal = len(set(weights.values())) <= 1

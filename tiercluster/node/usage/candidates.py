@@ -1,5 +1,8 @@
 """Lists a namespace's entries, and ranks them for eviction when it is over its quota.
 
+Entries of the lowest *rank* go first. They are listed in *chunks*, so that the work can be spread
+over time. The most valuable persistent entries are *protected*: a constant is added to their ranks.
+
 `quotas.py` defines the terms, and decides when and how much to evict.
 """
 
@@ -97,7 +100,8 @@ class AreaRanking:
         sample_stride = 1  # One of every so many entries is sampled.
 
         for chunk in self._chunks():
-            # Continue the stride where the previous chunk has left it.
+            # Sample every n-th entry, counting across chunks. When the sample gets too large, drop
+            # every other item, and sample half as often from then on.
             sampled = slice(-entry_count % sample_stride, None, sample_stride)
             self._sample += zip(chunk.ranks[sampled], chunk.sizes[sampled], strict=True)
             if len(self._sample) > MAX_SAMPLE:
@@ -111,6 +115,7 @@ class AreaRanking:
             )
 
             entry_count += len(chunk.ranks)
+            # Keep the chunks for the eviction that may follow, unless they take too much memory.
             if entry_count <= self._max_saved_entries:
                 self._saved_chunks.append(chunk)
             else:
@@ -169,11 +174,13 @@ class NamespaceEntries:
     """
 
     def __init__(self, store: EntryStore, account: Account, clock: Callable[[], float]) -> None:
+        """Prepare to list the entries that are charged to a namespace's quota ``account``."""
         self._store = store
         self._account = account
         self._clock = clock
 
-        # The namespace's keys have several prefixes. The first is that of the user's own keys.
+        # The namespace has several key prefixes of its own, the first for the user's keys. It also
+        # has entries in internal namespaces that all users share.
         own_prefixes = Space(account.name).all_prefixes()
         self._hash_ranges = [store.hashes.hash_range_of(prefix) for prefix in own_prefixes]
         scope = scope_prefix(account.name).encode()
@@ -182,6 +189,7 @@ class NamespaceEntries:
         self._user_prefix = self._key_prefixes[0]
         self._user_hashes = self._hash_ranges[0]
 
+        # Ordinary entries may use the part of the quota that large values leave.
         large_value_bytes = store.parts.bytes_by_namespace[account.name]
         max_entry_bytes = account.max_entry_bytes(large_value_bytes)
         self._is_full = account.entry_bytes + account.written_bytes > max_entry_bytes
@@ -217,10 +225,10 @@ class NamespaceEntries:
         return work_us
 
     def _list_valuable(self) -> Iterator[Chunk]:
-        """Yield the scores and sizes of the namespace's valuable ledger rows, a leaf at a time.
+        """Yield the scores and sizes of the namespace's valuable persistent entries, in chunks.
 
-        The tokens of tags are left out: they would all qualify, whether their tags are in use or
-        not.
+        Each chunk covers one leaf, a small section of the index. The entries that track tags are
+        left out: they would all count as valuable, whether their tags are in use or not.
         """
         ledger_index = self._store.ledger_index
         for slot in list(ledger_index.index.leaves):
@@ -272,7 +280,7 @@ class NamespaceEntries:
 
     def _is_protected_in_hot(self, key: bytes, flags: int, value: bytes) -> bool:
         """Return whether this hot entry is to be evicted only after all ordinary entries."""
-        if pin_queue_for(key, flags, value):
+        if pin_queue_for(key, flags, value):  # it is metadata on which other entries depend
             return True
 
         # Otherwise only a user's persistent value can be protected, if it is valuable enough.
@@ -302,7 +310,7 @@ class NamespaceEntries:
             keys = list(compress(keys, positions))
             positions = [position for position in positions if position]
 
-            store.accounts.cover(len(hot.values))
+            store.accounts.cover(len(hot.values))  # grow the table of last uses to match the tier
             if is_first_pass:
                 self._note_recent_reads(positions)
             yield self._make_hot_chunk(keys, positions)
@@ -339,6 +347,7 @@ class NamespaceEntries:
             ranks.append(rank)
             sizes.append(len(key) + len(value) + ENTRY_BYTES)
 
+        # Estimate the time that this batch has taken, by which the caller paces itself.
         filtering_us = BATCH_KEYS / 10
         us_per_entry = KEY_COST_US + LOOKUP_COST_US if self._protects_any else KEY_COST_US
         work_us = filtering_us + us_per_entry * len(keys)
@@ -481,7 +490,7 @@ class NamespaceEntries:
 
         entries = index.unexpired(leaf, self._hash_ranges, self._clock())
         us_per_entry = ENTRY_COST_US
-        if index is self._store.ledger_index.index:
+        if index is self._store.ledger_index.index:  # persistent entries may be protected
             entries = self._rank_persistent(slot, entries)
             if self._protects_any:
                 us_per_entry += WORTH_COST_US

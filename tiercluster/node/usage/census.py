@@ -1,5 +1,9 @@
 """Counts this node's entries and bytes by namespace, in small steps, for the usage report.
 
+The indexes of the entries outside the hot tier have only hashes of keys and approximate sizes. They
+are sorted by hash, and divided into *leaves*. A count's *demand* says what a waiting caller needs
+from it.
+
 - In the hot tier, it looks at every key.
 - In a packed index, it sums all sizes. If the index is large, it checks only a sample of the
   entries for being alive.
@@ -462,12 +466,15 @@ class _Count:
             totals.add(entries=0, size_bytes=owned_bytes, largest_bytes=value_bytes)
             self._note_candidate(_Candidate(value_bytes, value.key))
 
-        yield 3 * ENTRY_COST_US + KEY_COST_US * len(stored_parts)
+        yield 3 * ENTRY_COST_US + KEY_COST_US * len(stored_parts)  # the estimated microseconds
 
     # --- packed entries ---------------------------------------------------------------------------
 
     def _count_packed(self, slot: int, index: PackedIndex) -> Steps:
-        """Count a slot's entries in a packed index, yielding the work done after each leaf."""
+        """Count a slot's entries in an index, and yield the microseconds of work after each leaf.
+
+        Each leaf is divided into ranges, and one sampled entry stands for each range.
+        """
         extra_ranges_left = SAMPLE_ENTRIES // len(self._slots)
 
         for leaf in list(index.leaves.get(slot, [])):
@@ -513,9 +520,10 @@ class _Count:
         return ranges, extra_ranges
 
     def _count_range(self, index: PackedIndex, slot: int, leaf: Leaf, start: int, end: int) -> None:
-        """Add a range of a leaf's entries to the namespace totals, checking only one of them.
+        """Add the entries from ``start`` to ``end`` of a leaf to the totals of their namespace.
 
-        That sample decides whether the entries count as live, and to which namespace they belong.
+        To save time, only one entry of the range is checked. It decides whether all of them count
+        as live, and to which namespace they belong.
         """
         key_hashes = leaf.key_hashes
         entry_count = end - start
@@ -541,7 +549,8 @@ class _Count:
         totals.add(entry_count, estimated_bytes, BYTES_BY_SIZE_CLASS[max(size_classes)])
 
         if totals.name is None:
-            # The smallest entry is the cheapest to read for the namespace's name.
+            # The index has only the namespace's hash, so one entry must be read later to learn its
+            # name. Remember the smallest, which is the cheapest to read.
             size_class = leaf.sizes[sample]
             if totals.example is None or size_class < totals.example.size_class:
                 totals.example = _Example(size_class, NeedsFetch(slot, address))

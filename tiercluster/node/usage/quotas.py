@@ -2,7 +2,9 @@
 
 A *round* is one pass, in small steps, that measures a namespace and evicts its excess. A namespace
 is *charged* for its entries in four *areas*: the hot tier, compressed blocks, the ledger, and the
-internal namespaces that all users share. In each area, the entries of the lowest *rank* go first.
+internal namespaces that all users share.
+
+In each area, the entries of the lowest *rank* go first.
 
     writes add up --> a round: count --above the share--> evict large values, and then entries
                                 '--a sample of the ranks--> the rank up to which entries go
@@ -105,7 +107,8 @@ class Quotas(Job):
                 del self._last_rounds[account]
                 self._rounds.pop(account, None)
 
-        # A node without slots may still be asked to store a part in place of another node.
+        # A node without slots may still be asked to store files of large values in place of another
+        # node, so it must not get a limit of 0.
         slot_count = len(self._store.kept_slots)
         slot_share = slot_count / SLOTS if slot_count else 1
         part_factor = self._compute_part_factor(slot_share)
@@ -132,7 +135,12 @@ class Quotas(Job):
     def _set_limit(
         self, namespace: bytes, limit_bytes: int, slot_share: float, part_factor: float
     ) -> None:
-        """Create or update the account of a namespace. If its limits change, measure it again."""
+        """Create or update the account of a namespace. If its limits change, measure it again.
+
+        ``limit_bytes`` is the quota for the whole cluster, and ``slot_share`` the fraction of the
+        slots that this node stores. ``part_factor`` scales that share for the files of large
+        values.
+        """
         if namespace not in self._accounts:
             self._accounts[namespace] = Account(namespace)
             self._listed_epoch = None
@@ -235,7 +243,8 @@ class Quotas(Job):
         self._now = now
         self._advance_shared_listing()
 
-        # Evictions wait for the disk, unless writes are outrunning them.
+        # Pause while the disk's next commit has no room for more deletes, unless a namespace is
+        # growing faster than it is being evicted.
         if self._store.ledger_index.is_delete_allowance_used and not self.is_ready(now):
             return
 

@@ -133,9 +133,11 @@ def shared_votes(tier_map: TierMap) -> SharedVotes | None:
     for domain_of in (_machine_of, _zone_or_machine_of):
         votes_by_domain = Counter(domain_of(voter) for voter in voters)
         domain, votes = votes_by_domain.most_common(1)[0]
-        if votes == 1 or votes < total_votes / 2:
+        is_single_point_of_failure = votes > 1 and votes >= total_votes / 2
+        if not is_single_point_of_failure:
             continue
 
+        # Suggest moving one of these votes to another member, if that spreads them better.
         voters_in_domain = [voter for voter in voters if domain_of(voter) == domain]
         replacement = best_new_voter(tier_map, instead_of=voters_in_domain[-1].id)
         if replacement is not None and votes_by_domain[domain_of(replacement)] + 1 >= votes:
@@ -162,8 +164,9 @@ def shared_host(tier_map: TierMap) -> str | None:
 def best_new_voter(tier_map: TierMap, instead_of: str) -> Member | None:
     """Choose a member to replace the voter ``instead_of``; None if no member is suitable.
 
-    The member is healthy, and on a machine without another voter, or else on that of the old voter.
-    Among such members, one in the zone with the fewest votes is chosen.
+    Candidates are healthy members on a machine that has no other voter, or on the old voter's own
+    machine. One that shares its machine with no voter is preferred, and then one in the zone with
+    the fewest votes.
     """
     remaining_voters = [voter for voter in tier_map.voters if voter.id != instead_of]
     machines_with_voter = {voter.machine for voter in remaining_voters}

@@ -441,7 +441,8 @@ def _merge_key(machine: Machine, finding: Finding) -> _MergeKey:
 def _merge(machine: Machine, similar: list[Finding]) -> Finding:
     """Merge findings of one kind about a machine's members into one finding about the machine.
 
-    The finding of the first affected member supplies the text and the advice.
+    For example, four findings "... is DOWN" become one about "n1 (all 4 shards)". The finding of
+    the first affected member supplies the text and the advice.
     """
     ordered = [
         finding for member in machine.members for finding in similar if member.id in finding.nodes
@@ -584,8 +585,9 @@ def _advice_to_regain_quorum(view: View) -> str:
 def _check_votes(view: View) -> Iterator[Finding]:
     """Report an operator's unfinished change of the voters, and each voter that is not voting."""
     change = view.map.voter_change
-    if change.since and not change.is_automatic:
-        is_adding_voter = bool(change.raft)
+    is_change_pending = bool(change.since)
+    if is_change_pending and not change.is_automatic:
+        is_adding_voter = bool(change.raft)  # only an addition has a Raft address
         verb = "get" if is_adding_voter else "lose"
         undo_command = "remove" if is_adding_voter else "add"
         text = f"{change.node} will {verb} its vote once the new set of voters is ready"
@@ -846,6 +848,7 @@ def _check_safe_to_stop(view: View, member: Member) -> Iterator[Finding]:
     has_lost_vote = member.votes and not status.voting
     is_disk_full = _failure_kind(cold_tier) == "no_space"
 
+    # A restart can trust the disk's entries only if it knows which keys have changed meanwhile.
     if not view.map.keeps_missed_changes:
         reason = "the disks with their replicas may be out of service, too"
         yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {reason}", advice, summary=text)
@@ -932,7 +935,7 @@ def _check_replicas(view: View, member: Member) -> Iterator[Finding]:
     if member.disk_counts_as_copy:
         yield from _check_unfinished_copying(view, member)
     else:
-        yield from _check_unplaced_disk(view, member)
+        yield from _check_excluded_disk(view, member)
 
     values_at_risk = view.values_at_risk(node)
     if values_at_risk:
@@ -1008,6 +1011,7 @@ def _estimate_needed_bytes(node: NodeStatus, reference: NodeStatus) -> int:
         return 0
 
     slot_ratio = node.count("slots_kept") / reference_slots
+    # A node with fewer slots needs a proportionally smaller disk to be as well equipped.
     comparable_bytes = reference.count("disk_limit_bytes") * min(slot_ratio, 1)
     is_clearly_smaller = 0 < node.count("disk_limit_bytes") < comparable_bytes / SIMILAR_SIZE
     if not is_clearly_smaller:
@@ -1062,7 +1066,7 @@ def _do_other_nodes_have_room(view: View, node: str) -> bool:
     return all(view.status_of(other).count("spare_bytes") > needed_bytes for other in other_nodes)
 
 
-def _check_unplaced_disk(view: View, member: Member) -> Iterator[Finding]:
+def _check_excluded_disk(view: View, member: Member) -> Iterator[Finding]:
     """Report a member whose disk does not count as a replica, because it failed or was drained.
 
     While the disk is broken, the finding says that other nodes store its values. Once the disk
@@ -1369,7 +1373,10 @@ def _check_connectivity(view: View, node: str, status: NodeStatus) -> Iterator[F
 
 def _describe_isolation(tier_map: TierMap, node: str, status: NodeStatus) -> str:
     """Say in what way a node is cut off from the cluster, and whether it still serves requests."""
-    are_voters_new = tier_map.voter_change.since or 0 < status.version <= tier_map.voters_since
+    # Just after a change of the voters, a short silence is normal while they elect a leader.
+    is_changing_voters = bool(tier_map.voter_change.since)
+    has_no_map_from_new_voters = 0 < status.version <= tier_map.voters_since
+    are_voters_new = is_changing_voters or has_no_map_from_new_voters
     may_be_electing = are_voters_new and status.map_age_s < ELECTION_S
     if may_be_electing and not status.is_in_minority:
         return f"{node} is waiting to hear from the new voters"

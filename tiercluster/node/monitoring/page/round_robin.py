@@ -42,7 +42,8 @@ class RoundRobin(Generic[T]):
         self._next_index = start + self._batch_size
         batch = peers[start : self._next_index]
 
-        # Earlier answers, and earlier silence, are kept only for the members that are skipped now.
+        # The members in this batch will answer anew. For the others, keep what is known from
+        # earlier polls: their last status, or that they did not answer.
         skipped = {member.id for member in peers} - {member.id for member in batch}
         self._silent &= skipped
         self.statuses = {node: status for node, status in self.statuses.items() if node in skipped}

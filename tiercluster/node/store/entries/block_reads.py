@@ -1,6 +1,7 @@
 """Reads entries from compressed blocks, a portion at a time, so that other requests can run too.
 
-A `Reading` tracks one request's progress through the entries that it needs.
+A `Reading` tracks one request's progress through the entries that it needs, and collects the
+results by each entry's *address*, which combines its block with its position in that block.
 
 A request's reads end early if the disk fails, its time is up, or too much is buffered. The entries
 that are left are then READ_FAILED or TRY_LATER, never absent.
@@ -126,8 +127,8 @@ class BlockReads(Job):
         batch: _Batch = {}
         requested_bytes = 0
         batch_bytes = 0
-        # Even if memory is short, every request gets a first portion. That portion is then small,
-        # because hundreds of requests may hold theirs while they wait for the disk.
+        # When memory is short, a request still gets its first portion, but only a small one:
+        # hundreds of requests may each hold a portion while they wait for the disk.
         may_read_full_portion = self._has_memory or reading.metadata_only
         portion_bytes = BYTES_PER_TURN if may_read_full_portion else SMALL_PORTION_BYTES
 
@@ -136,7 +137,7 @@ class BlockReads(Job):
         start = reading.started_count
         for location in reading.locations[start : start + ENTRIES_PER_TURN]:
             reading.started_count += 1
-            tier_index, serial, size_bytes = store.locate(location.address)
+            tier_index, disk_serial, size_bytes = store.locate(location.address)
             size_bytes = read_bytes(size_bytes, reading.metadata_only)
             requested_bytes += size_bytes
 
@@ -144,16 +145,16 @@ class BlockReads(Job):
                 reading.fetched[location.address] = (
                     None if tier_index == GONE else TIER_OUT_OF_SERVICE
                 )
-            elif not serial:  # the block is in memory
+            elif not disk_serial:  # the block is in memory
                 record = store.unpack(
                     location.slot, location.address, tier_index, now, reading.metadata_only
                 )
                 self._store_result(reading, location, record)
-            elif location.address in reads_in_flight:
+            elif location.address in reads_in_flight:  # share the result of another request's read
                 reading.waiting += 1
                 reads_in_flight[location.address].append((reading, location))
             else:
-                batch[location] = serial
+                batch[location] = disk_serial
                 batch_bytes += size_bytes
 
             if len(batch) >= MAX_BATCH_ENTRIES or batch_bytes >= BATCH_BYTES:
@@ -239,22 +240,24 @@ class BlockReads(Job):
     def _count_finished(
         self, reading: Reading, count: int, now: float, may_continue: bool = True
     ) -> None:
-        """Count some of a request's reads as finished. After the last one, continue or finish it.
+        """Record that ``count`` of a request's reads have ended, and go on if none is pending.
 
-        With ``may_continue`` False, the next portion waits for a later turn of the event loop.
+        The request then finishes if it has all its entries, has failed, or has run out of time or
+        memory. Otherwise its next portion is read: at once if ``may_continue`` is set, and else in
+        a later turn of the event loop.
         """
         reading.waiting -= count
         if reading.waiting:
             return
 
         has_room = reading.held_bytes < reading.max_bytes and self._has_memory
-        is_finished = (
+        has_ended = (
             reading.started_count == len(reading.locations)
             or reading.is_failed
             or now >= reading.until
         )
         may_read_more = has_room or reading.metadata_only
-        if is_finished or not may_read_more:
+        if has_ended or not may_read_more:
             self._finish(reading, now)
         elif may_continue:
             self._read_portion(reading, now)

@@ -1,5 +1,8 @@
 """Writes blocks of entries from memory to the log on the disk, the oldest first.
 
+A full log evicts its oldest blocks. The *clock hand* scans those blocks beforehand, and rescues the
+entries that should stay. A block's *serial* is its sequence number in the log.
+
 A block stays readable in memory until it is on disk, and remains there if the write fails.
 """
 
@@ -67,22 +70,23 @@ class BlockWriter(Job):
         return self._budget.log_bytes > self._budget.log_target
 
     def write(self, excess_bytes: int, now: float) -> None:
-        """Start writing a batch of blocks from memory to the disk, unless a write is in flight.
+        """Start writing a batch of blocks from memory to the disk, if the disk is ready for one.
 
-        The batch takes the blocks that go straight to disk, and then up to about ``excess_bytes``
-        of the warm tier's oldest blocks. The write also waits while live entries are being rescued
-        from the old blocks that it would evict.
+        ``excess_bytes`` is how far the warm tier is above its capacity. The batch has the blocks
+        that bypass the warm tier, followed by about that many bytes of the warm tier's oldest
+        blocks.
         """
         is_disk_writable = self._store.is_disk_writable
         self._budget.grow_to_fit()  # use temporary extra capacity, if any has been granted
-        is_busy = self.blocks_under_way or now < self._pause_until
-        if is_busy or not is_disk_writable or self._log.waits_for_clock_hand:
+        is_writing_or_paused = self.blocks_under_way or now < self._pause_until
+        if is_writing_or_paused or not is_disk_writable or self._log.waits_for_clock_hand:
             return
 
         batch = self._choose_batch(excess_bytes)
         size_bytes = sum([len(block.data) for block in batch])
         self._budget.note_write(size_bytes)
-        # Now that the budget knows the size of this write, the log may have to make room first.
+        # Check again, now that the budget knows the size of this write: it must not evict blocks
+        # that the clock hand has yet to scan.
         if not batch or self._log.waits_for_clock_hand:
             return
 
@@ -234,10 +238,11 @@ def trim(
     then: Finish | None = None,
     before: int = 0,
 ) -> None:
-    """Have the cold process evict its log down to ``max_bytes``, even while out of service.
+    """Tell the disk process to delete the log's oldest blocks until ``max_bytes`` remain.
 
-    Log files that hold only blocks numbered below ``before`` are deleted too. The callback ``then``
-    gets the process's answer.
+    Log files that hold only blocks with serials below ``before`` are deleted too. When the process
+    answers, the evictions are recorded in memory, and the optional callback ``then`` gets the
+    answer. This works even while the disk is out of service.
     """
     log = store.log
     budget = store.budget
@@ -245,11 +250,12 @@ def trim(
 
     def finish(answer: ColdResult, now: float) -> None:
         if isinstance(answer, ColdWritten) and budget.log_bytes:
-            evicted_count = log.evict(answer.oldest or end_serial)
+            oldest_kept_serial = answer.oldest or end_serial  # 0 means that no block is left
+            evicted_count = log.evict(oldest_kept_serial)
             budget.note_log(answer.size_bytes)
             store.note_evicted(evicted_count, now)
         elif isinstance(answer, ColdWritten):
-            # The log has been cleared, so any blocks that the disk still has are leftovers.
+            # The log is empty in memory, so any blocks that the disk still has are garbage.
             log.note_leftovers(are_left=bool(answer.oldest))
         if then is not None:
             then(answer, now)

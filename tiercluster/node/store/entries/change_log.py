@@ -119,9 +119,10 @@ class SlotLog:
         )
 
     def missed_by(self, node: str, baseline: Baseline) -> ChangedKeys | None:
-        """Return the changes that a returning node has missed, or None if that is not known.
+        """Return the keys that have changed while a node was away, or None if that is not known.
 
-        ``baseline`` gives the map version and the ledger commit up to which that node is current.
+        The returning node sends its ``baseline``: the version of the tier map, and the number of
+        the disk commit, up to which its data is current.
         """
         if baseline.version < self.since:
             return None  # the log does not reach back far enough
@@ -135,8 +136,8 @@ class SlotLog:
                 break
 
         missed = ChangedKeys()
-        for began, changes in self.intervals.items():
-            if began > baseline.version:
+        for first_map_version, changes in self.intervals.items():
+            if first_map_version > baseline.version:
                 missed.update(changes)
         return missed
 

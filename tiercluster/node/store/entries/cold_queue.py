@@ -1,7 +1,7 @@
 """Queues reads and writes for the process that does the disk I/O, and notices when the disk hangs.
 
-A request is given up when the disk has been *silent*, that is, has shown no activity, for longer
-than the request's *patience*.
+The disk is *silent* while it shows no activity. A request's *patience* is the silence that it
+tolerates before it times out.
 
     block requested --the window has room--> in flight --answered--> finished
           '--the disk is silent for too long, or the tier is out--> given up
@@ -171,9 +171,8 @@ class ColdQueue(Job):
             ordinals: The position of the entry in each block.
             deliver: Called with the entries or a Failure, and the time.
             now: The monotonic time.
-            until: The caller's deadline. The read fails once the disk has been silent for ``until -
-                now`` seconds, and for at least MAX_DISK_SILENCE_S. Silence before ``now`` counts
-                for at most MAX_DISK_SILENCE_S.
+            until: The caller's deadline. The time left until then is the read's patience, which is
+                at least MAX_DISK_SILENCE_S. Earlier silence counts only up to that limit.
             size_bytes: The total size of the blocks.
             metadata_only: Only the entries' metadata is needed.
             is_urgent: Put it at the head of the queue.
@@ -251,7 +250,11 @@ class ColdQueue(Job):
     def _register_command(
         self, finish: Finish, now: float, patience_s: float, kind: _CommandKind, size_bytes: int = 0
     ) -> int:
-        """Record a command that is about to be sent as in flight, and return its request id."""
+        """Record a command that is about to be sent as in flight, and return its request id.
+
+        The record includes the present state of the tier's circuit breaker and of its recovery. A
+        late answer can then be recognized as belonging to an earlier state.
+        """
         if not self._in_flight:
             self.disk.note_first_command(now)
 
@@ -466,7 +469,7 @@ class ColdQueue(Job):
             self.disk.forget()
 
         if self.tier_health.is_emergency:
-            # No tier is left, so nobody waits for the disk.
+            # All tiers have failed, so fail the pending reads and writes at once.
             reads_and_writes = [
                 request_id
                 for request_id, sent in self._in_flight.items()
@@ -492,10 +495,11 @@ class ColdQueue(Job):
             self._fail_command(request_id, failure, now)
 
     def _give_up_commands(self, now: float, is_out_of_service: bool) -> None:
-        """Fail the commands that have waited longer than their timeout, ``patience_s``.
+        """Time out the commands that were sent to the disk and have waited too long.
 
-        While the tier is in service, such commands stay listed as in flight, because their age
-        decides whether the disk counts as hung.
+        A command's callback gets TIMED_OUT once the disk has been silent for the command's
+        patience. While the tier is in service, the command still stays in ``_in_flight``, because
+        its age decides whether the disk counts as hung.
         """
         for request_id, sent in list(self._in_flight.items()):
             age_s = now - sent.sent_at

@@ -1,7 +1,7 @@
 """Tracks the slots in which this node is missing entries, until a backfill has copied them.
 
-Losses are numbered in the order in which they happen, so that a backfill can tell which of them it
-has made up for.
+Each loss of entries gets the next *loss number*, so that a backfill, which copies entries from
+other nodes, can tell which losses it has repaired.
 
 A slot is in ``incomplete`` exactly if it is in ``backfillable``, in ``postponed`` or in both. See
 docs/internals/protocol.md#the-state-of-a-slot.
@@ -47,8 +47,9 @@ class Completeness:
 
     def __init__(self) -> None:
         """Start with all slots complete."""
-        # Whether this node knows which persistent entries each slot should have.
+        # The slots whose persistent entries this node can list, even if it has lost some.
         self.with_known_rows: set[int] = set()
+        # The slots for which it cannot, and which no other node could supply either.
         self.unaccounted: set[int] = set()
 
         # For each tier, the number of each slot's newest loss.
@@ -61,9 +62,9 @@ class Completeness:
         self.postponed: dict[int, float] = {}  # the time until which a backfill is delayed
         self.backfillable: dict[int, int] = {}  # the number of the loss that a backfill can repair
         self.partly_stored: dict[int, int] = {}  # the number of the loss caused by a small disk
-        self.with_unshared_entries: set[int] = set()
-        self.kept_by_larger_disk: set[int] = set()
-        self.guest_slots: set[int] = set()
+        self.with_unshared_entries: set[int] = set()  # have entries that no peer was ever sent
+        self.kept_by_larger_disk: set[int] = set()  # a peer keeps what this node evicts from them
+        self.guest_slots: set[int] = set()  # stored only until the peers have fetched their values
         self._unrecoverable: set[int] = set()  # incomplete slots already counted as lost
         self.loss_number = 0
 
@@ -173,12 +174,14 @@ class Completeness:
         self.with_known_rows.difference_update(slots)
 
     def _forget_losses(self, slots: set[int], loss_number: int | None) -> None:
-        """Mark these slots as repaired, except for any losses after the one with ``loss_number``.
+        """Mark these slots as complete again, unless they have lost more entries meanwhile.
 
-        With None, all losses count as repaired.
+        The losses up to and including ``loss_number`` have been repaired. None stands for all
+        losses.
         """
         repaired_up_to = inf if loss_number is None else loss_number
 
+        # These slots were missing entries only because the disk was too small for them.
         for slot in self.partly_stored.keys() & slots:
             if self.partly_stored[slot] <= repaired_up_to:
                 del self.partly_stored[slot]

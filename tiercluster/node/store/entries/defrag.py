@@ -42,13 +42,15 @@ def defragment(store: EntryStore) -> Iterator[None]:
             del keys[-KEYS_PER_STEP:]
             yield
 
-        # Neither a dict nor an array becomes smaller when its items leave one by one.
+        # Rebuild the slot's indexes too, because dicts and arrays keep their memory when their
+        # items are removed one by one. A very large dict would take too long to copy.
         if len(positions_by_slot[slot]) <= CROWDED_KEYS:
             positions_by_slot[slot] = dict(positions_by_slot[slot])
         for leaf in packed.index.leaves.get(slot, [])[:]:
             leaf.shrink()
             yield
 
+    # Finally, reallocate the compressed blocks of the warm tier.
     for number in range(packed.warm.blocks.first, packed.numbers.last + 1):
         block = packed.warm.blocks.by_number.get(number)
         if block:

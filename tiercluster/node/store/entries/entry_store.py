@@ -1,7 +1,8 @@
-"""Stores this node's cache entries in its hot, warm and cold tiers, and looks up keys in them.
+"""Stores a node's entries in the hot, warm and cold tiers, and persistent ones as ledger rows.
 
-The hot tier keeps plain entries in arrays, at a *position*. The other tiers keep them at an
-address.
+A hot entry has a *position* in the hot tier's arrays. Any other entry has an *address*, either in a
+compressed block or in the *ledger*, the database on disk that has a *row* for each persistent
+entry.
 
 A key is in the hot tier (`HotIndex`), or packed into a block (`packed`), or in neither, and a
 lookup finds its newest value or none. A persistent entry is also in the ledger, which a lookup
@@ -148,12 +149,12 @@ class EntryStore(Job):
         self.hot_index = HotIndex(self.hot, self.ledger_index)
 
         # Which slots this node stores, and which of their entries may be read.
-        self.min_epochs: list[int] = [0] * SLOTS
         self.kept_slots: list[int] = []
-        self.epoch = 0
-        self.owned = bytes((1,)) * SLOTS
+        self.owned = bytes((1,)) * SLOTS  # by slot, 1 if this node is its owner
+        self.epoch = 0  # rises whenever this node may have missed writes
+        self.min_epochs: list[int] = [0] * SLOTS  # by slot; entries of earlier epochs are hidden
         self.version = 0
-        self.unchecked: set[int] = set()
+        self.unchecked: set[int] = set()  # the slots with possibly outdated entries
         # Whether a namespace's entries may be deleted by its 39-bit hash alone. That is unsafe with
         # restricted clients, which could try names until one collides with another namespace.
         self.trusts_hashes = True
@@ -166,7 +167,7 @@ class EntryStore(Job):
         self.removed_counts = Counter(dict.fromkeys(REMOVAL_REASONS, 0))
         self.unpacked_bytes = 0
         self.is_frozen_for_shutdown = False
-        self.is_redundant = False
+        self.is_redundant = False  # whether all data on absent nodes and disks has another copy
 
         # The state of the tiers when `note_tier_changes` last ran, by which it notices changes.
         self._was_short = False  # whether the disk was short of space
@@ -183,9 +184,9 @@ class EntryStore(Job):
     ) -> list[int]:
         """Return each key's position in the hot tier's arrays, or 0 if it has no valid entry.
 
-        An entry is valid if it is unexpired at the time ``at``, belongs to this generation of the
-        tier, and was stored after this node last missed writes to its slot. Every check of a hot
-        entry begins here.
+        Each entry is stamped with two counters when it is stored. The *epoch* rises whenever this
+        node may have missed writes, and the *generation* whenever the tier is reset. An entry is
+        valid if neither stamp is outdated, and it has not expired by the time ``at``.
         """
         # Hot path: the attributes are looked up once, outside the loop.
         positions_by_slot = self.hot_index.positions
@@ -370,7 +371,8 @@ class EntryStore(Job):
             return result
 
         row_id, expires = row
-        # The row is hidden as possibly outdated, but is waiting to be restored.
+        # After missed writes, a slot's rows are hidden by the expiry UNCHECKED. If the unchanged
+        # ones are about to be made visible again, do this slot next, and have the caller retry.
         if expires == UNCHECKED and slot in self.ledger_index.restoring_slots:
             self.ledger_index.restore_next(slot)
             return TIER_OUT_OF_SERVICE if self.tier_health.live[COLD] == NOT_LIVE else TRY_LATER
@@ -383,7 +385,10 @@ class EntryStore(Job):
         )
 
     def find_all_in_hot(self, keys: Keys, now: float) -> list[Found] | None:
-        """Return what `find` would for each key if the hot tier has them all, and else None."""
+        """Look up a batch of keys quickly, for the common case that all are in the hot tier.
+
+        Returns what `find` would return for each key, or None if any key needs the full lookup.
+        """
         hot = self.hot
         first_key, first_slot = keys[0]
         if hot.faults.is_on or first_key not in self.hot_index.positions[first_slot]:
@@ -395,13 +400,18 @@ class EntryStore(Job):
         if 0 in positions:
             return None
         self._hot_breaker.record_success(now)
+
+        # Hot path: `_new` builds a named tuple without its constructor. Hot entries have address 0.
         return [
             _new(Found, (hot.versions[at], hot.flags[at], hot.expires[at], hot.values[at], HOT, 0))
             for at in positions
         ]
 
     def has_none_of(self, keys: Keys) -> bool:
-        """Return True if `find` is sure to give None for each key, because no index lists any."""
+        """Return True if all of these keys are certainly absent, judging by the indexes alone.
+
+        False means only that a full lookup with `find` is needed.
+        """
         if self.ledger_index.unloaded_slots:
             return False
 
@@ -551,7 +561,10 @@ class EntryStore(Job):
         return None
 
     def tier_of(self, key: bytes, slot: int, now: float) -> TierIndex:
-        """Return the tier that has the key, even if out of service, or GONE. No block is read."""
+        """Return the tier that has the key, even if out of service, or GONE. No block is read.
+
+        A persistent entry that is both in the hot tier and in the ledger counts as HOT.
+        """
         if key in self.hot_index.positions[slot]:
             tier_index = GONE if self.is_garbage(key, slot, now) else HOT
         else:
@@ -566,7 +579,8 @@ class EntryStore(Job):
             return tier_index
 
         if slot in self.ledger_index.unloaded_slots:
-            # If the disk works, a lookup of this key tells its caller to ask again later.
+            # Until the slot's index is loaded, nobody knows whether the ledger has the key. Assume
+            # that a failed disk has it. With a working disk, a lookup waits for the index anyway.
             return COLD if self.tier_health.live[COLD] == NOT_LIVE else GONE
 
         row = self.ledger_index.find(key, slot)
@@ -652,7 +666,8 @@ class EntryStore(Job):
 
         self.owned = owned
 
-        # A new owner may be missing a manifest that we have seen. Its writer then stores it again.
+        # A slot's new owner may not have received the manifest (the list of files) of a large
+        # value. Its writer would then store it again, so no longer count such uploads as finished.
         self.parts.with_stored_manifest.clear()
 
         # New versions are above those that any owner gave out under an earlier ring.
@@ -801,6 +816,7 @@ class EntryStore(Job):
                 is_promotion,
             )
 
+            # A key that is new in the hot tier may have an older entry in a compressed block.
             if not old_position:
                 positions[key] = position
                 if packed.index.count:
@@ -808,11 +824,13 @@ class EntryStore(Job):
             elif old_position in hot.policy.pinned:
                 hot.policy.unpin(old_position)
 
+            # A write makes the key's old row outdated, and a persistent entry needs a new one.
             if ledger.is_used and not is_promotion:
                 ledger.forget(key, slot)
             if flags[index] >= PERSISTENT:  # that is the highest bit
                 record = _new(Record, (key, versions[index], flags[index], values[index]))
-                ledger.persist(record, slot, expiries[index], True, is_promotion)  # noqa: FBT003
+                is_in_hot = True
+                ledger.persist(record, slot, expiries[index], is_in_hot, is_promotion)
             elif flags[index] & COST and not is_promotion:
                 hot.policy.hit(position)  # count a costly value as read, so a full disk admits it
 
@@ -896,17 +914,18 @@ class EntryStore(Job):
         self.missing.note_parts([stored.part for stored in value.parts], value.band, cause)
 
     def note_evicted(self, count: int, now: float, slots: Iterable[int] | None = None) -> None:
-        """Record that the disk has evicted live entries of these slots, or of any if None.
+        """Record that the disk has evicted ``count`` live entries, in ``slots`` if known.
 
-        If this disk is short of space, the other holders still have the entries, so a miss must ask
-        them. If it has shrunk or is out of service, the eviction also counts as a loss. The
-        backfill is postponed, because it would only evict more.
+        Normally that only updates a counter. But an unhealthy disk evicts entries that the other
+        nodes still have, so its slots are marked, and a miss in them then asks those nodes.
         """
         if not count:
             return
 
         slots = self.kept_slots if slots is None else slots
         if self.budget.is_shrunk or not self.tier_health.tiers[COLD].is_readable:
+            # This counts as a loss. Do not fetch the entries again yet, which would only evict
+            # more.
             self.removed_counts["tier_lost"] += count
             self.completeness.postpone(slots, now + SHRUNK_DISK_DELAY_S)
             return
@@ -998,13 +1017,16 @@ class EntryStore(Job):
         self._track_disk_shortage()
 
         for tier_index in TIER_INDEXES:
-            live_generation = self.tier_health.live[tier_index]
+            live_generation = self.tier_health.live[tier_index]  # NOT_LIVE while out of service
+
+            # A tier gets a new generation whenever it is reset, which invalidates all its entries.
             generation = self.tier_health.generation(tier_index)
             was_reset = self._generations[tier_index] != generation
             if was_reset:
                 self._generations[tier_index] = generation
                 self._abandon_entries(tier_index)
 
+            # While a tier with entries is out of service, any slot may be missing some of them.
             was_in_service = self._live[tier_index] != NOT_LIVE
             is_in_service = live_generation != NOT_LIVE
             self._live[tier_index] = live_generation
@@ -1051,7 +1073,8 @@ class EntryStore(Job):
         """
         entry_count = self.count(tier_index)
         self.removed_counts["tier_lost"] += entry_count
-        if entry_count and self._live[tier_index] != NOT_LIVE:
+        was_in_service = self._live[tier_index] != NOT_LIVE
+        if entry_count and was_in_service:  # otherwise the outage has already marked the slots
             self.completeness.mark_incomplete(self.kept_slots)
         self.completeness.end_outage(tier_index, is_kept=False)
 

@@ -134,7 +134,7 @@ class Lookup(Job):
             later.
         """
         store = self.store
-        # Hot path: the keys of a batch are all absent at first, and then all hold claims.
+        # Hot path: answer a batch at once if all its keys are in the hot tier, or all are absent.
         if len(query.keys) > 1 and not query.wait_count:
             in_hot = store.find_all_in_hot(query.keys, now)
             if in_hot is not None:
@@ -210,8 +210,12 @@ class Lookup(Job):
     def _read_from_blocks(
         self, query: Query, keys_in_blocks: dict[NeedsFetch, tuple[bytes, int]], now: float
     ) -> None:
-        """Read entries from the disk. A request first tries the replicas if the disk is late."""
-        origin = query.origin
+        """Start reading a query's entries from their blocks, with the replicas as a fallback.
+
+        If the disk is already responding slowly, the replicas are asked first. Otherwise they are
+        asked only if the disk misses its deadline.
+        """
+        origin = query.origin  # None for background work, which simply waits for the disk
         may_ask_replicas = origin and query.attempts_left and not query.from_replicas
         if may_ask_replicas:
             replicated_keys = [
@@ -277,7 +281,7 @@ class Lookup(Job):
         # 2. A CAS is applied here, which now changes only a replica.
         # 3. The new owner accepts another CAS on the same version.
         owned = self.store.owned
-        if origin.client and not all(owned[slot] for _, slot in query.keys):
+        if origin.client and not all(owned[slot] for _, slot in query.keys):  # only writes have one
             return _NOT_OWNED
 
         # After a write's deadline, the client may have given up and written the key again. A client
@@ -285,8 +289,8 @@ class Lookup(Job):
         if _is_write(origin) and 0 < origin.deadline < now:
             return RETRY_LATER_ANSWER
 
-        # An earlier attempt of this write may have been applied on another node, and be the very
-        # entry that was fetched from a replica. If the slots are new here, this node cannot tell.
+        # This is a retry of a write such as INCR, which the previous owner may have applied. The
+        # entry fetched from a replica could already include it, and a new owner cannot tell.
         if origin.is_in_doubt and self.replicas.is_new([slot for _, slot in query.keys], now):
             return _MAY_BE_APPLIED
         return None
@@ -299,10 +303,11 @@ class Lookup(Job):
         ``result`` is what the lookup on this node returned. The outcome None means that the key is
         absent, and TRY_LATER that the client should ask again.
         """
-        is_unread = type(result) is NeedsFetch or result is TRY_LATER
-        if is_unread and not isinstance(query.from_replicas.get(key), Found):
+        was_left_unread = type(result) is NeedsFetch or result is TRY_LATER
+        if was_left_unread and not isinstance(query.from_replicas.get(key), Found):
             return TRY_LATER
 
+        # Prefer the replicas' answer. If they have not answered yet, the client must ask again.
         replica_entry = None
         if self.replicas.exist(slot):
             replica_entry = query.from_replicas.get(key, TRY_LATER)
@@ -313,7 +318,7 @@ class Lookup(Job):
         # No replica has the key, so the result on this node decides.
         if result is TIER_OUT_OF_SERVICE and query.reports_out_of_service:
             return TIER_OUT_OF_SERVICE
-        if is_unread:
+        if was_left_unread:
             return TRY_LATER
         return READ_FAILED if result is READ_FAILED else None
 

@@ -1,6 +1,7 @@
 """Keeps the entries of the warm and cold tiers, which are packed into compressed blocks.
 
-Each block has masks that say which of its entries are alive, and which have been read.
+An entry's *address* is its block's number times MAX_ENTRIES, plus its position in the block. A
+block's *masks* have one bit for each entry, and say which are alive and which have been read.
 
     hot --> warm: packed into blocks --> cold: the same blocks --> the oldest are evicted
         \\--> disk-bound: blocks that warm does not take, until the disk has them
@@ -81,8 +82,10 @@ class PackedEntries:
         if block:
             tier_index = COLD if block.live & entry_bit else GONE
             return tier_index, 0, block.raw_bytes
+
+        # The block is not in memory, so look for it in the log on the disk.
         log = self._log
-        position = log.position_of(block_number)
+        position = log.position_of(block_number)  # -1 if it is not there
         if position < 0 or not log.live_masks[position] & entry_bit:
             return GONE, 0, 0
         return COLD, log.first_serial + position, log.unpacked_kib[position] * 1024

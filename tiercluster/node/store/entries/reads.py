@@ -84,6 +84,7 @@ class ReadCounts(Job):
             # Hot path: this selects the keys that were not misses, without a loop in Python.
             self.recent.sample([*compress(keys, map(MISS.__ne__, sizes))])
 
+        # The most frequently read keys are found by sampling a key whenever a countdown runs out.
         hot_keys = self._hot
         hot_keys.reads_until_sample -= len(keys)
         if hot_keys.reads_until_sample < 0:
@@ -196,14 +197,16 @@ class HotKeys:
     def sample(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
         """Sample keys from a batch of reads, to estimate how often each is read.
 
-        The caller must already have subtracted the batch's length from the countdown
-        ``reads_until_sample``.
+        ``reads_until_sample`` counts down to the next read to sample, and the caller has already
+        subtracted the batch's length from it. So a value of -3 means that the third key from the
+        end of the batch is due.
         """
         while self.reads_until_sample < 0:
-            # The countdown is negative, so it is the index of the next sample from the batch's end.
             key = keys[self.reads_until_sample]
             if sizes[self.reads_until_sample] != LEFT_OUT and not is_internal(key):
                 self._window[key] += self._gap  # a sample stands for all reads since the last one
+
+            # Limit the memory by forgetting the less frequently read half of the keys.
             if len(self._window) > MAX_SAMPLED:
                 most_read_half = self._window.most_common()[: MAX_SAMPLED // 2]
                 self._window = Counter(dict(most_read_half))

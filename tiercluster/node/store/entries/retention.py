@@ -1,5 +1,7 @@
 """The admission policy of a full disk: which new entries are worth evicting older ones.
 
+The *admission filter* that decides this is sized for the number of entries that the disk can hold.
+
 This module also decides when an entry that is read is promoted, and which entries are pinned.
 
     missed once, stored by the application, never read in hot --> rejected, while that pays off
@@ -88,21 +90,26 @@ class Retention:
         budget = self._store.budget
         is_disk_writable = self._store.is_disk_writable
 
-        if (
-            budget.live_log_bytes <= budget.log_limit_bytes * NOT_FULL_FRACTION
-            or not is_disk_writable
-        ):
+        has_room = budget.live_log_bytes <= budget.log_limit_bytes * NOT_FULL_FRACTION
+        if has_room or not is_disk_writable:
             self.admission = None
-        elif log.is_crowded and log.is_full:
-            # Estimate how many entries fit below the hot tier, from the mean size of those on disk.
-            room_bytes = budget.log_limit_bytes + self._store.warm.capacity
-            entry_capacity = room_bytes * log.count // budget.live_log_bytes + 1
-            filter_capacity = self.admission.entries if self.admission else 0
-            is_size_right = (
-                filter_capacity / RESIZE_FACTOR < entry_capacity < filter_capacity * RESIZE_FACTOR
-            )
-            if not is_size_right:
-                self.admission = AdmissionFilter(entry_capacity)
+            return
+
+        is_full_of_live_entries = log.is_crowded and log.is_full
+        if not is_full_of_live_entries:
+            return
+
+        # Estimate how many entries fit below the hot tier, from the mean size of those on disk.
+        room_bytes = budget.log_limit_bytes + self._store.warm.capacity
+        entry_capacity = room_bytes * log.count // budget.live_log_bytes + 1
+
+        # Create a filter of that size, unless the present one is close enough.
+        filter_capacity = self.admission.entries if self.admission else 0
+        is_size_right = (
+            filter_capacity / RESIZE_FACTOR < entry_capacity < filter_capacity * RESIZE_FACTOR
+        )
+        if not is_size_right:
+            self.admission = AdmissionFilter(entry_capacity)
 
     def note_miss(self, key: bytes) -> None:
         if self.admission is not None:
@@ -124,12 +131,11 @@ class Retention:
     def note_hit(self, key: bytes, found: Found) -> bool:
         """Count a hit outside the hot tier, and return whether to promote the entry to that tier.
 
-        An entry is promoted on its second read. The first is enough if only a replica had it, if it
-        is protected metadata, or if a full disk is about to evict it.
+        Usually an entry is promoted on its second read. The first is enough if only a replica had
+        it, if it is metadata on which other values depend, or if the disk is about to evict it.
 
-        Otherwise a promotion from a full disk takes a third read, because the old copy would waste
-        disk space. That read must follow the second so soon that the hot tier would still have had
-        the entry.
+        A full disk demands a third read soon after the second, because each promotion leaves a dead
+        copy behind that wastes its space.
         """
         if found.tier_index == REMOTE:
             return True
@@ -137,20 +143,22 @@ class Retention:
         was_read_before = self._store.mark_as_read(found.address)
         if self.belongs_in_hot(key, found):
             return True
-        if self.admission is None:
+        if self.admission is None:  # the filter exists only while the disk is full
             return was_read_before
 
-        # The disk is full.
         self.admission.note_read(key, is_miss=False)
         _, disk_serial, _ = self._store.locate(found.address)
-        if 0 < disk_serial < self._store.log.clock_hand:
-            return True  # its block is about to be evicted, and will not be rescued any more
+        is_about_to_be_evicted = 0 < disk_serial < self._store.log.clock_hand
+        if is_about_to_be_evicted:
+            return True
         if not was_read_before or found.tier_index != COLD:
             return was_read_before
 
         is_third_read = self._recently_reread.pop(key)
         if is_third_read:
             return True
+
+        # Remember the second read for as long as the hot tier would have kept the entry.
         entries_that_fit_in_hot = self._store.hot.capacity / (len(found.value) + OVERHEAD_BYTES)
         self._recently_reread.remember(key, entries_that_fit_in_hot)
         return False
@@ -217,7 +225,9 @@ class Duel:
     def read(self, digest: int) -> None:
         """Replay a read of the key with this hash in both simulated caches, and update ``lead``.
 
-        ``lead`` is how many more recent hits the selective cache has had than the plain one.
+        The simulation measures whether filtering pays off. The plain cache admits every key, while
+        the selective one filters them. ``lead`` is how many more recent hits the selective cache
+        has had.
         """
         plain = self._plain
         selective = self._selective

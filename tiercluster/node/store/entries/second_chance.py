@@ -1,4 +1,9 @@
-"""Rewrites the entries that should stay, before a full disk evicts the log's oldest blocks."""
+"""Rewrites the entries that should stay, before a full disk evicts the log's oldest blocks.
+
+The *clock hand* marks the next block to scan, and a block's *serial* is its sequence number in the
+log. The log is *crowded* if most of it is alive. Only entries that have been read are rewritten
+then, and each rewrite costs one *credit*, which is earned by writing new entries.
+"""
 
 from __future__ import annotations
 
@@ -112,17 +117,17 @@ class SecondChance(Job):
         self._written_when_credited = self._writer.written
         self._credit = min(self._credit + CREDIT_PER_WRITTEN_ENTRY * newly_written, MAX_CREDIT)
 
-        # A log that is crowded with live entries rescues some only if it can afford to.
+        # A crowded log rescues entries only while it has credit, and memory to put them in.
         if self._log.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
             return
 
-        locations, end_serial, size_bytes = self._choose_entries()
-        if not locations:
+        locations_to_save, end_serial, size_bytes = self._choose_entries()
+        if not locations_to_save:
             self._log.advance_clock_hand(end_serial)
             return
 
-        serials, ordinals = zip(*locations, strict=True)
-        on_read = partial(self._repack_read_entries, locations, end_serial)
+        serials, ordinals = zip(*locations_to_save, strict=True)
+        on_read = partial(self._repack_read_entries, locations_to_save, end_serial)
         self.is_reading = self._queue.read(
             serials,
             ordinals,
@@ -135,11 +140,11 @@ class SecondChance(Job):
     def _adjust_disk_space(self, now: float) -> None:
         """Keep the block log within the disk space that it may use now."""
         budget = self._budget
-        is_idle = not (
-            self._writer.is_busy or self.is_reading or self._store.packed.leaves_to_release
-        )
+        has_entries_to_free = bool(self._store.packed.leaves_to_release)
+        is_idle = not (self._writer.is_busy or self.is_reading or has_entries_to_free)
 
-        # The capacity may be raised for a while. Afterwards it comes down while the log is idle.
+        # The tier may be allowed to exceed its configured size for a while. When that ends, it
+        # shrinks back in steps, each time that the log is idle and the clock hand has caught up.
         budget.grow_to_fit()
         if budget.is_over_allowed_size and is_idle and self._log.bytes_due_for_scan <= 0:
             budget.shrink_toward_configured_size()
@@ -148,7 +153,7 @@ class SecondChance(Job):
             return
         if budget.excess_bytes > 0:  # the file system is too full
             self._writer.shrink_log_to_fit(now)
-        if is_idle and budget.has_parts_or_rows:
+        if is_idle and budget.has_parts_or_rows:  # large and persistent values share the disk
             self._writer.shrink_log_for_other_data(now)
 
     def _choose_entries(self) -> tuple[_Locations, int, int]:

@@ -1,5 +1,8 @@
 """Removes expired and deleted entries in the background, a little at a time.
 
+A prefix delete leaves a *tombstone*, which hides its entries until a *walk* has gone through the
+slots page by page and removed them. The index of compressed entries is divided into *leaves*.
+
 `ExpirySweep` removes the entries that have expired or whose slot has left this node. `Purge`
 removes the entries that a prefix delete has hidden.
 """
@@ -128,16 +131,18 @@ class ExpirySweep(Job):
     def _prune_index_forever(self) -> Iterator[int]:
         """Remove expired and dead entries from the index in an endless loop, a leaf at a time.
 
-        The generator yields the cost of each step, so that the caller can pace it. Only leaves with
-        an expired entry are read, or all leaves if blocks were dropped since the last round.
+        An index entry is dead if its block has been evicted or dropped. If that has happened since
+        the last round, all leaves are pruned, and otherwise only those with an expired entry. The
+        generator yields the cost of each step, so that the caller can pace it.
         """
         index = self._store.packed.index
-        oldest_serial = 0
+        last_oldest_serial = 0
         while True:
             log = self._store.log
-            dropped_from = self._store.packed.take_dropped_from()
-            were_blocks_dropped = dropped_from != NO_BLOCK or log.oldest_serial != oldest_serial
-            oldest_serial = log.oldest_serial
+            dropped_from = self._store.packed.take_dropped_from()  # the lowest dropped block
+            has_disk_evicted = log.oldest_serial != last_oldest_serial
+            were_blocks_dropped = dropped_from != NO_BLOCK or has_disk_evicted
+            last_oldest_serial = log.oldest_serial
 
             # The index may change at every yield, so the loops run over copies.
             for slot in list(index.leaves):
@@ -235,19 +240,21 @@ class Purge(Job):
     def clear(
         self, selector: bytes, slots: Sequence[int], version: int, now: float, by: int = TRUSTED
     ) -> Tombstone:
-        """Delete the selected entries in these slots, up to this version, and return the tombstone.
+        """Carry out a prefix delete in these slots, and return its tombstone.
 
+        ``selector`` describes the keys to delete, and entries newer than ``version`` are spared.
         The tombstone hides the entries at once, and they are removed in the background. ``by`` is
-        the application that has asked this node for the delete.
+        the application that has asked for the delete.
         """
         index = self._store.packed.index
         ledger = self._store.ledger_index
         prefix = prefix_of(selector)
         key_hashes = self._store.hashes.hash_range_of(prefix)
 
-        # A whole namespace is one range of hashes, which can be cut out of the indexes at once.
+        # The keys of a namespace have adjacent hashes. So when a whole namespace is deleted, its
+        # entries can be cut out of the indexes at once, without reading their keys.
         is_whole_namespace = selector == namespace_of(prefix) and self._store.trusts_hashes
-        covered_slots = bytearray(SLOTS)
+        covered_slots = bytearray(SLOTS)  # by slot, 1 if the delete applies to it
         cut_leaves = []
         for slot in slots:
             covered_slots[slot] = 1
@@ -276,9 +283,8 @@ class Purge(Job):
     def _start_due_tasks(self, now: float) -> None:
         """Start the walks that remove the entries of the tombstones that are due.
 
-        Tombstones share one walk if they have the same scope: the same stem or namespace, and the
-        same number of slots in which their prefix can occur. A scope whose walk is still running is
-        skipped.
+        Tombstones whose keys lie in the same part of the index have the same *scope*, and share one
+        walk. Each scope has at most one walk at a time, so later tombstones wait for the next.
         """
         due_by_scope: dict[_Scope, list[Tombstone]] = {}
         are_all_due = self._should_discard_unreadable
@@ -289,7 +295,8 @@ class Purge(Job):
                     due_by_scope.setdefault(scope, []).append(tombstone)
 
         for scope, tombstones in due_by_scope.items():
-            # Each mask has one byte for each slot. The walk covers the union of the masks.
+            # A tombstone has a flag for each slot. The walk covers the slots that any of them
+            # flags.
             slot_masks = {bytes(tombstone.slots) for tombstone in tombstones}
             flags_by_slot = zip(*slot_masks, strict=True)
             slots = [slot for slot, flags in enumerate(flags_by_slot) if any(flags)]
@@ -316,6 +323,7 @@ class Purge(Job):
                 self._notify_waiters(now)
                 return
 
+        # Otherwise read the next page of keys. Several tombstones need their common prefix.
         self._is_reading = True
         prefix = task.tombstones[0].prefix if len(task.tombstones) == 1 else scope.prefix
         # List the disk's copies of hot entries too, as an entry may leave the hot tier meanwhile.
@@ -329,7 +337,10 @@ class Purge(Job):
         self._walk.read(listing, partial(self._purge_page, scope, listing), now)
 
     def _release_cut_entries(self, tombstone: Tombstone, now: float) -> int:
-        """Free a batch of the entries that the delete of a namespace has cut out of the indexes.
+        """Free the space of a batch of entries from a deleted namespace.
+
+        The delete itself has only cut these entries out of the indexes, which is quick, and left
+        them in its tombstone.
 
         Returns:
             How many of them were still alive.
@@ -339,7 +350,7 @@ class Purge(Job):
         live_count = 0
         released_count = 0
 
-        # First the rows of the ledger, as far as its next commit has room for their deletes.
+        # First the persistent entries, as far as the next disk commit has room for their deletes.
         while tombstone.ledger_cut and released_count < STEP_ENTRIES:
             cut = tombstone.ledger_cut[-1]
             released_count += len(cut.leaf.key_hashes)
@@ -380,6 +391,7 @@ class Purge(Job):
             else:
                 task.unread.add(slot)
 
+        # The persistent entries of these slots were not listed, as their index is still on disk.
         if listing.unloaded and self._should_discard_unreadable:
             store.discard_unloaded_slots(listing.unloaded)
         else:

@@ -1,6 +1,6 @@
 """Decides which tier stores an entry, and moves entries down when a tier is full, or up when read.
 
-The tiers are hot (plain memory), warm (compressed memory) and cold (disk).
+The tiers are hot (plain memory), warm (compressed memory) and cold (disk). GONE stands for no tier.
 
     new --> hot --packed--> warm --whole blocks--> cold --the oldest blocks--> evicted
              ^---------- read again and again -------'
@@ -226,8 +226,9 @@ class Tiering(Job):
         store = self.store
         value_bytes = len(record.value)
         needs_disk = value_bytes > max(store.hot.largest, self._packed.warm.largest)
-        if needs_disk and value_bytes > store.budget.largest:
-            self.store.forget(record.key, slot)
+        is_too_large_for_all_tiers = needs_disk and value_bytes > store.budget.largest
+        if is_too_large_for_all_tiers:
+            store.forget(record.key, slot)  # the key's old value must not be served any more
             return GONE
 
         tier_index = self.place(record, slot, expires, now)
@@ -490,7 +491,11 @@ class Tiering(Job):
 
     @property
     def pressure(self) -> int:
-        """The back-pressure flags (`Pressure`) for the work that this node cannot keep up with."""
+        """The `Pressure` flags with which this node asks writers and peers to slow down.
+
+        BUSY means that entries are queuing up for a lower tier. BEHIND and FULL are later stages of
+        that. NO_ROOM means that the disk takes no writes, and memory cannot make up for it.
+        """
         flags = 0
         if self.store.tombstones.weight >= 2 * MAX_TOMBSTONES:
             flags |= Pressure.TOMBSTONES  # too many prefix deletes are unfinished
@@ -503,11 +508,12 @@ class Tiering(Job):
         if backlog_bytes > 0 or is_ledger_lagging:
             flags |= Pressure.BUSY
 
+        # Two buffers lie before the disk: part of the warm tier, and a queue that bypasses it.
         if COLD in self._tier_health.writable:
             warm_excess_bytes = self._warm_excess_bytes(WARM_BUFFER_DIVISOR)
             queued_bytes = self._packed.disk_bound.size_bytes
             if warm_excess_bytes > 0 or queued_bytes:
-                # The node is busy once either buffer before the disk is a quarter full.
+                # The node is busy once either buffer is a quarter full.
                 warm_buffer_bytes = self._packed.warm.capacity // WARM_BUFFER_DIVISOR
                 is_warm_buffer_filling = 4 * warm_excess_bytes > warm_buffer_bytes
                 is_disk_queue_filling = 4 * queued_bytes > MAX_DISK_BOUND_BYTES
@@ -526,7 +532,7 @@ class Tiering(Job):
 
     @property
     def _takes_backfills_without_disk(self) -> bool:
-        """Whether to fetch missing entries from other nodes although the disk takes no writes."""
+        """Whether to backfill (fetch missing entries from peers) while the disk takes no writes."""
         store = self.store
         health = self._tier_health
         # Wait until a failed disk with entries returns, or other nodes stand in for it. A backfill
@@ -534,11 +540,12 @@ class Tiering(Job):
         # 1. The fetched entries replace those on the disk.
         # 2. Memory is small, so most of them are evicted.
         # 3. They have to be fetched again when the disk returns.
-        if health.are_copies_kept and health.live[COLD] == NOT_LIVE and store.count(COLD):
+        has_entries_on_failed_disk = health.live[COLD] == NOT_LIVE and store.count(COLD)
+        if health.are_copies_kept and has_entries_on_failed_disk:
             return False
 
-        # Nobody waits for a node whose disk is excluded, so it does not ask again for entries that
-        # it has had to drop.
+        # Once other nodes stand in for the disk, nobody depends on this node's copies. So if it has
+        # already had to drop entries for lack of memory, it does not fetch them again.
         has_dropped_while_excluded = health.is_disk_excluded and store.completeness.postponed
         return self._has_memory_room() and not has_dropped_while_excluded
 

@@ -1,9 +1,11 @@
 """Executes the data requests of clients (GET, STORE, DELETE and so on) on this node's entries.
 
-The handlers are called verbs. A verb returns its answer, or None if it must wait for a disk or a
-replica; then it puts the answer into the outbox later. Its caller (`shard/requests.py`) has checked
-lease, ownership, deadline and retries, and holds the answer back until the replicas have the
-change.
+A handler returns its answer, or None if it must wait for a disk or a replica; it then sends the
+answer later. A key is *left out* of an answer if it could not be read in time or did not fit, and
+the client asks for it again. A *manifest* is the entry that lists the files of a large value.
+
+The handlers are called verbs. Their caller (`shard/requests.py`) has checked lease, ownership,
+deadline and retries, and holds the answer back until the replicas have the change.
 """
 
 from __future__ import annotations
@@ -231,7 +233,8 @@ class Verbs:
             misses = sizes.count(MISS)
             self.hits[HOT] += key_count - misses
 
-            # Hot path: if the hot tier has settled every key, answer at once.
+            # Hot path: answer at once unless a key may be in a lower tier, or an entry is the
+            # manifest of a large value. Only the ENVELOPE encoding can hold a manifest.
             encodings = bytes(flags).translate(TO_ENCODINGS)
             has_large_values = ENVELOPE in encodings and any(map(is_manifest, values, flags))
             is_complete = not has_large_values and (not misses or self.store.is_all_in_hot)
@@ -264,7 +267,8 @@ class Verbs:
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             """Add the looked-up entries to those from the hot tier, and build the answer."""
             # The outcome TRY_LATER means that there was no memory or time to read the key's entry.
-            is_nothing_readable = outcomes.count(TRY_LATER) == len(slots) > 0
+            unread_count = outcomes.count(TRY_LATER)
+            is_nothing_readable = unread_count > 0 and unread_count == len(slots)
             if is_nothing_readable and not args.at_once:
                 return RETRY_LATER_ANSWER
 
@@ -280,14 +284,14 @@ class Verbs:
                     partial_answer.fill(index, outcome)
                 self._note_read(key, slot, outcome, max_promoted, now)
 
-            # If the client wants large
-            # values inside the answer, choose the manifests to replace, and allow a larger answer
-            # so that they are not left out.
+            # A client may ask to get large values in the answer, in place of their manifests.
+            # Choose those values now, and allow a larger answer so that they are not left out.
             if args.inline_bytes:
                 origin.manifests = partial_answer.make_room_for_files(args, MAX_READ_BYTES)
             max_bytes = MAX_READ_BYTES if origin.manifests else self._answer_bytes
             reply = partial_answer.answer(now, max_bytes)  # leaves out the values beyond this size
 
+            # Update the statistics. A manifest whose files have been evicted is not a real hit.
             if self.store.parts.change_count and self.store.is_disk_writable:
                 self._count_evicted_files(partial_answer, args)
             self.read_counts.note(args.keys, partial_answer.sizes)
@@ -301,14 +305,14 @@ class Verbs:
         return self.lookup.run(query, now)
 
     def _count_evicted_files(self, partial_answer: PartialAnswer, args: Get) -> None:
-        """Turn hits on large values that this disk has evicted into misses.
+        """Correct the hit statistics for manifests whose files this disk has evicted.
 
-        The first part of a large value belongs on this disk. If that part is gone, the client asks
-        again for the manifest alone, and that second request is not counted.
+        The answer has already been built, so changing its sizes here affects only the counters.
+        Such a read counts as a miss. The client then asks again without ``inline_bytes``, and that
+        second request is marked LEFT_OUT, so that the same call is not counted twice.
         """
-        for index, manifest in enumerate(
-            map(manifest_in, partial_answer.values, partial_answer.flags)
-        ):
+        manifests = map(manifest_in, partial_answer.values, partial_answer.flags)
+        for index, manifest in enumerate(manifests):
             if manifest is None or manifest.id in self.store.parts.values:
                 continue
 
@@ -380,7 +384,8 @@ class Verbs:
             heads: tuple[bytes, ...] = ()
             if args.with_heads:
                 heads = tuple(head_of(entry.value, entry.flags) for entry in entries)
-            # Report the size 0 if only the head was read. Without heads, no sizes are sent either.
+            # Sizes are sent only together with heads. If nothing but the head was read from the
+            # disk, the size is unknown, and is reported as 0.
             sizes = tuple(
                 0 if entry.value == head else len(entry.value)
                 for entry, head in zip(entries, heads, strict=False)
@@ -395,13 +400,12 @@ class Verbs:
     def inspect(
         self, args: Inspect, slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:
-        """Answer an `Inspect`: tell which keys exist, with the values of small entries.
+        """Tell a node's garbage collector which keys exist, with the values of small entries.
 
-        An entry in a tier that is out of service may come back, so it is left out instead of being
-        reported as a miss.
+        The collector deletes a large value's files if its key is absent. So a key is reported as a
+        miss only if that is certain, and is left out if a failed tier may still have it.
 
-        The garbage collector sends this request to find out whether a large value is still in use.
-        With ``args.heads`` no values are returned. Otherwise the entries are ones on which large
+        With ``args.heads``, no values are returned. Otherwise the entries are ones on which large
         values depend, so their eviction is delayed.
         """
         store = self.store
@@ -472,7 +476,7 @@ class Verbs:
         if args.attached_keys and slots_of(args.attached_keys) != list(slots):
             return _MISPLACED
 
-        # A claim shows that a client is computing the key's value.
+        # A claim is a placeholder that a client ADDs under a key while it computes the value.
         is_claim_request = args.mode == Mode.ADD and bool(slots) and is_claim(body, args.flags[0])
         # Only a single entry is promoted, because the values of a batch might not fit in memory.
         may_promote = is_claim_request and len(slots) == 1
@@ -481,7 +485,8 @@ class Verbs:
             """Write the values whose conditions hold, given the keys' current entries."""
             if is_claim_request:
                 for index, entry in enumerate(old_entries):
-                    # An existing entry serves as the claim, so protect it from eviction.
+                    # The key is taken, so the ADD will fail and its client will rely on the
+                    # existing entry. Protect that entry from eviction.
                     is_readable = entry is not _UNREADABLE
                     if entry and is_readable and (may_promote or entry.tier_index == HOT):
                         self.tiering.pin_claimed(args.keys[index], slots[index], entry, now)
@@ -489,9 +494,9 @@ class Verbs:
             return self._store_conditionally(args, batch, old_entries, origin, now)
 
         keys = list(zip(args.keys, slots, strict=True))
-        # A recomputed value is declined at once if its old entry is on a disk that does not answer.
-        # Otherwise the retries would end in a timeout, after which the client's cached functions
-        # would not even use the results in memory.
+        # A fill stores a value that a cached function has just recomputed. If the disk hangs, do
+        # not wait to read the old entry: the client would time out, and would then stop using even
+        # the results in memory.
         needs_only_existence = args.is_fill and self.tiering.is_disk_silent
         return self._change(
             keys,
@@ -550,8 +555,8 @@ class Verbs:
         for index, old_entry in enumerate(old_entries):
             key = batch.keys[index]
             slot = batch.slots[index]
-            # Do not create a tag's token while the old one may be on an unavailable node or tier.
-            # That would invalidate all values with the tag.
+            # Values with a tag stay valid as long as the tag's token entry is unchanged. So do not
+            # create a new token while the old one may be on an unavailable node or tier.
             is_missing_token = old_entry is None and has_fallback_token(key)
             if is_missing_token and self._is_token_away(key, slot, now):
                 continue
@@ -573,7 +578,7 @@ class Verbs:
         if not allowed_indexes:
             return answer(())
 
-        if args.attached_keys:
+        if args.attached_keys:  # further entries, to be stored only together with these
             for index in allowed_indexes:
                 self._store_attached_entry(args, index, batch.slots[index], now)
         if len(allowed_indexes) < len(old_entries):
@@ -669,10 +674,11 @@ class Verbs:
         origin: Origin,
         now: float,
     ) -> Answer | None:
-        """Delay the answer, and so the client's next write, until the disks have caught up.
+        """Delay the answer to a write until the disks have caught up, to slow its client down.
 
-        A value that only the cold tier took counts as not stored if the disk fails before writing
-        it.
+        ``tier_indexes`` has the tier that took each entry of the batch, and ``build_answer`` makes
+        the answer from their versions. A value that only the cold tier took is reported as
+        NOT_STORED if the disk fails before writing it.
         """
         store = self.store
         tiering = self.tiering
@@ -692,6 +698,7 @@ class Verbs:
             """Return whether this node's disk, or that of a replica, has yet to catch up."""
             if tiering.is_full and not tiering.is_disk_silent:
                 return True
+            # Blocks are written in order, so ours are on the disk once only newer ones are queued.
             is_still_in_memory = cold_indexes and store.packed.disk_bound.first <= newest_block
             if is_still_in_memory:
                 return True
@@ -727,10 +734,10 @@ class Verbs:
         metadata_only: bool = True,
         needs_only_existence: bool = False,
     ) -> Answer | None:
-        """Look up the keys' current entries, and then apply a change that depends on them.
+        """Run a read-modify-write: look up the keys' entries, and call ``change`` with them.
 
-        The request is refused if an entry cannot be read. With ``needs_only_existence`` the change
-        needs no content, so it is refused only if it is unknown whether an entry exists.
+        If an entry cannot be read, the client is told to retry. With ``needs_only_existence``, it
+        is enough to know that the entry exists, and ``change`` gets _UNREADABLE in its place.
         """
 
         def apply_change(outcomes: list[Outcome], now: float) -> Answer | None:
@@ -738,19 +745,20 @@ class Verbs:
             entries = [
                 _UNREADABLE if isinstance(outcome, Unknown) else outcome for outcome in outcomes
             ]
-            unreadable = [
+            unreadable_keys = [
                 key for key, entry in zip(keys, entries, strict=True) if entry is _UNREADABLE
             ]
-            if unreadable:
+            if unreadable_keys:
                 if not needs_only_existence:
                     return RETRY_LATER_ANSWER
                 # The content is not needed, but each entry must be known to exist in some tier.
-                tier_indexes = [self.store.tier_of(key, slot, now) for key, slot in unreadable]
+                tier_indexes = [self.store.tier_of(key, slot, now) for key, slot in unreadable_keys]
                 if GONE in tier_indexes:
                     return RETRY_LATER_ANSWER
             return change(entries, now)
 
         store = self.store
+        # Changes queue up while the ledger's index is loading, and that queue has a limit.
         if store.ledger_index.deferred_changes and store.refuses_changes(slot for _, slot in keys):
             return DISK_BEHIND
 
@@ -875,8 +883,10 @@ class Verbs:
         counter is absent and the request gives no initial value.
         """
         flags = COUNTER_FLAGS | (PERSISTENT if args.persist else 0)
+
+        # A claim only says that a client is computing the key's value, so it counts as absent.
         if old_entry is not None and not is_claim(old_entry.value, old_entry.flags):
-            has_integer_encoding = old_entry.flags & ENCODING == COUNTER_FLAGS
+            has_integer_encoding = (old_entry.flags & ENCODING) == COUNTER_FLAGS
             if not has_integer_encoding or not _INTEGER.fullmatch(old_entry.value):
                 return (
                     OK,
@@ -891,7 +901,7 @@ class Verbs:
             total = args.initial + args.delta
             expires = expires_at(args.ttl, now)
         else:
-            self._remove(args.key, slot)
+            self._remove(args.key, slot)  # a replica or a failed tier may still have a value
             return _ABSENT
 
         if total not in INT64:
@@ -919,7 +929,9 @@ class Verbs:
     def scan(self, args: Scan, origin: Origin, now: float) -> Answer | None:
         """Answer a SCAN with a page of keys, which may be longer than ``limit``, or empty.
 
-        A cursor is a scan position without the namespace: the slot, then 24 bits of the key's hash.
+        Keys are listed in the order of their slots, and then of their hashes. The client's cursor
+        says where to continue: its high bits are a slot, and its low IN_NAMESPACE_BITS are an
+        offset into the hashes of the prefix's namespace.
         """
         cursor_count = SLOTS << IN_NAMESPACE_BITS
         if not 0 <= args.cursor < cursor_count:
@@ -927,14 +939,15 @@ class Verbs:
         owned_at_start = self.store.owned
 
         def send_page(page: tuple[list[bytes], int] | None, now: float) -> None:
-            if page is None or owned_at_start != self.store.owned:
+            have_slots_moved = owned_at_start != self.store.owned
+            if page is None or have_slots_moved:
                 self.outbox.answer(origin, RETRY_LATER_ANSWER)
                 return
             keys, end_position = page
             self.outbox.answer(origin, (OK, Page(tuple(keys), _cursor_for(end_position)), b""))
 
-        slot, hash_bits = divmod(args.cursor, 1 << IN_NAMESPACE_BITS)
-        key_hash = self.store.hashes.hash_range_of(args.prefix)[hash_bits]
+        slot, hash_offset = divmod(args.cursor, 1 << IN_NAMESPACE_BITS)
+        key_hash = self.store.hashes.hash_range_of(args.prefix)[hash_offset]
         target_entries = min(max(args.limit, 1), MAX_SCAN_PAGE)
         listing = Listing(
             prefix=args.prefix,
@@ -950,10 +963,11 @@ class Verbs:
     def delete_prefix(
         self, args: DeletePrefix, application: int, origin: Origin, now: float
     ) -> Answer | None:
-        """Delete the selected keys, or count the keys that such a delete has removed.
+        """Delete the keys that match a selector, or report how many an earlier delete has removed.
 
-        Cursor 0 deletes them here and on the replicas. Requests with the returned cursor then count
-        them, a page at a time. Entries that cannot be read are not counted.
+        The client first sends cursor 0, which hides the keys at once, here and on the replicas.
+        They are then removed in the background, and the client polls with the returned cursor to
+        count them.
         """
         if args.cursor < 0:
             return _NO_CURSOR
@@ -963,13 +977,15 @@ class Verbs:
         store = self.store
         slots = self._owned_slots_for(prefix_of(args.selector))
         # Refuse the delete if too many earlier ones are unfinished, here or on a replica.
+        # The change log must record it for absent nodes, unless their data has other copies.
         has_room = store.tombstones.has_room(application, args.selector) and (
             store.is_redundant or store.change_log.has_room(args.selector, slots)
         )
         if not has_room or self.sender.pressure(slots) & Pressure.TOMBSTONES:
             return _MANY_TOMBSTONES
 
-        # Keep the delete's tombstone for counting. Its version serves as the cursor.
+        # The delete leaves a tombstone, which counts the removed keys. Keep it for the client's
+        # polls, under its version, which serves as the cursor.
         version = store.next_version()
         self._counting[version] = self.purge.clear(args.selector, slots, version, now, application)
         if len(self._counting) > 2 * MAX_TOMBSTONES:

@@ -1,7 +1,7 @@
 """Reads the versions of entries on disk, so a slot's owner can say which are still current.
 
-The versions are listed one page of entries at a time. Pages follow the *scan position*, a number
-made of an entry's slot (high bits) and key hash (low bits).
+Entries are listed a page at a time, in the order of their *scan position*: a number made of an
+entry's slot (high bits) and key hash (low bits).
 
 The versions of the ledger's rows are in memory, and so is that of a block with a single entry
 (`LogTable`). A block of several entries is read once, when a page first needs it, and all its
@@ -87,7 +87,8 @@ class Versions(Job):
             then(end, now)
             return
 
-        # Ask for the metadata of every entry in each block.
+        # Ask for the metadata of every entry in each block. An entry is identified by its block's
+        # serial number and its ordinal in that block, so list one such pair for each entry.
         serials = [serial for serial, count in entry_counts.items() for _ in range(count)]
         ordinals = [ordinal for count in entry_counts.values() for ordinal in range(count)]
         deliver = partial(self._remember_versions, entry_counts, partial(then, end))
@@ -141,8 +142,9 @@ class Versions(Job):
                     return _PagePlan(end_position, entry_counts, bytes_to_read)
                 entries_on_page += 1
                 previous_hash = key_hash
-                if address < 0:
-                    continue  # A row of the ledger needs no read.
+                is_persistent = address < 0
+                if is_persistent:
+                    continue  # Its version is always in memory.
 
                 _, serial, block_bytes = packed.locate(address)  # the serial is 0 unless on disk
                 is_new_disk_block = serial and serial not in entry_counts
@@ -186,9 +188,10 @@ class Versions(Job):
         return self._store.log.version_of(serial, address % MAX_ENTRIES)
 
     def entries(self, slot: int, key_hashes: range) -> Iterator[tuple[int, int, float, int]]:
-        """Yield key hash, address, expiry and version of the entries with known versions.
+        """Yield (key hash, address, expiry, version) for the disk's entries in a range of hashes.
 
-        They may be expired, hidden as possibly outdated, or hidden by a prefix delete.
+        Entries whose versions have not been read yet are skipped. Expired and hidden entries are
+        included.
         """
         if not self._is_readable:
             return
@@ -205,9 +208,10 @@ class Versions(Job):
                 yield key_hash, address, expires, version
 
     def confirm(self, slot: int, key_hashes: range, expiries: Mapping[int, float]) -> int:
-        """Unhide the entries whose versions the owner says are current, and return their number.
+        """Make the entries visible again that the slot's owner says are current, and count them.
 
-        The mapping ``expiries`` gives the expiry for each current version.
+        They were hidden because this node may have missed writes. ``expiries`` maps each version
+        that the owner has confirmed to its expiry.
         """
         confirmed_expiries = {
             address: expiries[version]

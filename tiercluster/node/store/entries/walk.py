@@ -1,6 +1,7 @@
 """Goes through the keys of some slots, a page at a time: for scans, backfills and prefix deletes.
 
-A `Listing` describes one page and collects its entries.
+A `Listing` describes one page and collects its entries. A slot is *incomplete* while this node may
+be missing some of its keys, and a *backfill* copies those keys from another node.
 
 The order is by *position*: the slot, then the key's hash in the index. That does not depend on the
 tier or the node, so a key that exists throughout is on exactly one page, however it moves. Within a
@@ -124,6 +125,7 @@ class Walk:
                 self._learn_stems(listing)
                 then(now)
 
+        # Choose the page's entries. The hot ones are copied at once, and the others must be read.
         hot_positions = self._choose_entries(listing, now)
         listing.in_hot = self._store.hot.snapshot(hot_positions)
         listing.end = min(listing.end, listing.until)
@@ -141,9 +143,10 @@ class Walk:
         self._reads.start(reading, now)
 
     def _learn_stems(self, listing: Listing) -> None:
-        """Record in the indexes the stems of the entries that were read but are not wanted.
+        """Let later walks skip the entries that this page has read only to find them unwanted.
 
-        A stem is the leading part of a key. Once it is known, later walks skip the entry unread.
+        The indexes have only hashes of keys, so a walk must read an entry to check its prefix. To
+        avoid that, they can also remember a hash of each key's leading part, its *stem*.
         """
         if listing.stem_filter() is None:
             return
@@ -154,10 +157,13 @@ class Walk:
             record = listing.fetched[address]
             if not isinstance(record, Record):
                 continue
-            if record.key.startswith(stem) and not record.key.startswith(listing.skipped_stems):
+            is_wanted = record.key.startswith(stem) and not record.key.startswith(
+                listing.skipped_stems
+            )
+            if is_wanted:
                 continue
 
-            if address < 0:
+            if address < 0:  # the addresses of persistent entries are negative
                 store.ledger_index.index.learn_stem(record.key, slot, row_id_at(address))
             else:
                 store.packed.index.learn_stem(record.key, slot, address)
@@ -288,7 +294,8 @@ class Walk:
     def _slots_to_sort(self, listing: Listing) -> Container[int]:
         """Return the slots whose keys must be sorted by hash to decide which are on the page.
 
-        In any other slot, the page can simply take all keys of the hot tier that have the prefix.
+        Sorting is slow, so it is skipped for a slot that has only hot entries, and of which the
+        page takes every key with the prefix.
         """
         has_other_limits = listing.skips or listing.skipped_stems or listing.until != END_OF_SCAN
         if has_other_limits or not listing.metadata_only:
@@ -296,7 +303,11 @@ class Walk:
 
         store = self._store
         ledger = store.ledger_index
-        slots = {listing.first >> KEY_HASH_BITS, *ledger.unloaded_slots, *ledger.restoring_slots}
+
+        # The page may begin in the middle of its first slot. The other slots here may have entries
+        # in compressed blocks or in the ledger, which must be merged with the hot ones.
+        first_slot = listing.first >> KEY_HASH_BITS
+        slots = {first_slot, *ledger.unloaded_slots, *ledger.restoring_slots}
         if store.packed.index.count:
             slots.update(store.packed.index.leaves)
         if ledger.count or listing.include_hot_copies or store.is_out_of_service(HOT):
@@ -316,6 +327,8 @@ class Walk:
             sources.append(store.ledger_index.rows(slot, key_hashes, include_hot_copies, stems))
 
         candidates = sources[0] if len(sources) == 1 else merge(*sources, key=itemgetter(0))
+
+        # Take the first item to see whether there is any, and then put it back in front.
         first = next(candidates, None)
         return None if first is None else chain((first,), candidates)
 
@@ -359,18 +372,18 @@ class Walk:
                 finish((own_keys, listing.end), now)
 
         def finish(page: _Page | None, now: float) -> None:
-            """Pass the page to ``then``, or list it again if a backfill has ended meanwhile."""
-            is_backfill = not listing.prefix  # only a backfill lists keys without a prefix
-            if page is not None and is_backfill:
-                # Remember the slots whose entries in a failed tier this page has skipped.
+            """Pass the page to the caller, or list it again if it may have missed new keys."""
+            is_for_peers_backfill = not listing.prefix  # clients always give a prefix
+            if page is not None and is_for_peers_backfill:
+                # `listing.hidden` has the slots with entries in a failed tier, which the page has
+                # skipped. The peer will not get those, so remember to offer them later.
                 completeness.note_unshared_entries(
                     slot for slot in listing.hidden if not self._replicas.has_complete_replica(slot)
                 )
 
-            # List the page again if this node's backfill has ended since the page was chosen:
-            # 1. Keys arrive by the backfill, too late for this node's list.
-            # 2. This node is now complete, so a draining replica drops those keys.
-            # 3. The replica makes its list, and the keys are on neither.
+            # This node may be receiving keys itself. If that has just ended, list the page again.
+            # Otherwise keys that arrived after it made its own list could be missed: once this node
+            # is complete, a draining replica drops them, and so does not list them either.
             has_become_complete = incomplete_slots and not completeness.incomplete
             if page is None or not has_become_complete:
                 then(page, now)
@@ -383,9 +396,11 @@ class Walk:
 
     def _slots_to_ask_replicas_for(self, listing: Listing, incomplete_slots: set[int]) -> list[int]:
         """Return the page's slots in which a replica may have keys that were not listed here."""
-        doubtful_slots = incomplete_slots | self._store.completeness.partly_stored.keys()
-        if listing.prefix:  # a backfill has no prefix
-            doubtful_slots.update(listing.hidden)
+        slots_too_large_for_disk = self._store.completeness.partly_stored.keys()
+        doubtful_slots = incomplete_slots | slots_too_large_for_disk
+        is_for_client = bool(listing.prefix)  # only a backfill lists keys without a prefix
+        if is_for_client:
+            doubtful_slots.update(listing.hidden)  # slots with entries in a failed tier
         if not doubtful_slots:
             return []
 
@@ -435,7 +450,9 @@ class Walk:
         ):
             return None
 
-        # Some slots' persistent entries cannot be listed until their index is loaded from the disk.
+        # The persistent entries of the slots in `listing.unloaded` cannot be listed until their
+        # index is loaded from the disk. Wait for that, unless the disk has failed and may be
+        # skipped.
         may_skip_unloaded = may_skip_failed_tiers and store.is_out_of_service(COLD)
         if listing.unloaded and not may_skip_unloaded:
             store.ledger_index.request_loading(
@@ -470,8 +487,8 @@ class Walk:
         if len(keys) == len(positions):
             return keys
 
-        # While the page was read, an entry may have got a new expiry and been demoted, even by a
-        # drain that has since closed the hot tier. So check where the invisible ones are now.
+        # The other entries are no longer visible in the hot tier. They may have moved to a lower
+        # tier while the page was being read, so check where each one is now.
         is_hot_out = store.is_out_of_service(HOT)
         for (slot, entry), position in zip(listing.hot, positions, strict=True):
             if position:

@@ -1,4 +1,8 @@
-"""Indexes the rows of the ledger in memory, and queues their changes for the next commit.
+"""Indexes the persistent entries (rows of an on-disk database), and queues changes for a commit.
+
+The ledger is the database on disk that has a *row* for each persistent entry. A row that may be
+outdated is *hidden*, by giving it the expiry UNCHECKED. A slot is *suspended* while its hidden rows
+wait to be compared with a log of the keys that have changed.
 
     new --> pending, in memory --a commit--> on disk --changed, expired or evicted--> gone
 
@@ -57,7 +61,7 @@ MAX_LAG_BYTES = MAX_PENDING_BYTES // 2  # above this, writers of new keys and ba
 MAX_UNPERSISTED = 2**20  # keys; further entries are not persistent until they leave hot
 MAX_DEFERRED = 2**18  # keys; then the slots that are not read back yet are given up
 MAX_TOO_LARGE = 8192  # keys between two ticks; the other holders do not hear of further ones
-# LedgerKeys whose reads wait for the next commit; further ones keep their priorities.
+# Rows whose reads wait for the next commit; further ones keep their priorities.
 MAX_READ_ROWS = 8192
 PENDING_OVERHEAD_BYTES = 400  # of memory for a pending entry, beside its key and value
 ROW_OVERHEAD_BYTES = 120  # of the disk for a row, beside its key and value
@@ -188,20 +192,20 @@ class LedgerTable:
 
         self.is_used = False
         self.is_open = False
-        self.is_evicting = False
-        self.has_kept_rows = False
-        self.discard_count = 0
+        self.is_evicting = False  # a commit that may remove live rows is under way
+        self.has_kept_rows = False  # rows were suspended, and none have been discarded since
+        self.discard_count = 0  # how often the whole ledger has been discarded
 
-        # Row numbers start above 0.
+        # The highest row number given out, and the highest sent to the disk; 0 before the first.
         self.last_row = 0
         self.last_sent_row = 0
 
         # Commit numbers start at 1, so 0 comes before every commit.
         self.next_commit = 1
-        self.durable_commit = 0
-        self.awaited_commit = 0
-        self.last_hiding_commit = 0
-        self.last_unsuspend_commit = 0
+        self.durable_commit = 0  # the last that the disk is known to have
+        self.awaited_commit = 0  # the last for which a peer is delaying its answers
+        self.last_hiding_commit = 0  # the last that invalidates rows whose keys are unknown
+        self.last_unsuspend_commit = 0  # the one that records the latest end of a suspension
 
         # Changed keys and prefix deletes, each with the commit that will make it durable.
         self.dirty_keys: dict[bytes, int] = {}
@@ -211,9 +215,9 @@ class LedgerTable:
         self.unpersisted_keys: dict[bytes, int] = {}  # waiting for a row; each with its hit count
         self.too_large: dict[bytes, int] = {}  # each with its slot
 
-        self.discarded_rows: LedgerKeys | None = (
-            None  # what a discarded ledger may still have on disk
-        )
+        # What a discarded ledger may still have on the disk.
+        self.discarded_rows: LedgerKeys | None = None
+
         self.missing = Missing(budget, hashes)
         self.removal_pace = RemovalPace()
         self.counts = Counter[str]()
@@ -229,9 +233,7 @@ class LedgerTable:
 
         # Changes that wait for the next commit.
         self.pending_rows: dict[int, Put] = {}  # new rows, by id
-        self.pending_expiries: dict[
-            int, tuple[int, float | None]
-        ] = {}  # row id -> (commit, new expiry)
+        self.pending_expiries: dict[int, tuple[int, float | None]] = {}  # id -> (commit, expiry)
         self.slots_to_hide: dict[int, int] = {}  # slot to hide -> commit
         self.rows_to_evict_first: dict[int, int] = {}  # row id -> commit
         self.read_rows: dict[int, tuple[int, float]] = {}  # row id -> (worth, eviction priority)
@@ -243,7 +245,7 @@ class LedgerTable:
         self._deferred_count = 0
         self._adopted_row_count = 0
 
-        # LedgerKeys that are hidden because this node may have missed writes.
+        # Rows that are hidden because this node may have missed writes.
         self.suspended_slots: dict[int, Suspension] = {}
         self.restoring_slots = OrderedDict[int, None]()
 
@@ -275,7 +277,8 @@ class LedgerTable:
         self.index.adopt({}, shift_s)
         self.unloaded_slots.update(range(SLOTS))
 
-        # Continue the earlier process's numbering, in which our own commit numbers mean nothing.
+        # Continue the earlier process's numbering of rows and commits. Any commit numbers that this
+        # process has noted so far are from another sequence, so reset them.
         self.last_row = found_ledger.last_row
         self.last_sent_row = found_ledger.last_row
         self.next_commit = found_ledger.commit + 1
@@ -284,6 +287,7 @@ class LedgerTable:
         self.awaited_commit = 0
         self.last_unsuspend_commit = 0
 
+        # Charge the ledger to the disk's budget, and resume its order of eviction.
         self._budget.note_ledger(found_ledger.size_bytes)
         self._budget.cover_adopted_content()
         self._budget.ranking.resume(*found_ledger.ranking)
@@ -305,9 +309,10 @@ class LedgerTable:
         """Queue the changes that an earlier process could not commit, and saved in a file.
 
         Args:
-            gaps: The slots whose rows are to be hidden.
-            expiries: By row id, a new expiry, or None to delete the row.
-            deferred: The same by key, for slots whose index was not loaded.
+            gaps: The slots in which that process may have missed writes. Their rows are hidden.
+            expiries: Maps the id of each changed row to its new expiry, or to None if deleted.
+            deferred: Maps keys to new expiries or None in the same way. Their row ids were unknown,
+                because the index of their slots had not been loaded.
         """
         self.slots_to_hide = dict.fromkeys(gaps, self.next_commit)
         self.pending_expiries = {
@@ -318,7 +323,8 @@ class LedgerTable:
             if expires is None:
                 self.forget(key, slot_of(key))
             else:
-                self.set_expiry(key, slot_of(key), expires + self.index.shift_s)
+                expires_on_our_clock = expires + self.index.shift_s
+                self.set_expiry(key, slot_of(key), expires_on_our_clock)
 
         # The saved file has already made these changes durable, so no answer has to wait for them.
         self.dirty_keys = {}
@@ -337,7 +343,8 @@ class LedgerTable:
         self.has_kept_rows = False
         self.missing.note_discarded_ledger(self.index, self.worths)
 
-        # The disk may still have the old rows, so remember them until the map invalidates them.
+        # The disk may still have the old rows, which a restart would serve. So keep their index
+        # until the cluster has recorded that this ledger is invalid.
         self._rows.leftover_bytes = self._budget.ledger_bytes
         if self.discarded_rows is None:
             self.discarded_rows = self._rows
@@ -465,6 +472,8 @@ class LedgerTable:
     def note_hits(self, key: bytes, slot: int, hits: int, is_read: bool = False) -> None:
         """Update the hit count and the eviction priority of the key's row.
 
+        A row's *worth* packs its size, compute time and hit count into one integer.
+
         Args:
             key: The encoded key.
             slot: Its slot.
@@ -528,7 +537,10 @@ class LedgerTable:
 
         row = self.find(record.key, slot) if may_have_row else None
         row_id, row_expiry = row or (None, UNCHECKED)
-        if row_expiry == UNCHECKED:  # the key has no row, or only a hidden, outdated one
+
+        # Add a row if the key has none, or only a hidden one, which is deleted first.
+        needs_new_row = row_expiry == UNCHECKED
+        if needs_new_row:
             accepts_rows = self.is_open and slot not in self.unloaded_slots
             has_room = self.pending_bytes < MAX_PENDING_BYTES
             if row_id is not None:
@@ -556,6 +568,7 @@ class LedgerTable:
         # size class (at most 512 B, 2 KiB, 8 KiB, and so on).
         size_class = min(max(size_bytes.bit_length() - _SMALLEST_BITS + 1, 0) // 2, _SIZE_MASK)
         manifest_bit = MANIFEST_BIT if is_manifest(value, flags) else 0
+        # Setting all bits of the two low fields makes the 1 carry into the serial number.
         next_serial = (self.last_row | MANIFEST_BIT | _SIZE_MASK) + 1
         number = next_serial | manifest_bit | size_class
         self.last_row = number
@@ -567,7 +580,8 @@ class LedgerTable:
         if self.missing.slots:  # the key's old row may have been recorded as lost
             self.missing.note_changed(key, slot)
 
-        # Rank the row for eviction.
+        # Rank the row for eviction. Its stamp gives its place in the order of writes, which
+        # protects it while it is recent. Only the tokens of tags reach TOKEN_PRIORITY.
         budget = self._budget
         key_hash, check = self._hashes.hash_and_check(key)
         stamp = budget.ranking.stamp(size_bytes + ROW_OVERHEAD_BYTES, size_bytes, budget.limit)
@@ -686,9 +700,10 @@ class LedgerTable:
     def set_expiry(self, key: bytes, slot: int, expires: float) -> None:
         """Give the key's row a new expiry. A hidden row stays hidden.
 
-        If the disk may have the old expiry, answers about the key wait for the next commit.
+        If the disk may have the old expiry, the key is marked as dirty. Answers about a dirty key
+        wait for the next commit, so that a crash cannot undo what a client has seen.
         """
-        if self.unloaded_slots or self.discarded_rows:
+        if self.unloaded_slots or self.discarded_rows:  # the disk has rows that the index lacks
             self._note_unindexed_change(key, slot, expires)
 
         row = self.find(key, slot)
@@ -776,9 +791,8 @@ class LedgerTable:
         if not is_whole:
             return []
 
-        # ClearedRows the namespace out of each slot's index, in whole leaves, which is quick. The
-        # work for each single row is left to `release`, which the caller spreads over several
-        # turns.
+        # Cut the namespace out of each slot's index in whole leaves, which is quick. The work for
+        # each single row is left to `release`, which the caller spreads over several turns.
         return [
             ClearedRows(slot, leaf)
             for slot in self.index.leaves.keys() & slots
@@ -794,9 +808,12 @@ class LedgerTable:
         return self.removal_pace.is_used_up and self.is_open and bool(self.pending_expiries)
 
     def release(self, cut: ClearedRows, now: float, *, is_paced: bool = False) -> int:
-        """Delete rows of a cleared namespace. Return how many were live and not in the hot tier.
+        """Queue the deletes for rows that `clear` has cut out of the index.
 
-        With ``is_paced``, the rows for which the next commit has no room stay in ``cut``.
+        With ``is_paced``, this stops when the next commit has no room for more deletes. The caller
+        continues later with the same ``cut``, which remembers the position.
+
+        Returns the number of entries that were unexpired and only on the disk.
         """
         live_count = 0
         while not cut.is_released and not (is_paced and self.is_delete_allowance_used):
@@ -806,7 +823,8 @@ class LedgerTable:
 
             if not self.has_hot_copy(row_id) and expires + self.index.shift_s > now:
                 live_count += 1
-            if self._queue_deletion(row_id):
+            may_be_on_disk = self._queue_deletion(row_id)
+            if may_be_on_disk:
                 self.removal_pace.note_queued(_max_row_bytes(row_id))
         return live_count
 
@@ -942,8 +960,9 @@ class LedgerTable:
     def suspend(self, slot: int, baseline: Baseline, changed: ChangedKeys) -> None:
         """Hide a slot's rows because this node may miss writes, and prepare to restore them later.
 
-        ``baseline`` is the point in the slot's history up to which the rows are current. The keys
-        in ``changed`` are already known to have changed, and are never restored.
+        When the node catches up, it asks which keys have changed since ``baseline``, and makes the
+        rows of all other keys visible again. The keys in ``changed`` are already known to have
+        changed.
         """
         # After a prefix delete, the disk may still have rows that have already left the index.
         may_have_rows = slot in self.index.leaves or slot in self.unloaded_slots or changed.prefixes
@@ -1023,15 +1042,15 @@ class LedgerTable:
         suspended_slots = self.suspended_slots.keys() & slots
         abandoned_slots = suspended_slots - self.restoring_slots.keys()
 
-        # LedgerKeys whose index is not in memory cannot be deleted one by one, so they are only
-        # hidden.
+        # Rows whose index is not in memory cannot be deleted one by one, so they are only hidden.
         self.hide_as_unchecked(abandoned_slots & self.unloaded_slots)
 
         loaded_slots = abandoned_slots - self.unloaded_slots
         for slot in loaded_slots:
             suspension = self.suspended_slots[slot]
             if suspension.is_unverifiable:
-                # The slot's owner is missing entries, so these may have been the last copies.
+                # The slot's owner is missing entries itself, so these rows may be the last copies.
+                # Record them as possibly lost.
                 leaves = self.index.leaves.get(slot, ())
                 for leaf, position, expires in suspension.unchanged_rows(leaves):
                     self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
@@ -1056,8 +1075,8 @@ class LedgerTable:
         are_most_rows_hidden = 2 * len(hidden_rows) > row_count
         if self.is_delete_allowance_used and are_most_rows_hidden:
             self._hide_on_disk(slot)
-            # LedgerKeys with a queued change must still be deleted one by one. The disk would apply
-            # that change after it has hidden the slot, and so make the row visible again.
+            # Rows with a queued change must still be deleted one by one. The disk would apply that
+            # change after it has hidden the slot, and so make the row visible again.
             hidden_rows = [
                 (key_hash, number)
                 for key_hash, number in hidden_rows
@@ -1142,10 +1161,11 @@ class LedgerTable:
         return [b"".join(column) for column in zip(*columns_by_leaf, strict=True)]
 
     def next_puts(self, max_bytes: int, max_rows: int) -> list[Put]:
-        """Return the pending rows for the next commit, and mark them as sent.
+        """Choose the new rows that the next commit writes, and mark them as sent.
 
-        These are the oldest rows up to the limits, but at least one, and all rows that an earlier
-        commit may have written.
+        The oldest rows are taken until ``max_bytes`` or ``max_rows`` is reached. Rows that an
+        earlier commit has already sent are included even beyond these limits, because the disk may
+        have them.
         """
         puts: list[Put] = []
         remaining_bytes = max_bytes
@@ -1177,7 +1197,7 @@ class LedgerTable:
         """Forget the pending changes that the commit sent last has made durable."""
         self.durable_commit = durable_commit
 
-        # LedgerKeys are sent in the order of their numbers, which are the low bits of their ids.
+        # Rows are sent in the order of their numbers, which are the low bits of their ids.
         written_ids = [
             row_id for row_id in self.pending_rows if row_id & ROW_MASK <= self.last_sent_row
         ]

@@ -1,4 +1,7 @@
-"""Removes orphans from the ledger: rows that describe values which no longer exist.
+"""Removes orphans: persistent entries (ledger rows) that describe values which no longer exist.
+
+The ledger is the database of persistent entries. An orphan is either the *manifest* that lists the
+files of a large value, or a catalog *record* about another entry, its *subject*.
 
 There are two kinds:
 
@@ -100,7 +103,8 @@ class Orphans(Job):
             self._last_seen_commit = ledger.next_commit
             self._changed_at = now
 
-        # Changing a row while the ledger takes no commits would invalidate the ledger.
+        # Do not change rows while the disk takes no commits. It would then have outdated rows, and
+        # the whole ledger would have to be invalidated.
         may_retire = ledger.is_open and not store.is_frozen_for_shutdown
         has_all_rows = bool(store.kept_slots) and not ledger.unloaded_slots
         last_worked_at = self._task.now
@@ -147,9 +151,10 @@ class Orphans(Job):
         return page
 
     def _candidates(self) -> Iterator[tuple[int, LeafMatches]]:
-        """Yield the manifests and records of this node's own slots, from where the search stopped.
+        """Yield the rows that could be orphans, from where the last search stopped.
 
-        Each item has a slot, and the rows from one leaf of its index.
+        These are the manifests and catalog records in the slots that this node owns. Each item is a
+        slot, with the matching rows from one leaf (a small section) of its index.
         """
         ledger = self.store.ledger_index
         is_owned = self.store.owned
@@ -158,9 +163,8 @@ class Orphans(Job):
         for slot in range(first_slot, SLOTS):
             if is_owned[slot] and slot in ledger.index.leaves:
                 key_hashes = ALL_KEY_HASHES[first_hash:] if slot == first_slot else ALL_KEY_HASHES
-                for candidates in ledger.find_manifests_and_namespace(
-                    catalog_hashes, slot, key_hashes
-                ):
+                leaves = ledger.find_manifests_and_namespace(catalog_hashes, slot, key_hashes)
+                for candidates in leaves:
                     yield slot, candidates
 
     def _read_page(self, page: list[NeedsFetch], now: float) -> None:

@@ -1,4 +1,7 @@
-"""Unhides the ledger rows whose keys have not changed while this node was missing writes.
+"""Unhides the persistent entries (rows) whose keys have not changed while this node was away.
+
+The ledger is the database of persistent entries, and a slot's *suspension* records its hidden rows
+and which of its keys have changed.
 
 After a node has missed writes, for example while it was down, its rows are suspended. Once it has
 the log of the changed keys, it restores the other rows, one slot at a time.
@@ -132,7 +135,7 @@ class Restorer(Job):
             self._slot, deleted_addresses=deleted, unverifiable_addresses=unverifiable
         )
 
-        # The slot no longer counts as possibly lost.
+        # This node now knows all persistent entries of the slot, so they cannot be lost unnoticed.
         slots = (self._slot,)
         self._completeness.mark_rows_known(slots)
         self._completeness.clear_unaccounted(slots)

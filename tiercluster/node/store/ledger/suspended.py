@@ -1,4 +1,7 @@
-"""Tracks the ledger rows that are hidden because this node may have missed writes to them.
+"""Tracks the persistent entries (rows) that are hidden because this node may have missed writes.
+
+A hidden row has the expiry UNCHECKED. Its real expiry is saved, and is restored if the row's key
+turns out to be unchanged.
 
 Such rows are *suspended*: they are restored if their keys turn out to be unchanged, and deleted
 otherwise.
@@ -114,10 +117,10 @@ class ChangedKeys:
 
 @lru_cache(maxsize=8)  # most slots have the same prefixes
 def _merge_similar_prefixes(prefixes: _Prefixes) -> _Prefixes:
-    """Shorten a list of prefix deletes by merging the most similar half into common prefixes.
+    """Shorten a list of (selector, version) deletes by merging those with similar prefixes.
 
-    A merged prefix covers more keys than were deleted, so it gets ANY_VERSION. Prefixes of
-    different namespaces are never merged.
+    For example, "user:1" and "user:2" become "user:". A merged prefix covers more keys than were
+    deleted, so it gets ANY_VERSION. Prefixes of different namespaces are never merged.
     """
     deletes = sorted(prefixes, key=lambda delete: prefix_of(delete[0]))
     sorted_prefixes = [prefix_of(selector) for selector, _ in deletes]
@@ -219,7 +222,8 @@ class Suspension:
             leaves: The leaves of the slot's index.
             deleted_numbers: The rows under a deleted prefix. Their expiry stays UNCHECKED.
         """
-        # The low bits of a location are the row's number.
+        # In the index, a row's location has its number in the low bits. Collect the expiries that
+        # were saved when the rows were hidden.
         saved_expiries = {
             location: expires
             for locations, expiries in self.hidden

@@ -1,5 +1,8 @@
 """Keeps each ledger row's size, compute time and hit count, packed into one number: its worth.
 
+A *packed row* is an integer with the row's number in its high bits, then flags, and then its worth.
+Its *band* is the compute time that it saves per byte, on a logarithmic scale.
+
 A row's eviction priority is derived from its worth, and is stored only on the disk. In memory, each
 row is one integer:
 

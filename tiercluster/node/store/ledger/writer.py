@@ -1,4 +1,8 @@
-"""Commits changes to the ledger in batches, and holds back the answers that depend on a commit.
+"""Commits persistent entries to the ledger (a database) in batches, and delays answers until then.
+
+The ledger is the database on disk that has a *row* for each persistent entry. Each commit's
+*header* tells the next process under which tier map the rows were current. If the disk fails, the
+cluster can *invalidate* the ledger, so that no restart trusts it and answers need not wait for it.
 
 An answer that reveals a change is held back until that change is committed. One command is under
 way at a time, so the changes that arrive meanwhile share the next fsync. A commit begins at once if
@@ -227,7 +231,7 @@ class LedgerWriter(Job):
         # What is on the disk.
         self.commits = 0
         self._found_commits = 0, 0  # the range for the last commit of a ledger found at startup
-        self._committed_lifetime: int | None = None  # the table's ``lifetime`` at the last commit
+        self._discard_count_at_commit: int | None = None  # None before the first
         self._last_result = _NO_COMMIT
         self._shrink_commit = 0  # the first commit that has to shrink the files
 
@@ -278,7 +282,7 @@ class LedgerWriter(Job):
         self._table.adopt(found_ledger, row_count, shift_s)
         self._found_commits = 0, 0
         self._header_map = header_map
-        self._committed_lifetime = self._table.discard_count
+        self._discard_count_at_commit = self._table.discard_count
         self.store.parts.resume_records()
 
     def stop(self) -> None:
@@ -308,7 +312,7 @@ class LedgerWriter(Job):
     @property
     def _exists_on_disk(self) -> bool:
         """Whether the current ledger was adopted from the disk, or has had a successful commit."""
-        return self._committed_lifetime == self._table.discard_count
+        return self._discard_count_at_commit == self._table.discard_count
 
     @property
     def state(self) -> LedgerState:
@@ -354,9 +358,10 @@ class LedgerWriter(Job):
 
     @property
     def version_to_invalidate(self) -> int:
-        """The map version with which to propose that the ledger is invalid; 0 if there is no need.
+        """The version of the newest header, if the cluster should invalidate the ledger; else 0.
 
-        That is needed if answers are waiting for a failing disk, or if the rows were discarded.
+        That is needed if the disk is failing while answers wait for its commits, or if the ledger's
+        rows have been discarded in memory.
         """
         if self._header_map is None or self.state is not LedgerState.FAILING:
             return 0
@@ -569,7 +574,7 @@ class LedgerWriter(Job):
         # Keep the real result, which a retry of the request may still get.
         _, fields, _ = held_answer.answer
         origin.withheld_result = fields
-        is_write = bool(origin.client)
+        is_write = bool(origin.client)  # only writes record their client
         status = Status.UNKNOWN_OUTCOME if is_write else Status.RETRY
         self.outbox.answer(origin, (status, _NOT_COMMITTED_IN_TIME, b""))
 
@@ -579,11 +584,14 @@ class LedgerWriter(Job):
         """Release the answers that need not wait any longer, and send the next command."""
         table = self._table
         self._is_bypassed = self._should_bypass(now)
+
+        # The ledger is used once any node of the cluster has persistent entries.
         if self.view.map.has_ledgers:
             table.begin_use()
         if table.is_used:
             self._enforce_limits()
 
+        # It is open while it accepts new rows.
         may_use_disk = not (self.is_starting() or self._is_stopped)
         table.set_open(is_open=may_use_disk and self._rules.takes_rows)
         if self.commits and not table.is_open:  # the ledger has worked before, so this is an outage
@@ -614,17 +622,19 @@ class LedgerWriter(Job):
 
         # A disk that is out of service because it is full must evict in order to return.
         must_evict = self._budget.excess_bytes > 0 and self._is_too_large(now)
-        # Changes to unloaded slots cannot be committed yet. A commit without them would have a
-        # header that wrongly declares their old rows to be current.
+        # After a restart, the index is loaded slot by slot, and changes to the other slots are
+        # deferred. A commit without those changes would wrongly declare their old rows current.
         may_commit = (COLD in health.writable or must_evict) and not table.deferred_changes
         may_load = bool(table.unloaded_slots) and health.tiers[COLD].is_readable
 
         is_commit_next = may_commit and not (may_load and self._should_load_first)
         if is_commit_next and self._is_commit_due(now):
             self._commit(now)
-        elif may_load and (
-            table.deferred_changes or table.wanted_slots or not self.store.is_frozen_for_shutdown
-        ):
+            return
+
+        # A node that is stopping loads only the slots for which a change or a request is waiting.
+        is_load_awaited = table.deferred_changes or table.wanted_slots
+        if may_load and (is_load_awaited or not self.store.is_frozen_for_shutdown):
             self._load(now)
 
     @property
@@ -699,13 +709,15 @@ class LedgerWriter(Job):
         """Return whether anything has changed in memory that the ledger should record."""
         table = self._table
 
-        # Hit counts usually go along with other changes, but a process that only reads has none.
+        # Updated hit counts do not justify a commit of their own, except the last one before a
+        # stop.
         if table.read_rows and self.store.is_frozen_for_shutdown:
             return True
-        # Until the restoration of hidden rows is committed, a crash would hide them again.
+        # Rows that were hidden as possibly outdated have been found to be current. Until that is
+        # committed, a crash would hide them again.
         if table.last_unsuspend_commit > table.durable_commit:
             return True
-        # A key can be dirty without any row in the index, if it changed before its slot was loaded.
+        # There are new rows, prefix deletes, or keys whose old values are still on the disk.
         if table.pending_rows or table.cleared_selectors or table.dirty_keys:
             return True
 
@@ -824,7 +836,7 @@ class LedgerWriter(Job):
         )
 
     def _allot_sweep_bytes(self, now: float) -> int | None:
-        """Return how many bytes of hidden rows the next commit may delete; None for no limit.
+        """Return how many bytes of outdated rows the next commit may delete; None for no limit.
 
         Deleting rows costs as much as storing them did, so it is throttled while clients are
         active. It is not throttled if the space is needed, since live values would be evicted
@@ -850,8 +862,13 @@ class LedgerWriter(Job):
         return not self.store.unchecked.issuperset(self._last_result.gaps)
 
     def _next_header(self, now: float) -> bytes:
-        """Return the header for the next commit, or empty bytes to leave the old one in place."""
+        """Return the header for the next commit, or empty bytes to leave the old one in place.
+
+        This also records the header's map, by which a later change of the map is noticed.
+        """
         if not self._rules.writes_header:
+            # The ledger is not up to date, so it must not claim to be. Resetting the version makes
+            # a commit with a header due as soon as one may be written again.
             self._map_version = 0
             return b""
 
@@ -897,11 +914,12 @@ class LedgerWriter(Job):
         self._overdue_at = now + (self.cold_queue.deadline_s + SYNC_ALLOWANCE_S) + extra_time_s
 
         def finish(outcome: ColdResult, now: float) -> None:
+            """Handle the disk's answer to the command, and then send the next one if it is due."""
             self._is_command_running = False
             table.note_commit_answered()
             self._overdue_at = inf
 
-            # The ledger may have been discarded meanwhile.
+            # Ignore the outcome if the ledger was discarded while the command was running.
             is_same_ledger = table.discard_count == discard_count_when_sent
             if is_same_ledger and isinstance(outcome, Failure):
                 self._handle_failure(outcome, operation, now)
@@ -941,7 +959,7 @@ class LedgerWriter(Job):
     def _handle_committed(self, commit_number: int, result: Committed, now: float) -> None:
         """Record a successful commit, and drop the rows that it has removed from the index."""
         table = self._table
-        self._committed_lifetime = table.discard_count
+        self._discard_count_at_commit = table.discard_count
         self.commits += 1
         self._failure_count = 0
         table.removal_pace.note_committed(
@@ -1005,7 +1023,8 @@ class LedgerWriter(Job):
         expires, key_in_hot = self._table.note_removed_by_disk(row_id, key_hash)
         is_live = expires > now
 
-        # A copy in the hot tier stays if the disk is short of space, or if it was read recently.
+        # The entry's copy in the hot tier is kept if the disk is only short of space, or if the
+        # entry was read recently. Otherwise it is evicted too.
         position_in_hot = store.hot_index.positions[slot].get(key_in_hot)
         if position_in_hot and self._budget.is_short_of_space:
             self._table.counts["not_persisted"] += 1
@@ -1045,11 +1064,10 @@ class LedgerWriter(Job):
         is_throttled = self._has_backlog and not self.store.is_frozen_for_shutdown
         if is_throttled and not self._unpersisted_throttle.allows(now):
             return
-        limits = (
-            self._unpersisted_throttle.batch_limits(now)
-            if is_throttled
-            else batch_limits_of(is_small=False)
-        )
+        if is_throttled:
+            limits = self._unpersisted_throttle.batch_limits(now)
+        else:
+            limits = batch_limits_of(is_small=False)
 
         keys = [(key, slot_of(key)) for key in islice(table.unpersisted_keys, limits.entries)]
         on_read = partial(self._persist_fetched, keys)

@@ -1,4 +1,7 @@
-"""Garbage-collects the files of large values that were deleted, replaced or lost.
+"""Garbage-collects the files (parts) of large values that were deleted, replaced or lost.
+
+Those files are called *parts*. The value's key holds a *manifest* that lists them, and a *lease*
+protects them while they are being uploaded. In each *round*, this node checks a few of its values.
 
 Nobody is told when a manifest is removed. Instead, each node keeps asking about the values of which
 it has parts, a few in each *round*. It removes its own parts once a value is dead. For each value,
@@ -207,16 +210,17 @@ class Collector:
     def _record_sample(self, sample: list[LargeValue]) -> None:
         """Measure the share of garbage in a sample that was just checked.
 
-        A sample with little garbage is trusted until a number of parts have been added or removed,
-        which saves urgent rounds from drawing another.
+        If the share is small, the whole disk is assumed to have little garbage until enough parts
+        have been added or removed. Until then, a writer that needs space does not wait for a new
+        sample.
         """
         table = self.table
         garbage_bytes = sum([value.size_bytes for value in sample if value in table.dead_values])
         sample_bytes = sum([value.size_bytes for value in sample])
         self._garbage_fraction = garbage_bytes / max(sample_bytes, 1)
 
-        is_clean = CLEAN_SAMPLE_DIVISOR * self._garbage_fraction <= 1
-        if is_clean:
+        has_little_garbage = CLEAN_SAMPLE_DIVISOR * self._garbage_fraction <= 1
+        if has_little_garbage:
             unsampled_count = len(table.values) - VALUES_PER_ROUND
             allowed_changes = min(unsampled_count // CLEAN_SAMPLE_DIVISOR, MAX_CLEAN_CHANGES)
             self._sample_valid_until_change = table.change_count + allowed_changes
@@ -281,7 +285,11 @@ class Collector:
         return live_values
 
     def _find_finished_uploads(self, values: list[LargeValue]) -> Steps[set[LargeValue]]:
-        """Return the values whose uploads are over, so that no manifest can be stored later."""
+        """Return the values whose uploads are over, so that no manifest can be stored later.
+
+        An upload is over once its manifest has been stored, or its lease has ended. A lease that
+        this node does not hold itself is an entry in the cache, whose owner is asked.
+        """
         table = self.table
         uploads_by_lease_key = {
             lease_key(value.id, value.key): value
@@ -315,7 +323,7 @@ class Collector:
         )
         for part in lost_parts:
             value = self.table.values.get(part.id)
-            if value is None:  # its local parts have gone meanwhile, and `Losses` looks into that
+            if value is None:  # this node's own parts were removed meanwhile; see `losses.py`
                 continue
 
             is_expected = value.was_evicted or value in self.table.dead_values
@@ -352,7 +360,7 @@ class Collector:
         down.
         """
         placement = self.files.placement
-        # Any absent node may have stood in for a holder, and would come back with its parts.
+        # A node that is down may have any of the parts, so nothing can be concluded without it.
         is_any_node_down = any(member.state is NodeState.DOWN for member in placement.map.members)
         if placement.map.is_stopped or is_any_node_down or not placement.up:
             return []
@@ -420,19 +428,20 @@ def _decode_entries(keys: Iterable[bytes], fields: Values, body: bytes) -> dict[
 
 
 def _draw_samples(table: PartTable) -> Iterator[list[LargeValue]]:
-    """Yield samples of the table's live values, which together cover all of them.
+    """Yield endless samples of the large values on this node, which together cover all of them.
 
-    Each sample has values of all ages, because values that were written together often end
-    together. Samples are drawn by parts, so that a few huge values do not hide among many small
-    ones.
+    Each sample takes every n-th part, so it has values of all ages: values that were written
+    together are often deleted together. Sampling parts instead of values keeps a few huge values
+    from hiding among many small ones.
     """
     parts: list[Part] = []
     change_count_when_listed = 0
     for sample_number in count():
-        # A sample takes every n-th part, and starts one part later than the previous sample.
+        # Each sample starts one part later than the previous one.
         stride = ceil(len(table) / VALUES_PER_ROUND) if len(table.values) > VALUES_PER_ROUND else 1
         offset = sample_number % stride
 
+        # List the parts again for each new cycle, or if many have been added or removed.
         changes_since_listing = abs(table.change_count - change_count_when_listed)
         is_list_outdated = changes_since_listing > len(parts) // CLEAN_SAMPLE_DIVISOR
         if offset == 0 or is_list_outdated:

@@ -1,4 +1,6 @@
-"""Has the cold process read, write, sync and delete parts, the files of large values.
+"""Has the disk I/O process read, write, sync and delete parts, the files of large values.
+
+The cold process does all of a node's disk I/O. A `HeldPart` is this node's record of one such file.
 
 Each result counts toward the health of the cold tier, except a failure of the network.
 """
@@ -256,8 +258,10 @@ class PartFiles:
         self.recovery.succeeded(COLD, is_write, now)
         self.store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
 
+        # A write returns data only if the part has turned out shorter than announced. That data
+        # describes the shorter part.
         end = command.end
-        if is_write and outcome.data:  # the part is shorter than its writer had announced
+        if is_write and outcome.data:
             end = read_part(bytes(outcome.data)).size_bytes
             self._table.shorten(held_part, end)
 

@@ -1,10 +1,10 @@
 """Answers a GET with a large value itself, instead of the manifest that lists its files.
 
-That saves the client two round trips.
+That saves the client two round trips. If the file is not here, or the disk is slow or busy, the
+manifest stays in the answer, and the client downloads the value itself.
 
 A value's first part belongs to its key's slot, so the key's owner usually has the file of a value
-of one part. If not, or if its disk is slow or busy, the manifest stays in the answer, and the
-client downloads the value. The answer is final by then: a part never changes.
+of one part. Inlining cannot make an answer stale: a part never changes.
 
 Values that are read repeatedly are kept in the memory that waiting answers do not need.
 """
@@ -99,10 +99,11 @@ class Inliner(Job):
 
         size_bytes = len(body) + sum(manifest.size_bytes for manifest in manifests.values())
         deadline = (now + deadline_of(origin, now)) / 2  # half of the request's remaining time
+        entry_sizes = [max(size, 0) for size in fields.sizes]  # a miss has a negative size
         answer = _PendingAnswer(
             origin=origin,
             fields=fields,
-            entries=values_of(body, [max(size, 0) for size in fields.sizes]),
+            entries=values_of(body, entry_sizes),
             unread=manifests,
             size_bytes=size_bytes,
             send_at=min(now + MAX_FILE_WAIT_S, deadline),
@@ -126,7 +127,7 @@ class Inliner(Job):
         """Start to read the next file that the answer needs, or send the answer if none is left."""
         while answer.unread:
             index, manifest = answer.unread.popitem()
-            part = manifest.part(answer.origin.keys[index], 0)
+            part = manifest.part(answer.origin.keys[index], 0)  # the value's only file
             held_part = self.table.held_parts.get(part)
             if not (held_part and held_part.is_stored and self.files.is_readable):
                 continue  # the client will download this value itself
@@ -150,12 +151,16 @@ class Inliner(Job):
         manifest: Manifest,
         now: float,
     ) -> None:
-        """Ask the cold process for the value at ``index`` of the answer, as a complete entry."""
+        """Start reading the file of the value at ``index`` of the answer.
+
+        The client expects an ordinary entry. So the disk process is given the bytes to put before
+        and after the file's content, which are built from the manifest's metadata. That saves
+        copying the value here.
+        """
         part = held_part.part
 
-        # The cold process wraps the file's bytes in an entry with the manifest's own metadata.
         metadata = unseal(answer.entries[index]).metadata
-        if manifest.header is None:
+        if manifest.header is None:  # the value is not compressed
             head = envelope_head(manifest.flags, metadata, part.size_bytes)
         else:
             header = manifest.header.pack()
@@ -172,7 +177,8 @@ class Inliner(Job):
         self.files.start_transfer(held_part, command, on_read, now, answer.origin.sender)
         self._waiting_answers.append(answer)
 
-        # The cache may only use the memory that waiting answers leave free.
+        # Shrink the cache of recently read values, which may use only the memory that waiting
+        # answers leave free.
         while self._cached_values and self._cached_bytes > self._free_bytes:
             least_recently_read = next(iter(self._cached_values))
             del self._cached_values[least_recently_read]

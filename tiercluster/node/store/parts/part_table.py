@@ -1,5 +1,8 @@
 """Keeps the in-memory table of this node's parts, the files of large values.
 
+Values are evicted by *priority*, the lowest first. *Newcomers*, the recently written values, go
+last; only they have a *stamp*, which is their position in the order of writes.
+
     reserved --its file is created--> being written --all bytes are there--> stored --> removed
 
 The table alone says which files count. Their space is charged from the reservation on. It is free
@@ -291,7 +294,8 @@ class SavedParts:
         """
         self.had_parts = pages is not None
 
-        # The counters of the eviction order, which `_add_part` works out from the records.
+        # The base priority for new values, and the total bytes written, from which stamps are
+        # taken. `_add_part` raises both to fit the saved records.
         self.clock = 0.0
         self.written = 0
 
@@ -301,6 +305,7 @@ class SavedParts:
         for row in rows_in(pages or ()):
             self._add_part(row)
 
+        # The parts whose records the ledger has yet to correct.
         self.differing = [] if pages is recorded else self._find_differences(recorded)
 
         # Build the table's queues and lookups. The dicts with None values are ordered sets.
@@ -338,7 +343,8 @@ class SavedParts:
         self.held_parts[part] = held_part
         self.totals.add(value, disk_bytes_of(part))
 
-        # Work out how far the earlier process's eviction counters must at least have got.
+        # The earlier process's counters were not saved, so derive lower bounds for them. A value's
+        # priority was the clock plus its gain, and its stamp was the bytes written before it.
         self.clock = max(self.clock, priority - value.gain)
         self.written = max(self.written, stamp + value.size_bytes)
 
@@ -406,7 +412,7 @@ class PartTable:
         self.dead_values = saved.totals.dead_values
         self.files_to_unlink: list[str] = []
 
-        # The ledger's record of the parts.
+        # The state of the list of parts that is saved in the node's database.
         self.uncommitted_parts: dict[Part, int] = {}
         self.unsynced: dict[HeldPart, None] = {}
         self._is_recorded = False

@@ -1,7 +1,11 @@
-"""Checks that each part of a large value is on all of its holders, and sends the missing copies.
+"""Makes sure that each part (file) of a large value is on all nodes that should store it.
 
-Each node asks the holders of its parts whether they have them. A part is *unverified* until all of
-them do. A node that is leaving first gets its parts onto nodes that stay.
+A *part* is one file of the value, and its *holders* are the nodes that should store it. A part is
+*unverified* until all of them have confirmed that they do. It is *stranded* if this node is
+leaving, and no other node will take it.
+
+Each node asks the holders of its parts whether they have them. A node that is leaving first gets
+its parts onto nodes that stay.
 
     unverified --all holders have it--> verified; dropped here if this node is not one of them
        ^   '--one lacks it--> copied there, from cold process to cold process --.
@@ -180,22 +184,24 @@ class Replicator:
 
         # The last tier map that was seen.
         self._map_version = 0
-        self._layout: object = None  # its holders and their disks
-        self._awaited_holders: Sequence[tuple[str, ...]] = ()  # copies are postponed for them
+        self._layout: object = None  # its holders and their disks, kept only to notice changes
+        # The holders by slot, while copies are postponed because a node is expected back soon.
+        self._awaited_holders: Sequence[tuple[str, ...]] = ()
 
         # Verifying that other nodes have the parts.
         self._task = Task()
         self._next_round_at = 0.0
         self._check_progress = _CheckProgress()
-        self._parts_to_queue: Iterator[HeldPart | None] = iter(())  # as unverified, after a new map
-        self._unqueued_count = 0  # about how many those are; 0 only if there are none
+        # After a new map, all parts are queued as unverified again, a batch at a time.
+        self._parts_to_queue: Iterator[HeldPart | None] = iter(())
+        self._unqueued_count = 0  # about how many are left to queue; 0 only if there are none
         self._rechecks: dict[HeldPart, None] = {}  # verified, but due for another check
         self._parts_with_busy_receiver: dict[HeldPart, None] = {}
 
         # Sending copies.
         self._copiers = [Task() for _ in range(MAX_SMALL_COPIES)]
         self._queued_copies: dict[tuple[str, HeldPart], Evicts] = {}  # by receiver and part
-        self._detours = Detours()
+        self._detours = Detours()  # the peers to which direct connections have recently failed
         self._channels = IdleChannels[bytes](lambda name: None)  # the cold process closes them
         self._paused_until = 0.0  # the end of the pause that receivers have asked for
 
@@ -303,10 +309,11 @@ class Replicator:
             self._restart_verification()
 
     def _restart_verification(self) -> None:
-        """Queue all parts to have their copies verified again.
+        """Queue all parts to have their copies verified again, because the tier map has changed.
 
-        Parts that are still unverified stay ahead, or frequent changes would starve the last ones.
-        Only if copies have to move is the queue rebuilt, with the most valuable parts first.
+        If the parts' holders or their disks have changed, the queue is rebuilt with the most
+        valuable parts first. Otherwise the parts that are still unverified stay at its front, so
+        that frequent changes cannot starve them.
         """
         tier_map = self.view.map
         disks = [(member.id, member.tier(Tier.COLD).generation) for member in tier_map.members]
@@ -375,10 +382,9 @@ class Replicator:
         unverified = self.table.unverified
         has_peers = bool(self.view.others_up)
         has_risk_to_report = self._is_leaving or self.table.at_risk.amount.values > 0
-        if not unverified:
-            unverified.clear()  # a dict that was emptied item by item keeps its memory
-        elif not (has_peers or has_risk_to_report):
-            unverified.clear()
+        is_worth_checking = has_peers or has_risk_to_report
+        if not unverified or not is_worth_checking:
+            unverified.clear()  # this also frees the memory of a dict that was emptied item by item
 
         batch = self._take_next_batch(now)
         has_joined = bool(self.view.incarnation)
@@ -489,6 +495,7 @@ class Replicator:
         self._requeue(batch)
         states = yield from self._gather_states(batch, placement)
 
+        # The answers are outdated if the tier map has changed while we were waiting for them.
         if placement.map.version == self.view.version:
             unverified_parts = {held_part for held_part in batch if held_part in table.unverified}
             for held_part in batch:
@@ -553,14 +560,15 @@ class Replicator:
         table = self.table
         retry_state = self._retry_state_of(held_part)
         if retry_state.stage is _SearchStage.STRANDED:
-            # No node took the part last time, so try again.
+            # No node took the part last time. Try again, and let the receivers evict for it.
             self._set_retry_state(
                 held_part, _RetryState(_SearchStage.INSISTING, retry_state.full_nodes)
             )
         is_retry = held_part in self._retry_states and not self._is_leaving
 
         self._record_copy_count(held_part, placement, states)
-        if slot_of_part(held_part.part) in self.copy_rules.extra_slots:
+        is_stored_for_absent_node = slot_of_part(held_part.part) in self.copy_rules.extra_slots
+        if is_stored_for_absent_node:
             table.extra_copies[held_part] = None
 
         if table.is_dead(held_part.part.id):  # a dead value needs no copies
@@ -571,19 +579,20 @@ class Replicator:
         if is_done:
             self._mark_verified(held_part, was_refused=bool(retry_state.full_nodes))
         elif not is_retry:
-            # Check the part again later, unless this was already the retry of a copy that was
-            # refused. Such a part does not count as unverified, so that nobody waits for it.
+            # Check the part again later. A part that full nodes have already refused is not queued
+            # again, because a drain or repair would then wait for it forever.
             table.unverified[held_part] = None
 
     def _mark_verified(self, held_part: HeldPart, *, was_refused: bool) -> None:
-        """Record that a part needs no further work for now.
+        """Take a part off the queue of unverified parts, because it needs no more work for now.
 
-        Its retry state is kept if a full node has refused it, or no node takes it at all.
+        ``was_refused`` says that a full node has refused its copy. The part then keeps its retry
+        state, as does a stranded part, so that the copy is attempted again later.
         """
         unverified = self.table.unverified
 
-        # Start the next round at once only for real repair work. A few new parts and rechecks wait
-        # for the regular round, or writes and hits would keep the shard ticking.
+        # During a repair or with a long queue, start the next round at once. A few new parts can
+        # wait for the regular round, or else every write would cause a round of its own.
         now = self._task.now
         is_repair = held_part in unverified and not held_part.is_active(now, NEW_PART_AGE_S)
         has_backlog = max(len(unverified), len(self._rechecks)) >= PARTS_PER_ROUND
@@ -676,7 +685,8 @@ class Replicator:
         receivers = [node for node in targets if states[node, part] != PartState.STORED]
 
         # A node that is leaving must hand over the parts that no other node has.
-        is_last_copy = self._is_leaving and receivers == targets
+        is_on_no_target = receivers == targets
+        is_last_copy = self._is_leaving and is_on_no_target
         if is_last_copy:
             return self._queue_last_copy(held_part, targets, states)
         if self._is_leaving and not self._waits_for_all_replicas:
@@ -695,10 +705,12 @@ class Replicator:
         return not due_receivers
 
     def _queue_last_copy(self, held_part: HeldPart, targets: list[str], states: States) -> bool:
-        """Queue a copy of a part that only this leaving node has. Return True if all is done.
+        """Queue a copy of a part that only this leaving node has. Return True if no work remains.
 
-        For a valuable part, nodes are first asked to use only the room that they can spare. If
-        all refuse, this node insists, and they may evict as they would for a write.
+        The copy goes to the first of ``targets``, with a limit on what that node may evict for it.
+        A
+        cheap part may evict as a write does. A valuable one may do so only once all nodes have
+        refused to take it into their spare room.
         """
         part = held_part.part
         if not targets:
@@ -720,14 +732,14 @@ class Replicator:
     def _handle_no_receiver(self, held_part: HeldPart) -> bool:
         """Handle a part that only this leaving node has, and that no node will take.
 
-        The result is True if nothing is left to try. The part is then stranded, and will be lost,
-        unless it comes back with this node's disk after a restart.
+        Returns False if the nodes are to be asked once more, and True if nothing is left to try.
         """
         if not self._may_force_eviction(held_part):
             # Ask all nodes again, and this time allow them to evict more.
             self._set_retry_state(held_part, _RetryState(_SearchStage.INSISTING, full_nodes=()))
             return False
 
+        # Give up. The part will be lost, unless this node will restart with the same disk.
         full_nodes = self._retry_state_of(held_part).full_nodes
         stays_on_this_disk = stops_with_disk(self.view.me) and bool(full_nodes)
         if not stays_on_this_disk:
@@ -853,8 +865,8 @@ class Replicator:
             evicts=evicts,
         )
 
-        # Prefer a channel between the two cold processes, unless channels to this peer have failed
-        # lately.
+        # Prefer a channel: a direct connection between the two nodes' disk processes. If none can
+        # be opened, fall back to relaying the bytes in ordinary requests.
         member = self.view.members.get(node)
         is_worth_a_channel = not _is_small(held_part.part)
         if member and is_worth_a_channel and not self._detours.is_needed(node, task.now):
@@ -890,8 +902,9 @@ class Replicator:
         # The receiver says where to continue. Stop if it has less than was already sent.
         sent_bytes = 0
         while answer.state == PartState.READY and sent_bytes <= answer.written < size_bytes:
+            # Read the next piece from the local file, and send it.
             start = answer.written
-            end = min(start + bytes_of(1), size_bytes)
+            end = min(start + bytes_of(piece_count=1), size_bytes)
             command = ColdMovePart(request_id=0, part=held_part.part.pack(), start=start, end=end)
             (piece,) = yield [partial(self.files.start_transfer, held_part, command)]
             if piece is None:
@@ -933,7 +946,7 @@ class Replicator:
             is_copy=True,
             lease_s=upload.value.lease_s,
             channel=channel,
-            is_patient=True,
+            is_patient=True,  # wait for a slow disk, instead of being sent to another node
         )
         (reply,) = yield [ask(self.peers, upload.node, Kind.MOVE_PART, request, body)]
         answer = reply.fields if reply else None

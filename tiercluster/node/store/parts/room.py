@@ -1,4 +1,7 @@
-"""Frees disk space for a new part of a large value, by evicting other values.
+"""Frees disk space for a new part (file) of a large value, by evicting other values.
+
+A *part* is one file. Parts share the disk with the *ledger*, whose *rows* are the persistent
+entries, and with the *log* of all other entries. A value is *dead* once it was deleted or replaced.
 
 The space comes from these sources, in this order:
 
@@ -115,13 +118,12 @@ class Room:
         if value.size_bytes > room_bytes - min_ledger_bytes:
             return PartState.NO_ROOM  # the value would not fit even if it were the only one
 
-        # A discarded ledger stays on the disk until the map has invalidated it.
+        # A discarded ledger still takes space until the cluster has agreed to its removal.
         old_ledger = self.store.ledger_index.discarded_rows
-        if (
-            old_ledger
-            and budget.used_bytes + old_ledger.leftover_bytes + needed_bytes > budget.limit
-        ):
-            return PartState.BUSY
+        if old_ledger:
+            total_bytes = budget.used_bytes + old_ledger.leftover_bytes + needed_bytes
+            if total_bytes > budget.limit:
+                return PartState.BUSY
 
         account = self.store.accounts.get(value.namespace)
         if account:
@@ -184,12 +186,15 @@ class Room:
 
         max_file_bytes = budget.max_kept_bytes() - budget.ledger_bytes
         is_urgent = budget.is_short_of_space or self.store.is_frozen_for_shutdown
+
+        # Dead values go first. Unless the space is needed urgently, wait while more are searched
+        # for.
         fits_without_dead_values = self._remove_dead_values(max_file_bytes)
         if fits_without_dead_values or not self._table.values:
-            self._requests_for_room.pop(None, None)
+            self._requests_for_room.pop(None, None)  # end the wait that is not for any part
             return
         if not is_urgent:
-            is_collection_over = self._poll_garbage_collection(None, now)
+            is_collection_over = self._poll_garbage_collection(part=None, now=now)
             if not is_collection_over:
                 return
 
@@ -198,6 +203,7 @@ class Room:
         if self.extras.has_pending_evictions or budget.part_bytes <= max_file_bytes:
             return
 
+        # Evict only the values that rank below all rows. The ledger evicts rows for the rest.
         victims = self._table.choose_victims(budget.part_bytes - max_file_bytes, now)
         self._evict_and_announce(self._take_ranked_below(self._lowest_row_rank, victims), now)
 
@@ -245,12 +251,13 @@ class Room:
         return self._budget.part_bytes <= max_bytes
 
     def _poll_garbage_collection(self, part: Part | None, now: float) -> bool:
-        """Start or continue a wait for the garbage collector, and return whether it is over.
+        """Return whether the garbage collector has had enough time, so that live values may go.
 
-        Live values may be evicted only after that wait, which ends when the collector finds no more
-        garbage or takes too long. ``part`` needs the space; it is None if the disk is simply too
-        full.
+        Callers poll this, and the first call starts the wait. It ends when the collector finds no
+        more dead values, or takes too long. ``part`` is the part that needs the space, or None if
+        the disk is simply too full.
         """
+        # Find out when this caller began to wait, and record that it has polled again.
         first_asked_at, last_asked_at = self._requests_for_room.pop(part, (now, now))
         if now >= last_asked_at + WRITER_POLL_INTERVAL_S:
             # The earlier request was abandoned, so start again.
@@ -266,9 +273,8 @@ class Room:
 
         waiting_since = first_asked_at
         if part is None:
-            # A silent peer can hold up the collection. A disk that is already too full then waits
-            # only once for each collection, or it would outgrow its limit again after each
-            # eviction.
+            # Count the wait from the start of the running collection, which a silent peer can hold
+            # up. A disk that is already too full must not wait anew after each eviction.
             waiting_since = min(waiting_since, now - self.collector.urgent_round_duration_s(now))
 
         # Time spent waiting for the ledger to load does not count, up to MAX_LOADING_WAIT_S.
@@ -300,6 +306,7 @@ class Room:
         if not self._budget.admits(needed_bytes, value.band, eviction_limit):
             return PartState.NO_ROOM
 
+        # `row_rank` is the rank of the next row that the ledger would evict, or LAST if none.
         victims, row_rank = self._choose_victims(value, needed_bytes, max_bytes, now)
         can_ledger_evict = row_rank != LAST
         if not can_ledger_evict and _size_of(victims) < excess_bytes:
@@ -314,7 +321,7 @@ class Room:
         if eviction_limit == Evicts.IF_WORTH_IT:
             highest_priority = self._highest_evicted_priority(victims, row_rank, excess_bytes, now)
             if not self._is_worth_it(value, needed_bytes, highest_priority):
-                ranking.age(value.priority)  # as if it had been stored, and evicted
+                ranking.age(value.priority)  # the stored values age as if it had been evicted
                 self._table.counts["large_values_not_admitted"] += 1
                 return PartState.NOT_WORTH_IT
 
@@ -407,11 +414,14 @@ class Room:
         self.request_new_copies(extra_ids)
         self._evict(victims)
 
-        if self.view.map.copies == 1:  # without replicas, the values' other parts are useless now
+        if self.view.map.copies == 1:
+            # Without replicas, the values' parts on other nodes are useless now.
             self._drop_everywhere(own_ids)
-        elif is_new(self.view, self.view.node):  # others must not repeat a joining node's evictions
+        elif is_new(self.view, self.view.node):
+            # The peers must not repeat a joining node's evictions, so ask for the values again.
             self._announce_drop(own_ids, RESEND_VALUE, is_final=False)
         else:
+            # Each peer compares our disk's limit with its own, to decide whether to evict too.
             self._announce_drop(own_ids, self._budget.reported_limit, is_final=False)
 
     def _is_extra(self, value: LargeValue) -> bool:
@@ -483,7 +493,8 @@ class Room:
         is_collection_over = self._poll_garbage_collection(part, now)
         if not is_collection_over:
             return PartState.BUSY
-        if eviction_limit <= Evicts.LESSER:  # a redundant copy must not evict for the quota
+        is_redundant_copy = eviction_limit <= Evicts.LESSER
+        if is_redundant_copy:  # it is not worth evicting other values of the namespace
             return PartState.OVER_QUOTA
 
         evictable_bytes = {
@@ -525,9 +536,10 @@ class Room:
         return charged_bytes
 
     def trim_to_quota(self, account: Account, now: float) -> float:
-        """Evict a namespace's large values down to its quota. Return the bytes still charged.
+        """Evict a namespace's large values down to its quota, and return the bytes that remain.
 
-        While it waits for the garbage collector, the result already leaves out the excess.
+        Eviction may first have to wait for the garbage collector. The result is then the size that
+        will remain afterwards, so that the caller does not evict small entries for the same excess.
         """
         # Values that are being written are evicted last.
         values = sorted(
@@ -536,7 +548,8 @@ class Room:
         charged_bytes = self._bytes_charged_to_quota(values, exempt_until=inf)
         total_bytes = sum(charged_bytes.values())
 
-        # The limit on this node depends on the size of the largest value that fits at all.
+        # Large values get more of the quota if a single one would not fit otherwise. So base the
+        # limit on the largest value that could fit at all.
         fitting_sizes = [
             size for size in charged_bytes.values() if size <= account.max_part_bytes(size)
         ]

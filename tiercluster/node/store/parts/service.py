@@ -1,5 +1,8 @@
 """Serves requests to find, read, write and drop parts, the files of large values.
 
+A part's bytes are either *relayed* inside requests and answers, or travel over a *channel*, a
+direct connection to the disk process. A *ticket* authorizes one transfer over a channel.
+
 The shard decides on each request, and the cold process moves the bytes.
 
     MovePart --a write of a new part--> room is made; the first bytes will create its file --.
@@ -278,7 +281,11 @@ class PartService(Job):
         return ACK
 
     def _handle_peer_eviction(self, value_id: bytes, drop: DropValues) -> None:
-        """Handle another node's eviction: drop the value here too, or recheck its copies."""
+        """Handle a peer's notice that it has dropped a large value.
+
+        This node drops the value too if the notice is final, or if its own disk would soon evict
+        the value anyway. Otherwise it checks whether the value needs another copy.
+        """
         value = self._table.values.get(value_id)
         if value is None:
             if drop.is_final:
@@ -414,9 +421,9 @@ class PartService(Job):
 
         held_part = self._table.held_parts.get(request.part)  # None if this node lacks the part
         if args.is_write and held_part is None:
-            # A client that does not know a part's size yet announces an upper bound. So this part
-            # may already be arriving under a larger size. A peer waits for that write, if it is
-            # still active. Otherwise the write has failed, and its remains are removed.
+            # A client that does not know a part's size yet announces an upper bound, so this part
+            # may already exist under a larger size. If that write is still active, a replicating
+            # node waits for it. In any other case, the unfinished part is replaced.
             growing_part = self._find_part_of_any_size(request.part)
             if growing_part is not None:
                 if args.is_copy and growing_part.is_active(now, WRITER_HEAD_START_S):
@@ -463,7 +470,8 @@ class PartService(Job):
         if is_absent and args.is_cheap and self._files.has_long_queue(now):
             return PartState.NO_DISK  # recomputing the value is quicker than waiting
 
-        # If the disk is not responding, only a writer that is willing to wait may ask again.
+        # If the disk is not responding, send the writer to another node, unless the value is worth
+        # waiting for and the writer has said that it is willing to wait.
         compute_time_s = args.cost * args.value_bytes
         patience_s = deadline_of(origin, now) - now
         unresponsive_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
@@ -492,12 +500,15 @@ class PartService(Job):
         value.note_writer(request.sender.application)
 
         # An extra copy is stored only in place of an absent node, and may use only spare room.
+        # That does not apply to a value's last copy, which its sender marks by letting it evict
+        # more.
         is_last_copy = args.is_copy and args.evicts > Evicts.LESSER
         is_extra_copy = self.extras.includes(part) and not is_last_copy
         refusal = self._check_admission(request, value, is_extra_copy=is_extra_copy)
         if refusal is not None:
             return _answer_with_state(refusal)
 
+        # Make room. The answer tells the writer how many values were evicted for its part.
         evictions_before = self._table.counts["large_values_evicted"]
         if args.is_copy and self._copy_rules.is_repair(args.evicts):
             self._store.missing.note_copy(part.size_bytes, now, is_offer=True)
@@ -511,9 +522,9 @@ class PartService(Job):
             self._table.extra_copies[held_part] = None
 
         # Replication is background work, so its sender may be asked to pause.
-        pause_ms = (
-            self._throttle.spend_for_peer(estimate_part_work_s(part), now) if args.is_copy else 0
-        )
+        pause_ms = 0
+        if args.is_copy:
+            pause_ms = self._throttle.spend_for_peer(estimate_part_work_s(part), now)
 
         answer = self._transfer(request, held_part, now)
         if answer is None:

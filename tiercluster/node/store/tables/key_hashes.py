@@ -98,7 +98,12 @@ def fingerprint(key_hash: int, check: int) -> int:
 
 
 def _hashing_for_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[[bytes], int]]:
-    """Return the lowest index hash in a namespace, and the hash function for its keys."""
+    """Return the lowest index hash in a namespace, and the hash function for its keys.
+
+    An index hash has a hash of the key's namespace in its high bits, so that each namespace is one
+    range of hashes. ``prefix`` is the encoded namespace. The cluster's ``secret``, if there is one,
+    keeps clients from constructing keys that collide.
+    """
 
     def keyed_hash(data: bytes) -> int:
         return int.from_bytes(blake2b(data, digest_size=8, key=secret).digest())
@@ -107,8 +112,9 @@ def _hashing_for_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[
     namespace_hash = base_hash(prefix) >> (IN_NAMESPACE_BITS + 1)  # 39 of the 64 bits
     first_hash = namespace_hash << IN_NAMESPACE_BITS
 
-    # XXH3 is much faster than BLAKE2, but scan cursors may reveal its seed. So each namespace has
-    # its own seed, and the namespaces that all applications share do not use XXH3 with a secret.
+    # Keys are hashed with XXH3, which is much faster than BLAKE2. Scan cursors may reveal its seed,
+    # so each namespace gets a seed of its own. That would not protect the namespaces that all
+    # applications share, so those use BLAKE2.
     if prefix in SHARED_PREFIXES or not secret:
         return first_hash, base_hash
     seed = base_hash(prefix + b"seed")

@@ -1,6 +1,8 @@
 """Tracks the compressed blocks in the disk's log, and which of their entries are alive.
 
-The table is a set of parallel arrays with one item for each block.
+The table is a set of parallel arrays, with one *position* for each block. A block gets a *number*
+when it is created, and a *serial* when it is written. A *run* is a series of blocks in which both
+are consecutive.
 
     oldest ....... clock hand ...................... end <-- written
       evicted next   '-- `SecondChance` moves what is to stay
@@ -53,12 +55,12 @@ class LogTable:
     def __init__(self, budget: DiskBudget) -> None:
         """Create an empty table."""
         self._budget = budget
-        self.first_serial = 1
-        self.oldest_serial = 1
-        self.clock_hand = 1
-        self.ahead_bytes = 0
-        self.count = 0
-        self.has_leftovers = False
+        self.first_serial = 1  # of the block at position 0
+        self.oldest_serial = 1  # of the oldest block that has not been evicted
+        self.clock_hand = 1  # the next block to scan for entries to save from eviction
+        self.ahead_bytes = 0  # the size of the blocks from the clock hand on
+        self.count = 0  # the number of live entries
+        self.has_leftovers = False  # the disk may still have blocks from before `clear`
 
         # These arrays have one item for each block. A mask has one bit for each entry of the block.
         self.live_masks = array("Q")  # the mask of live entries
@@ -80,8 +82,8 @@ class LogTable:
         self.run_serials = array("Q")
         self.run_sizes = array("I")
 
-        # Pairs of a serial and a size, in order of decreasing size. No segment on the disk is
-        # larger than the first size, until that pair's serial has been evicted.
+        # Upper bounds on the size of the log's files, as (serial, size), the largest first. Each
+        # bound applies until the block with its serial has been evicted.
         self._segments: list[tuple[int, int]] = []
 
     @property
@@ -168,8 +170,8 @@ class LogTable:
         self.large_shares[position] = block.large_share
         self._update_live_totals(position, block.live, sign=1)
 
-        # Blocks are found through runs, in which both the numbers and the serials are consecutive.
-        # Extend the previous block's run if that block was written just before this one.
+        # Extend the previous block's run if that block was written just before this one. Otherwise
+        # start a new run.
         run = bisect_right(self.run_numbers, number)
         continues_run = run and position and self.position_of(number - 1) == position - 1
         if continues_run:
@@ -200,7 +202,10 @@ class LogTable:
         return 0
 
     def learn_versions(self, serial: int, versions: list[int]) -> None:
-        """Cache the versions of a block's entries, until eviction or `forget_versions`."""
+        """Cache the versions of a block's entries, until eviction or `forget_versions`.
+
+        Blocks are cached in groups of GROUP_BLOCKS, with one array for each group, to save memory.
+        """
         if serial < self.oldest_serial or self._cached_versions_offset(serial):
             return
 
@@ -288,10 +293,10 @@ class LogTable:
         return live_count
 
     def _drop_evicted(self, with_columns: bool) -> None:
-        """Remove the runs and the segment bounds that describe only evicted blocks.
+        """Free the table's memory for the blocks that the disk has evicted.
 
-        With ``with_columns``, also remove those blocks from the per-block arrays. That moves the
-        whole table in memory.
+        This removes their runs, and the size limits of their files. With ``with_columns``, it also
+        removes them from the per-block arrays, which is slow because it moves the whole table.
         """
         evicted_run_count = 0
         for first_serial, block_count in zip(self.run_serials, self.run_sizes, strict=True):

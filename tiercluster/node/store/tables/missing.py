@@ -1,4 +1,7 @@
-"""Tracks the valuable rows and parts that this disk has lost, until it is known if they survive.
+"""Tracks valuable persistent entries (rows) and files (parts) that may have been lost for good.
+
+A *row* is a persistent entry, and a *part* is a file of a large value. A value is *valuable* if its
+*band*, the compute time that it saves per byte, is high.
 
 The key of a row that cannot be read is unknown, so such a row is remembered by its key hash. It
 stops counting as missing when its key changes, or a copy arrives. `store/losses.py` decides whether
@@ -174,8 +177,9 @@ class Missing:
     def count_eviction(self, size_bytes: int, band: int, now: float) -> bool:
         """Count an eviction, and return whether a fault has forced out a valuable value.
 
-        A full file system, and the copies of a repair, force as many bytes of evictions as they
-        take away. Further evictions would have happened anyway.
+        Evictions are normal, so most are not reported as losses. Two faults cause additional ones:
+        a full file system, and a repair that brings copies from other nodes. Each is blamed for as
+        many evicted bytes as it has taken away.
         """
         shortage_bytes = self._budget.configured_bytes - self._budget.limit
         if self._evicted_for_shortage_bytes < shortage_bytes:
@@ -187,7 +191,8 @@ class Missing:
             self._copied_bytes -= size_bytes
             return is_valuable(band)
 
-        # An ordinary eviction of a valuable value makes up for a forced one; see `count_loss`.
+        # The disk is evicting valuable values anyway. So one that a fault has forced out would have
+        # gone by now, and `count_loss` need not report it.
         if is_valuable(band):
             self.excused += 1
         return False

@@ -1,4 +1,4 @@
-"""Maps keys to the addresses of their entries in compressed blocks, without storing the keys.
+"""Maps key hashes to the addresses of compressed entries, in small sorted arrays called leaves.
 
 Each slot has a list of *leaves*. A leaf is a few parallel arrays, sorted by key hash. An item's
 *location* combines the entry's address (low bits) with a second hash of its key, the *check* (high
@@ -101,7 +101,8 @@ class Leaf:
     def cut(self, start: int, stop: int) -> Leaf:
         """Remove the index entries from ``start`` up to ``stop``, and return them as a new leaf."""
         if stop - start == len(self.key_hashes):
-            # Hand the columns over, so that clearing a large namespace copies little.
+            # The whole leaf is removed. Hand its arrays over and start with empty ones, so that
+            # clearing a large namespace copies little.
             removed = Leaf(self.key_hashes[0], self.earliest, *self.columns)
             self.key_hashes, self.locations, self.expiries, self.sizes = Leaf().columns
             removed.stems, self.stems = self.stems, removed.stems
@@ -214,7 +215,9 @@ class PackedIndex:
         leaf.earliest = min(leaf.earliest, expires)
 
         if exists:
-            if location != leaf.locations[position]:  # Another key may have had the same hashes.
+            # A stem is the leading part of a key, by which scans skip entries. Update it unless
+            # this is the same entry, because another key may have had the same hashes.
+            if location != leaf.locations[position]:
                 leaf.stems[position] = _hash_stem(stem_of(key))
             leaf.locations[position] = location
             leaf.expiries[position] = expires
@@ -304,6 +307,7 @@ class PackedIndex:
         if not columns:
             return
 
+        # Load everything into one leaf. Its earliest expiry is unknown, so use the lowest there is.
         first_leaf = Leaf(earliest=UNCHECKED)
         for column, data in zip(first_leaf.columns, columns, strict=True):
             column.frombytes(data)
@@ -347,10 +351,11 @@ class PackedIndex:
     def pick(
         self, slot: int, key_hashes: range, address_bit: int, namespace: range
     ) -> Iterator[LeafMatches]:
-        """Search a range of key hashes, a leaf at a time. The index must not change meanwhile.
+        """Yield, leaf by leaf, the entries in a range of key hashes that match either of two tests.
 
-        An index entry is picked if its address has ``address_bit`` set, or its key hash is in
-        ``namespace``. Passing over the others costs far less than with `entries`.
+        An entry matches if its address has ``address_bit`` set, or if its key hash is in the range
+        ``namespace``. This is much faster than filtering the result of `entries`. The index must
+        not change during the iteration.
         """
         for leaf, start, stop in self._spans(slot, key_hashes):
             locations = enumerate(leaf.locations[start:stop], start)
@@ -472,9 +477,8 @@ class PackedIndex:
         address_count = len(existing_blocks) * MAX_ENTRIES
 
         dead_positions = []
-        for position, (location, expires) in enumerate(
-            zip(leaf.locations, leaf.expiries, strict=True)
-        ):
+        items = zip(leaf.locations, leaf.expiries, strict=True)
+        for position, (location, expires) in enumerate(items):
             is_expired = expires <= stored_cutoff and not (keeps_unchecked and expires == UNCHECKED)
             # Hot path: only an address outside `existing_blocks` needs the call of `is_dead`. The
             # mask drops the check, and turns an address below the range into a very large offset.

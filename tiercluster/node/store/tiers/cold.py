@@ -1,4 +1,7 @@
-"""Divides the disk's space among the block log, the ledger and the parts of large values.
+"""Divides the disk among the block log, persistent entries (rows) and large values' files (parts).
+
+The ledger has a *row* for each persistent entry, the log has all other entries, and a *part* is a
+file. A value's *band* is the compute time that it saves per byte, on a logarithmic scale.
 
 All three count against one `limit`. Rows and parts are *ranked* together for eviction
 (`operations/ranking.py`). Either they or the log may fill the tier. The log can claim half of the
@@ -93,27 +96,30 @@ class DiskBudget:
     def __init__(self, capacity_bytes: int) -> None:
         """Start with an empty disk."""
         self.capacity = capacity_bytes
-        self.largest = capacity_bytes // LARGEST_SHARE
-        self.headroom_bytes = MAX_HEADROOM_BYTES
-        self.ranking = Ranking()
+        self.largest = capacity_bytes // LARGEST_SHARE  # the size limit for one entry
+        self.headroom_bytes = MAX_HEADROOM_BYTES  # to be left free in the file system
+        self.ranking = Ranking()  # the order in which rows and parts are evicted
 
+        # The sizes of the block log, and of its writes and files.
         self.log_bytes = 0
         self.live_log_bytes = 0
         self.next_write_bytes = 0
         self.longest_write_bytes = 0
         self.segment_bytes = 0
 
+        # The sizes of the ledger and of the large values.
         self.ledger_bytes = 0
-        self.pending_bytes = 0
+        self.pending_bytes = 0  # the rows that the ledger has yet to write
         self.part_bytes = 0
         self.largest_value_bytes = 0
-        self.requested_bytes = 0
+        self.requested_bytes = 0  # the size of a part that is waiting for room
         # The size of the whole value that the waiting part belongs to.
         self._waiting_value_bytes = 0
         self._largest_newcomer = 0, 0  # the stamp and the size of the largest recent value
 
-        self.configured_bytes = capacity_bytes  # as configured
-        self._space_bytes = sys.maxsize  # that the file system leaves the tier
+        # The limits. A loan lets the tier exceed its configured size for a while.
+        self.configured_bytes = capacity_bytes
+        self._space_bytes = sys.maxsize  # what the file system has room for
         self._loan_limit = 0  # the capacity that the present loan allows
         self._highest_loan_limit = 0  # the most that any loan has allowed
         self._borrowed_capacity = 0  # what the last `grow_to_fit` reached within the loan
@@ -411,17 +417,16 @@ class DiskBudget:
         row_bytes = self.ranking.rows.up_to(highest_band)
         part_bytes = self.ranking.parts.up_to(highest_band)
 
-        # Recently written values are not evicted. Assume the worst case, that all of them are in
-        # these bands. They normally take a fixed share of the disk, but can take more if they are
-        # rows, which have overhead, or if one of them is very large.
+        # Recently written values cannot be evicted, so their space must be subtracted. Assume the
+        # worst case, that all of them are in these bands. They normally take a fixed share of the
+        # disk.
         recent_bytes = self.limit // NEWCOMERS_SHARE
+
+        # They take more if they are rows, which have overhead, or if one of them is very large.
         recent_row_bytes = min(row_bytes, recent_bytes)
-        recent_disk_bytes = (
-            self.disk_bytes_of_rows(recent_row_bytes) + recent_bytes - recent_row_bytes
-        )
-        protected_bytes = max(
-            recent_bytes, recent_disk_bytes, min(self._largest_newcomer_bytes, part_bytes)
-        )
+        row_overhead_bytes = self.disk_bytes_of_rows(recent_row_bytes) - recent_row_bytes
+        largest_recent_bytes = min(self._largest_newcomer_bytes, part_bytes)
+        protected_bytes = max(recent_bytes, recent_bytes + row_overhead_bytes, largest_recent_bytes)
 
         return self._free_bytes + max(self._bytes_up_to(highest_band) - protected_bytes, 0)
 

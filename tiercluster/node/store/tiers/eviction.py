@@ -1,4 +1,4 @@
-"""Chooses which entry the hot tier evicts next, using the S3-FIFO algorithm.
+"""Chooses the hot tier's next victim with S3-FIFO, which remembers evicted keys as ghosts.
 
 S3-FIFO keeps new entries in a *small* queue, and those that were read in a *main* queue. *Ghosts*
 are the hashes of recently evicted keys. Ordinary and *bulky* entries are two size classes, each
@@ -76,6 +76,7 @@ class Ghosts:
 
         The table is first doubled or halved if its size does not suit ``max_keys``.
         """
+        # A ghost's age is the number of evictions since its own, so this also limits their number.
         self._max_age = int(min(max_keys, MAX_GHOSTS))
         if 2 * self._max_age > len(self._table):
             # Rehashing would take up to a second. Repeating the table puts each ghost into both
@@ -128,7 +129,11 @@ class S3Fifo:
     """
 
     def __init__(self) -> None:
-        """Create the empty queues, whose sentinels take the first _QUEUES positions."""
+        """Create the empty queues.
+
+        Each queue is a circular, doubly linked list of positions in the arrays below. The first
+        _QUEUES positions hold no entries: each is the sentinel at which one queue begins and ends.
+        """
         self._small_share = SMALL_SHARE  # the small queue's share of a size class's bytes
         self._ghosts = Ghosts(), Ghosts()  # of the small and of the main queues
         self._age_clock_bytes = 0  # the total ever added, which is the clock by which entries age
@@ -314,7 +319,7 @@ class S3Fifo:
             small_queue = max(_BULKY + _SMALL, _SMALL, key=self._size_adjusted_age)
         else:
             small_queue = _SMALL
-        main_queue = small_queue + _MAIN
+        main_queue = small_queue + _MAIN  # the number of a queue is its class plus its kind
 
         class_bytes = sizes[small_queue] + sizes[main_queue]
         is_small_over_share = sizes[small_queue] > self._small_share * class_bytes

@@ -1,7 +1,10 @@
 """The hot tier, which keeps each entry uncompressed in memory, in a few parallel arrays.
 
-An entry is one *position* in those arrays, not an object. That saves 60 to 90 bytes each, and
-leaves the garbage collector nothing to track. `HotIndex` finds the position of a key.
+An entry is one *position* in those arrays, not an object. For scans, the keys of a very large slot
+are divided into *buckets* by hash.
+
+Arrays save 60 to 90 bytes for each entry, and leave the garbage collector nothing to track.
+`HotIndex` finds the position of a key.
 
 A slot with very many keys is *crowded*: scans divide its keys into *buckets* by hash.
 """
@@ -72,8 +75,8 @@ class HotTier:
         self.versions = array("Q")
         self.flags = bytearray()
         self.expires = array("d")
-        self.stamps: list[Stamp] = []
-        self._stamp = 0, 0  # the latest
+        self.stamps: list[Stamp] = []  # (epoch, generation), which reveal outdated entries
+        self._stamp = 0, 0  # the latest stamp
         self._grow(1)
 
     @property
