@@ -1,4 +1,6 @@
 """Calls of a batched function, which takes a list of items and caches a result row for each.
+A key is *claimed* before its row is computed, so that an invalidation during the run is noticed. A
+*record* describes a stored result in listings and explanations.
 
     derive each item's key --> read all in bulk --> split the missing ones into batches; for each:
         claim the keys --> call the function once --> store each row if its claim is intact
@@ -304,7 +306,11 @@ class BatchedCalls(CachedCalls):
         return has_deleted
 
     def _delete_groups(self, prefixes: Sequence[str]) -> Procedure[bool]:
-        """Delete all results with these key prefixes, and then those that have used them."""
+        """Delete all results with these key prefixes, and return whether there were any.
+
+        The results of other cached functions that were computed from them are invalidated
+        afterwards.
+        """
         deleted_keys: list[str] = []
 
         def delete_each() -> Procedure[None]:
@@ -414,11 +420,12 @@ class BatchedCalls(CachedCalls):
     def _derive_keys(
         self, batch: Batch, earlier: _BatchKeys | None = None
     ) -> Procedure[_BatchKeys]:
-        """Derive the cache keys of a batch, without blocking an event loop.
+        """Return the cache key of each item in a batch, and the part that all of those keys share.
 
-        The ``earlier`` keys of the same items are reused if they cannot have changed.
+        If the items' keys were derived ``earlier`` and cannot have changed since, they are reused.
         """
-        if self._payoff.has_slow_keys:  # let other tasks run before hashing blocks them
+        # Hashing blocks an event loop. If it was slow the last time, let other tasks run first.
+        if self._payoff.has_slow_keys:
             yield from yield_to_event_loop()
         shared_call = self._derive_shared_call(batch)
         self._payoff.has_slow_keys = shared_call.check_s > NOTICEABLE_CHECK_S
@@ -587,7 +594,7 @@ class BatchedCalls(CachedCalls):
         def compute_batches() -> Procedure[None]:
             with self._progress_bar(total=len(index_by_key), cached=len(all_rows)) as advance:
                 for indexes in self._in_batches(missing_indexes):
-                    yield from ignoring_bugs(self._claim_ahead(job), self.caveats)
+                    yield from ignoring_bugs(self._claim_keys_of_coming_batches(job), self.caveats)
                     job.started_count += len(indexes)
 
                     missed = lookup.select(indexes)
@@ -596,31 +603,40 @@ class BatchedCalls(CachedCalls):
                         all_rows[keys[index]] = row
                     advance(len(indexes))
 
-        compute_all = job.overlap.finish_after(compute_batches())
-        yield from claims.withdraw_on_error(job.early_claims.unused, compute_all)
+        # Each batch is stored while the next one runs, so wait for the last store at the end.
+        compute_and_finish_storing = job.overlap.finish_after(compute_batches())
+
+        # Keys are claimed ahead of their batches. Whatever happens, release those left unused.
+        yield from claims.withdraw_on_error(job.early_claims.unused, compute_and_finish_storing)
         yield from ignoring_bugs(job.early_claims.withdraw(), self.caveats)
         return all_rows
 
     def _prepare_next_batch(self, job: _Job) -> Procedure[None]:
         """Before a quick batch is stored, take the claims that would have to wait for that."""
         if job.is_quick and job.started_count < len(job.missing_keys):
-            yield from ignoring_bugs(self._claim_ahead(job), self.caveats)
+            yield from ignoring_bugs(self._claim_keys_of_coming_batches(job), self.caveats)
 
-    def _claim_ahead(self, job: _Job) -> Procedure[None]:
-        """If batches are quick, claim the keys of the next batch and of the following ones."""
+    def _claim_keys_of_coming_batches(self, job: _Job) -> Procedure[None]:
+        """Claim the keys of several batches in one request, to save a round trip for each batch.
+
+        This is done only while batches are quick. Otherwise each batch claims its own keys.
+        """
         batch_size = self._batching.batch_size
         early_claims = job.early_claims
-        start = job.started_count
-        are_next = [claim.key for claim in early_claims.unused[:1]] == [job.missing_keys[start]]
-        if job.is_quick and are_next:
+        start = job.started_count  # the index of the next batch's first item
+
+        unused = early_claims.unused
+        is_next_batch_claimed = bool(unused) and unused[0].key == job.missing_keys[start]
+        if job.is_quick and is_next_batch_claimed:
             return
 
         # Any claims that are left are for keys that have changed, or might expire before their use.
         yield from early_claims.withdraw()
 
-        batch_count = MAX_BULK_KEYS // batch_size
-        if job.is_quick and batch_count > 1:
-            yield from early_claims.take(job.missing_keys[start : start + batch_count * batch_size])
+        batches_per_request = MAX_BULK_KEYS // batch_size
+        if job.is_quick and batches_per_request > 1:
+            end = start + batches_per_request * batch_size
+            yield from early_claims.take(job.missing_keys[start:end])
 
     def _in_batches(self, indexes: Sequence[int]) -> Iterator[Sequence[int]]:
         batch_size = self._batching.batch_size
@@ -656,9 +672,11 @@ class BatchedCalls(CachedCalls):
 
         call_by_key = {call.key: call for call in item_calls}
         distinct_calls = list(call_by_key.values())
-        heir = current_heir()
-        if heir is not None:
-            yield from self._introduce(heir, distinct_calls)
+
+        # Such a calling function must also be invalidated whenever one of these items is.
+        calling_run = current_heir()
+        if calling_run is not None:
+            yield from self._introduce(calling_run, distinct_calls)
 
         # A refresh reads nothing, and must not leave old results under a script's former names.
         if mode != switches.ON:
@@ -735,15 +753,16 @@ class BatchedCalls(CachedCalls):
         expects_misses = False
         position = 0
         while position < len(calls):
-            stretch = calls[position : position + (MAX_READ_SIZE if expects_misses else read_size)]
+            stretch_size = MAX_READ_SIZE if expects_misses else read_size
+            stretch = calls[position : position + stretch_size]
             position += len(stretch)
             count_before = len(values)
 
             unread = stretch
             if len(stretch) > read_size:
-                unread = (
-                    yield from self._api.errors.or_recompute(self._select_stored(stretch))
-                ) or []
+                # Read only the items that have a value. If this request fails, they all miss.
+                stored = yield from self._api.errors.or_recompute(self._select_stored(stretch))
+                unread = stored or []
 
             while unread:
                 chunk = unread[:read_size]
@@ -752,7 +771,8 @@ class BatchedCalls(CachedCalls):
                 hit_count = yield from self._read_chunk(chunk, into=values)
                 read_size = self._next_read_size(read_size, hit_count, monotonic() - started_at)
 
-            expects_misses = len(values) - count_before <= len(stretch) / 2
+            hits_in_stretch = len(values) - count_before
+            expects_misses = hits_in_stretch <= len(stretch) / 2
         return values
 
     def _select_stored(self, calls: list[Call]) -> Procedure[list[Call]]:
@@ -777,7 +797,7 @@ class BatchedCalls(CachedCalls):
         if has_misses:
             yield from self._variants.detect_variants(calls)
 
-        # A call that has missed may have a usable result in another variant.
+        # A call may have further results ("variants"), computed from other files or settings.
         if self._keys.scheme.searches_all_variants:
             missed_calls = [call for call in calls if call.key not in into]
             variant_values = yield from self._read_variants(missed_calls)
@@ -903,19 +923,22 @@ class BatchedCalls(CachedCalls):
         sample: list[int] = []  # the indexes of the rows with records, if not all rows have one
         result_rows: list[Row] = []
 
-        # `CacheFill` claims the keys, calls this, and then stores the results that it returns.
         def compute(item_metadata: Sequence[Metadata | None]) -> Procedure[RunResults]:
+            """Run the batch after `CacheFill` has claimed its keys, and return what to store."""
             run = yield from self._run_batch(batch, whole_call, item_calls)
             result_rows.extend(run.rows)
             results = self._results_to_store(run, item_calls, item_metadata, job)
 
-            sample.extend(_choose_sample(results, shared_call, job))
+            # Of many quick rows, only a sample gets records.
+            sample.extend(_choose_rows_to_record(results, shared_call, job))
             for index in sample:
                 results[index] = cast(Storable, results[index])._replace(has_record=True)
 
-            # Keys that have changed since the lookup cannot be foreseen for the next batches.
+            # After a quick batch, the keys of the next ones are claimed in advance. That works
+            # only if the keys are still those that were looked up, so check the last item's.
             is_quick = run.cost_s * len(item_calls) < QUICK_BATCH_S
-            job.is_quick = is_quick and keys[-1] == job.missing_keys[job.started_count - 1]
+            last_key_at_lookup = job.missing_keys[job.started_count - 1]
+            job.is_quick = is_quick and keys[-1] == last_key_at_lookup
             return results
 
         fill = CacheFill(
@@ -1017,15 +1040,20 @@ class BatchedCalls(CachedCalls):
             job: The state of the user's whole call.
         """
         batch_size = len(item_calls)
-        has_record = not is_sampled(item_calls[0].version, batch_size, run.cost_s)
 
-        # One item may take only milliseconds, so the cost of the whole call decides.
+        # If there are many quick rows, they get no records here. The caller adds a few later.
+        are_many_and_quick = is_sampled(item_calls[0].version, batch_size, run.cost_s)
+        has_record = not are_many_and_quick
+
+        # Costly results are kept on disk. One item may take only milliseconds, so the estimated
+        # cost of all missing items decides.
         persist = self._caching.persist
-        if self._api.persists(persist, cost_s=run.cost_s * len(job.missing_keys)):
+        total_cost_s = run.cost_s * len(job.missing_keys)
+        if self._api.persists(persist, cost_s=total_cost_s):
             persist = True
 
-        @cache  # The items mostly have the same tags and the same trace.
-        def add_run(metadata: Metadata, trace: bytes) -> Metadata:
+        @cache  # The items mostly have the same tags, and the same trace (list of inputs).
+        def with_run_details(metadata: Metadata, trace: bytes) -> Metadata:
             return metadata._replace(
                 cost_s=run.cost_s,
                 # A row without a record has to keep its cost itself, for the statistics of hits.
@@ -1046,7 +1074,7 @@ class BatchedCalls(CachedCalls):
                 results.append(Outcome(row, Status.NOT_STORED, reason))
                 continue
 
-            row_metadata = add_run(metadata, run.traces[index])
+            row_metadata = with_run_details(metadata, run.traces[index])
             results.append(Storable(row, item_calls[index], row_metadata, batch_size, has_record))
         return results
 
@@ -1056,11 +1084,12 @@ class BatchedCalls(CachedCalls):
         return reason_not_to_store(self._decorated, rows.element_of(row))
 
 
-def _choose_sample(results: RunResults, shared_call: Call, job: _Job) -> list[int]:
-    """Return the indexes of the quick rows that get a record although the others do not.
+def _choose_rows_to_record(results: RunResults, shared_call: Call, job: _Job) -> list[int]:
+    """Return the indexes of a few rows that get a record although they were quick to compute.
 
-    One sample describes all rows of a call that have the same code and inputs. It is renewed now
-    and then, so that it does not expire before them.
+    Writing a record for each of many quick rows would be slow, so a sample stands for all rows of
+    the call that have the same code and inputs. The list is empty if an earlier batch has recently
+    supplied that sample. It is renewed now and then, so that it does not expire before the rows.
     """
     unrecorded = {
         index: result
@@ -1070,15 +1099,17 @@ def _choose_sample(results: RunResults, shared_call: Call, job: _Job) -> list[in
     if not unrecorded:
         return []
 
-    is_persistent = bool(next(iter(unrecorded.values())).metadata.persist)
-    is_recent = monotonic() < job.sampled_at + REWRITE_INTERVAL_S
-    if is_recent and job.sampled == (shared_call.key, is_persistent):
+    first_row = next(iter(unrecorded.values()))
+    kind_of_rows = (shared_call.key, bool(first_row.metadata.persist))
+    is_last_sample_recent = monotonic() < job.sampled_at + REWRITE_INTERVAL_S
+    if is_last_sample_recent and job.sampled == kind_of_rows:
         return []
-    job.sampled = shared_call.key, is_persistent
+    job.sampled = kind_of_rows
     job.sampled_at = monotonic()
 
     # Spread the sample, so that it survives the invalidation of a slice of the items.
-    return list(unrecorded)[:: ceil(len(unrecorded) / SAMPLE_ROWS)]
+    step = ceil(len(unrecorded) / SAMPLE_ROWS)
+    return list(unrecorded)[::step]
 
 
 def _ambiguous_argument_warning(name: str) -> Caveat:

@@ -1,4 +1,6 @@
 """Stops caching a function, or warns, if hashing (*checking*) its inputs takes longer than a run.
+To *bypass* the cache is to run the function directly. The *catalog* holds the measurements that all
+processes share.
 
 This module takes the measurements, reads and writes the catalog, and warns. `payoff` decides.
 """
@@ -217,9 +219,10 @@ class PayoffMonitor:
         return runs
 
     def _try_to_bypass(self, call: Call) -> Procedure[None]:
-        """Stop caching a function whose inputs are slow to hash, unless other processes object.
+        """Stop caching a function whose inputs are slow to hash, unless it was costly elsewhere.
 
-        They object through the catalog: by having recorded a slow run, or one that has waited.
+        Another process may have recorded a slow run, or a run that mostly waited and so may have
+        called a paid service.
         """
         shared_limits = yield from self._catalog.read_bypass_limits()
         recorded_runs = yield from self._read_recorded_runs(call)

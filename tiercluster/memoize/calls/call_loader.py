@@ -79,6 +79,7 @@ class CallLoader:
         *,
         is_miss: bool,
     ) -> None:
+        """Keep the call and the function's shared objects. Nothing is read or computed yet."""
         self.call = call
         self._decorated = decorated
         self._ttl_s = ttl_s

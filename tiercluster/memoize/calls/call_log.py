@@ -71,8 +71,12 @@ class CallLog:
         return escape_unprintable(": ".join(parts))
 
     def _warn_if_never_hit(self, call: Call) -> Procedure[None]:
-        """At the first miss in this process, look for a global that makes every run miss."""
-        if self._has_missed or not call.group:
+        """At the first miss in this process, look for a global that makes every run miss.
+
+        An example is ``STARTED = time.time()``, which gives each run of the program other keys.
+        """
+        has_default_key = bool(call.group)  # a custom key does not depend on globals
+        if self._has_missed or not has_default_key:
             return
         self._has_missed = True
 
@@ -80,7 +84,8 @@ class CallLog:
             search = self._context.explainer.find_ever_changing_globals(call)
             changing = yield from with_one_timeout(search)
             if changing:
-                option = untracked_option(symbol.name.rpartition(".")[2] for symbol in changing)
+                names_without_module = [symbol.name.rpartition(".")[2] for symbol in changing]
+                option = untracked_option(names_without_module)
                 remedy = f"If that cannot affect the result, pass {option}"
                 self._context.keys.caveats.add(Caveat(_NEVER_HITS, listed(changing), remedy))
 

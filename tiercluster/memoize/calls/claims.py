@@ -1,8 +1,9 @@
 """Claims a cache key while its value is computed, so that no invalidation is undone.
+To *claim* a key is to note the version of its entry, so that the result can be stored by
+compare-and-set. A missing key first gets a placeholder, the *claim entry*.
 
-To *claim* a key, a caller notes the version of the key's entry. If there is no entry, the caller
-first adds a *claim entry*, which reads as a miss and holds a random *token*. The result is stored
-by compare-and-set on the noted version. Without a claim, an invalidation could be undone:
+A claim entry reads as a miss, and holds a random *token*. Without a claim, an invalidation could
+be undone:
 
 1. A caller misses, and its function reads the old price.
 2. Another caller changes the price and invalidates the key, which holds nothing yet.
@@ -360,7 +361,11 @@ def _record_claimed_versions(
 
 
 def _share_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
-    """Claim keys by noting the versions of their entries, for a later compare-and-set."""
+    """Claim keys by noting the versions of their entries, for a later compare-and-set.
+
+    The entry of a large result whose parts have been evicted is handled as an unusable one. If an
+    entry has been deleted meanwhile, its claim is left as it is, and the caller tries again.
+    """
     peek = PeekOp(_keys_of(claims), with_heads=True)
     yield peek
 
@@ -561,8 +566,9 @@ def _send_results(write: FillOp, claims: Sequence[Claim]) -> Procedure[None]:
     try:
         yield write
         if write.in_flight is not None:
+            # The request is sent, but its reply is unread. Let the next batch run meanwhile.
             yield Suspend(0.0)
-            yield write
+            yield write  # Yielding the same write again reads the reply.
         have_all_nodes_answered = True
     finally:
         # Even if one node fails, the others may have stored their entries.

@@ -1,4 +1,6 @@
 """Makes a global random generator an input and an output of the runs that draw from it.
+A hit requires the generator's state from before the run, and then sets the state that the run left,
+so the program gets the same random numbers with and without the cache.
 
     the run has...                        a hit requires...         and afterwards...
     drawn from a seeded generator         the same state            sets the state that the run left
@@ -71,40 +73,35 @@ class DrawDetector:
     def describe(
         self, call: Call, *, used_by_hits: Collection[str], used_network: bool, is_batch: bool
     ) -> Draws:
-        """Return what the run's result depends on, and what a hit has to repeat.
+        """Compare each generator's states before and after the run, and say what a hit must do.
 
         Args:
             call: The call, after its run.
-            used_by_hits: The generators that the cached results which the run got depend on. If
-                such a generator is unseeded, its state does not show the draw.
+            used_by_hits: The generators that inner cached calls depend on. Their hits leave an
+                unseeded generator unchanged, so the comparison would overlook them.
             used_network: Whether the run has talked to a server.
             is_batch: Whether the result is stored by item.
         """
         draws = Draws(inputs=[], changes=[], hidden_inputs=[])
-        seeded_first = call.reachable_code[0].seeded_generators
+        seeded_by_function = call.reachable_code[0].seeded_generators
         used_without_change = {*used_by_hits, *_generators_used_without_change(call)}
 
         for name, after in self._after.items():
             before = self._before.get(name)  # None if the run has imported the module
-            is_seeded_first = name in seeded_first or name.partition(".")[0] in seeded_first
-            is_used = name in used_without_change
-            if not (is_used or is_seeded_first or _has_moved(before, after)):
+            package = name.partition(".")[0]
+            is_seeded_by_function = name in seeded_by_function or package in seeded_by_function
+            is_known_to_be_used = name in used_without_change
+            if not (is_known_to_be_used or is_seeded_by_function or _has_moved(before, after)):
                 continue
 
+            # The state before the run matters, unless the function begins by setting a seed.
             start = None
-            if not is_seeded_first:
+            if not is_seeded_by_function:
                 start = (UNSEEDED if before is None else before.digest())[:STATE_BYTES]
+                if is_known_to_be_used or not _is_only_jitter(call, name, used_network):
+                    _require_start_state(draws, name, start, after, is_batch=is_batch)
 
-            if start is not None and (is_used or not _is_only_jitter(call, name, used_network)):
-                draws.inputs.append(
-                    Input(Kind.GENERATOR, Root.NONE, os.fsencode(name), b"", (start,))
-                )
-
-                # Each item's numbers depend on its place in the batch, which its key does not tell.
-                was_seeded = start != UNSEEDED[:STATE_BYTES]
-                if was_seeded and (is_batch or not after.pack()):
-                    draws.hidden_inputs.append(_describe_unrepeatable_draw(name))
-
+            # A hit has to leave a seeded generator in the state in which the run left it.
             if after.pack() and after.is_seeded() and not is_batch:
                 draws.changes.append(GeneratorChange(name, start, after.pack()))
         return draws
@@ -128,19 +125,43 @@ def _generators_used_without_change(call: Call) -> set[str]:
     return names
 
 
+def _require_start_state(
+    draws: Draws, generator: str, start: bytes, after: Snapshot, *, is_batch: bool
+) -> None:
+    """Add to ``draws`` that a hit must find a generator in the state with the hash ``start``."""
+    draws.inputs.append(Input(Kind.GENERATOR, Root.NONE, os.fsencode(generator), b"", (start,)))
+
+    # No hit can stand in for seeded draws if the final state cannot be stored. Nor can it in a
+    # batch, where an item's numbers depend on its position, which its key does not tell.
+    was_seeded = start != UNSEEDED[:STATE_BYTES]
+    if was_seeded and (is_batch or not after.pack()):
+        draws.hidden_inputs.append(_describe_unrepeatable_draw(generator))
+
+
 def _is_only_jitter(call: Call, generator: str, used_network: bool) -> bool:
-    """Return whether a run's draws from a generator have only set the lengths of pauses."""
+    """Return whether a run has used a generator only to vary its pauses, as between retries.
+
+    Such random numbers do not affect the result, so a hit need not require the same state.
+    """
     packages = call.library_packages
-    if _has_own_draws(call, generator) or not packages.isdisjoint(_SAMPLERS.get(generator, ())):
+    uses_sampling_library = not packages.isdisjoint(_SAMPLERS.get(generator, ()))
+    if _has_own_draws(call, generator) or uses_sampling_library:
         return False
 
-    may_pause = any(generator in code.random_use.pausing_generators for code in call.reachable_code)
+    has_random_pause_in_code = any(
+        generator in code.random_use.pausing_generators for code in call.reachable_code
+    )
     if generator != "random":
-        return may_pause
+        return has_random_pause_in_code
 
-    may_pause = may_pause or used_network or not RETRY_LIBRARIES.isdisjoint(packages)
-    libraries = filter(is_library, packages - RETRY_LIBRARIES - {"tiercluster"})
-    return may_pause and not any(_may_sample(library, len(sys.modules)) for library in libraries)
+    # Network clients and retry libraries take their jitter from the module `random`.
+    uses_retry_library = not RETRY_LIBRARIES.isdisjoint(packages)
+    if not (has_random_pause_in_code or used_network or uses_retry_library):
+        return False
+
+    # But any other library might have used that module for something else.
+    other_libraries = filter(is_library, packages - RETRY_LIBRARIES - {"tiercluster"})
+    return not any(_may_sample(library, len(sys.modules)) for library in other_libraries)
 
 
 @lru_cache(MAX_MODULES)

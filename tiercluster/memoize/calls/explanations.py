@@ -1,4 +1,7 @@
-"""Explains why a call hits or misses, by comparing it with the records of earlier results."""
+"""Explains why a call hits or misses, by comparing it with the records of earlier results.
+A *record* notes a result's key, code version and input hashes. The *catalog* keeps the records,
+even of results that are gone.
+"""
 
 from __future__ import annotations
 
@@ -379,25 +382,28 @@ class Explainer:
         return (yield from self._explain_new_arguments(call))
 
     def _explain_from_stored_rows(self, call: Call) -> Procedure[Explanation | None]:
-        """Explain the miss of one item of a batch by its stored results, which have no records.
+        """Explain why one item of a batch misses, from the item's other results in the cache.
 
+        Most results of a batch have no records, so this looks at the stored results themselves.
         Return None if the item has no results, with any code or inputs.
         """
-        row_keys = yield from scans.all_keys(self._api, call.group, MAX_COMPARED)  # same arguments
+        # All results for the same arguments have keys that begin with ``call.group``.
+        row_keys = yield from scans.all_keys(self._api, call.group, MAX_COMPARED)
         rows = yield from peek_stored_results(self._api, row_keys)
 
-        own_key = without_variant(self._api.space.encode_key(call.key))
-        other_keys = []
+        current_key = without_variant(self._api.space.encode_key(call.key))
+        keys_for_other_inputs = []
         for row in rows:
-            if without_variant(row.encoded_key) != own_key:
-                other_keys.append(row.encoded_key)
+            if without_variant(row.encoded_key) != current_key:
+                keys_for_other_inputs.append(row.encoded_key)
             elif row.is_invalidated:
                 return self.explanation("invalidated", _BY_TAG)
-        if not other_keys:
+        if not keys_for_other_inputs:
             return None
 
-        # The record of another item with the same code and inputs tells what those were.
-        compared_keys = other_keys[:MAX_COMPARED_VERSIONS]
+        # Borrow the records of other items that were computed with that code and those inputs.
+        # Their arguments differ from ours, of course, so that difference is not reported.
+        compared_keys = keys_for_other_inputs[:MAX_COMPARED_VERSIONS]
         records = yield from self.catalog.read_records_with_same_inputs(compared_keys)
         changed = yield from self._compare_with_most_similar(call, records)
         changed = _without_kind(SymbolKind.ARGUMENT, changed) or ["its code or inputs"]

@@ -1,4 +1,6 @@
 """Finds the results that a script has stored under an earlier name of its project.
+Each copy of a script has a random *token*. For each project name, the cache holds an *owner*: the
+token of the first copy that has used the name.
 
 The keys of a script's functions contain the name of its project. ``git init``, the first commit, a
 remote and a pyproject.toml each change that name. Two kinds of catalog entries say which earlier
@@ -186,7 +188,7 @@ class FormerNames:
         if owner == _SHARED:
             return
 
-        # A random token identifies this copy. A name's owner is the token of its first user.
+        # Create the token and the owner if they are missing. Another process may do so first.
         our_token = entries[self._token_key]
         if not our_token:
             our_token = yield from _set_default(self._token_key, os.urandom(TOKEN_BYTES))

@@ -1,4 +1,5 @@
 """Implements `Client.get_or_set`: read a key, and on a miss, compute and store its value.
+A key is *claimed* before its value is computed, so that an invalidation meanwhile is noticed.
 
 As for a cached function, the key is claimed first, so that a write or a delete during the
 computation wins (`claims`), and the value expires with the results that it uses (`inheritance`).
@@ -96,6 +97,8 @@ class ValueLoader:
         """Return the cached value, or else one that this or another caller has computed."""
         started_at = monotonic()
         deadline = first_read_deadline(self.api)
+
+        # If a cached function is asking for this value, our tags must invalidate its result, too.
         if self._caller is not None:
             yield from self._caller.read_tokens(self._source, [self._tags], calls=None)
 
@@ -123,28 +126,32 @@ class ValueLoader:
 
     def compute_and_store(self, lock_state: LockState) -> Procedure[Outcome]:
         """Compute the value, and try to cache it. A failing cluster only leaves it uncached."""
-        metadata = yield from self._prepare(lock_state)
+        metadata = yield from self._prepare(lock_state)  # None if the cluster has failed
 
         # The value inherits the tags and the TTLs of any cached results that the function uses.
-        heir = Heir(self._source, is_declared=None)
+        inheritance = Heir(self._source, is_declared=None)
         value = self._value_or_function
         cost_s = 0.0
         if callable(value):
-            value, cost_s = yield from heir.run(lock_state.compute_timed(value))
+            value, cost_s = yield from inheritance.run(lock_state.compute_timed(value))
 
         # Without our own tags and the inherited ones, an invalidation could go unnoticed.
         if metadata is None:
             return Outcome(value, Status.UNPREPARED)
-        inherited_tokens = yield from heir.settle(len(metadata.tokens))
-        if not heir.is_complete:
+        inherited_tokens = yield from inheritance.settle(own_tag_count=len(metadata.tokens))
+        if not inheritance.is_complete:
             return Outcome(value, Status.UNPREPARED)
 
-        if heir.hidden_inputs:  # the value depends on something that a hit could not check
-            self.api.swallowed.note(SerializationError(heir.hidden_inputs[0].reason), NOT_CACHED)
+        if inheritance.hidden_inputs:  # the value depends on something that a hit could not check
+            self.api.swallowed.note(
+                SerializationError(inheritance.hidden_inputs[0].reason), NOT_CACHED
+            )
             return Outcome(value, Status.NOT_STORED)
 
         metadata = add_inherited(inherited_tokens, metadata._replace(cost_s=cost_s))
-        store_once = partial(self._store, value, metadata, heir.limit_ttl(self._source.ttl_s))
+        store_once = partial(
+            self._store, value, metadata, inheritance.limit_ttl(self._source.ttl_s)
+        )
         store = lock_state.store_with_retries(self.api, store_once, cost_s)
         status = yield from self.api.errors.best_effort(store, fallback=Status.NOT_STORED)
         return Outcome(value, status)

@@ -1,4 +1,6 @@
 """Passes the expiry, tags and invalidation of a cached result on to the results that use it.
+A result is stored with a random *token* for each of its tags, and is invalid once a token changes.
+Cached calls have automatic tags, too (`CallTags`). A `Heir` collects all this for one run.
 
 Each run has a `Heir`. A cached function that is called during the run is a `Source`, and reports:
 
@@ -98,17 +100,25 @@ class Heir:
     """
 
     def __init__(self, source: Source, is_declared: Callable[[str], bool] | None) -> None:
+        """Start with nothing inherited: no tokens, and no expiry."""
         self._source = source
         self._has_default_key = is_declared is not None
         self._is_declared = is_declared or (lambda name: False)
         self._is_running = False
 
-        self._tokens: dict[bytes, bytes] = {}  # the first that was seen for each tag
+        # The first token that was seen for each tag, and the calls that are tracked one by one.
+        self._tokens: dict[bytes, bytes] = {}
         self._single_calls: dict[CallTags, set[bytes]] = {}
-        self._all_sources: dict[str, None] = {}  # the names of those that gave tokens, in order
-        self._tagged_sources: dict[str, None] = {}  # those that gave tokens of the user's tags
+
+        # The names of the cached functions that the run has used. The dicts are ordered sets.
         self._called: set[str] = set()
-        self._from_loaders: list[Inherited] = []  # of the loaders that the run has inherited from
+        self._all_sources: dict[str, None] = {}  # those that gave any tokens
+        self._tagged_sources: dict[str, None] = {}  # those that gave tokens of the user's tags
+
+        # What came from helpers that keep a loaded value in memory, as with `functools.cache`.
+        self._from_loaders: list[Inherited] = []
+
+        # When the first of the used results expires, and the name of its function.
         self._expires_at = inf
         self._first_to_expire = ""
 
@@ -118,7 +128,11 @@ class Heir:
     # --- during the run ---------------------------------------------------------------------------
 
     def run(self, procedure: Procedure[T]) -> Procedure[T]:
-        """Collect during a procedure, and then pass everything on to the enclosing run."""
+        """Run a procedure, and collect the tags and expiry of each cached result that it uses.
+
+        If another cached function is running around this one, it then inherits all of that, and
+        this function's own TTL.
+        """
         outer = current_heir()
         token = _current.set(self)
         self._is_running = True
@@ -137,7 +151,9 @@ class Heir:
     def read_tokens(
         self, source: Source, tags: Iterable[Sequence[Key]], calls: Sequence[Key] | None
     ) -> Procedure[None]:
-        """Read the tokens of calls that are about to look up or compute their results.
+        """Inherit the tags of inner cached calls, before they look up or compute their results.
+
+        The tokens are read now, so that an invalidation during those calls is noticed.
 
         Args:
             source: The function that is called.
@@ -149,11 +165,11 @@ class Heir:
         if not self.is_complete or not self._takes_tokens_of(source):
             return
 
-        ids = [tag_id for call_tags in tags for tag_id in tag_ids(call_tags)]
+        needed_ids = [tag_id for call_tags in tags for tag_id in tag_ids(call_tags)]
         if source.call_tags is not None:
-            ids += self._choose_call_tags(source.call_tags, calls)
+            needed_ids += self._choose_call_tags(source.call_tags, calls)
 
-        unread_ids = [tag_id for tag_id in dict.fromkeys(ids) if not self._has_token(tag_id)]
+        unread_ids = [tag_id for tag_id in dict.fromkeys(needed_ids) if not self._has_token(tag_id)]
         if unread_ids and not self._has_too_many_tags():
             tokens = yield from self._read(unread_ids[: 2 * MAX_TAGS])  # more would not be stored
             self.add_tokens(source, tokens or (), is_complete=tokens is not None)
@@ -252,23 +268,23 @@ class Heir:
     # --- after the run ----------------------------------------------------------------------------
 
     def settle(self, own_tag_count: int) -> Procedure[Tokens]:
-        """Return the tokens to store with the result, besides that many of its own.
+        """Return the inherited tokens that fit into the result, beside its own tags.
 
-        Afterwards, `hidden_inputs` and `is_complete` tell whether the result may be stored.
+        If there are too many, or if a result that the run used has already expired, the reason is
+        added to `hidden_inputs`. That list and `is_complete` then tell whether the result may be
+        stored.
         """
         room = MAX_TAGS - own_tag_count
+
+        # Try to make room, by tracking whole functions instead of their single calls.
         if len(self._tokens) > room and self.is_complete and not self._has_too_many_tags():
             yield from self._merge_call_tokens()
 
         if len(self._tokens) > room and self.is_complete:
-            for name in self._tagged_sources or self._all_sources:
-                reason = f"the results that it uses have more than {MAX_TAGS} tags"
-                if self._has_default_key:
-                    self.add_hidden_input(HiddenInput(reason, _REMEDY, f"expiry:{name}"))
-                else:  # without some of the tokens, an invalidation would miss the result
-                    self.hidden_inputs = [HiddenInput(reason, "Give those results fewer tags")]
+            self._report_too_many_tags()
 
-        if self._expires_at + self._source.stale_s <= monotonic():
+        has_expired_input = self._expires_at + self._source.stale_s <= monotonic()
+        if has_expired_input:
             reason = f"a result of {self._first_to_expire} has expired during its run"
             remedy = "If that happens often, lengthen the ttl= of that function"
             self.add_hidden_input(HiddenInput(reason, remedy, f"expiry:{self._first_to_expire}"))
@@ -282,19 +298,32 @@ class Heir:
         inherited_s = max(inherited_s, 0.0)
         return inherited_s if ttl_s is None else min(ttl_s, inherited_s)
 
+    def _report_too_many_tags(self) -> None:
+        """Record that the result cannot hold all inherited tags, and which functions gave them."""
+        reason = f"the results that it uses have more than {MAX_TAGS} tags"
+        for name in self._tagged_sources or self._all_sources:
+            if self._has_default_key:
+                self.add_hidden_input(HiddenInput(reason, _REMEDY, f"expiry:{name}"))
+            else:  # without some of the tokens, an invalidation would miss the result
+                self.hidden_inputs = [HiddenInput(reason, "Give those results fewer tags")]
+
     def _merge_call_tokens(self) -> Procedure[None]:
-        """Replace all tokens of each called function by that of `CallTags.any`."""
+        """Save room by keeping one token for each called function, instead of one for each call.
+
+        The result is then invalidated along with any call of those functions.
+        """
         old_tokens = {
             tag_id: token for tag_id, token in self._tokens.items() if CallTags.containing(tag_id)
         }
-        functions = filter(None, map(CallTags.containing, old_tokens))
-        new_tokens = yield from self._read(list({call_tags.any for call_tags in functions}))
+        called_functions = filter(None, map(CallTags.containing, old_tokens))
+        any_call_tag_ids = {call_tags.any for call_tags in called_functions}
+        new_tokens = yield from self._read(list(any_call_tag_ids))
         if new_tokens is None:
             self.is_complete = False
             return
 
-        # The new tokens say nothing about invalidations before now, so check for those.
-        self.is_complete = False
+        # The new tokens say nothing about invalidations before now, so check the old ones.
+        self.is_complete = False  # in case the check fails
         with suppress(TierclusterError):
             self.is_complete = yield from self._source.api.tags.are_current(old_tokens)
 
@@ -302,13 +331,13 @@ class Heir:
             del self._tokens[tag_id]
         self._tokens.update(new_tokens)
 
-        # Otherwise each later run that uses these loaders would check all the old tokens again.
+        # Values that are kept in memory pass their tokens on to later runs. Merge those as well,
+        # or each of those runs would have to check all the old tokens again.
         if self.is_complete:
             for inherited in self._from_loaders:
                 kept_ids = inherited.tokens.keys() - old_tokens.keys()
-                inherited.tokens = dict(new_tokens) | {
-                    each: inherited.tokens[each] for each in kept_ids
-                }
+                kept_tokens = {tag_id: inherited.tokens[tag_id] for tag_id in kept_ids}
+                inherited.tokens = dict(new_tokens) | kept_tokens
 
 
 def current_heir() -> Heir | None:
@@ -363,13 +392,20 @@ class SourceApi(Api):
         return loaded
 
     def _fetch_for(self, heir: Heir | None, read: GetOp) -> Procedure[dict[int, Metadata]]:
-        read.meta |= heir is not None  # to learn the TTLs
+        """Read cached results, and pass their tags and TTLs on to the calling run, if any.
+
+        The values are left in ``read``. Return the metadata of those that have any, by their
+        indexes.
+        """
+        if heir is not None:
+            read.meta = True  # asks for the remaining TTLs
         try:
             metadata = yield from super().fetch(read)
             if len(metadata) < len(read.keys):
                 yield from self._drop_expired_without_metadata(read, metadata)
         except TierclusterError:
-            read.datas = [None] * len(read.keys)  # a batch would use what has arrived, unchecked
+            # Discard the values that have arrived, or a batch would use them unchecked.
+            read.datas = [None] * len(read.keys)
             raise
 
         if heir is not None:

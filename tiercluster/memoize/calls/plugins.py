@@ -1,4 +1,6 @@
 """Makes cached results depend on plugins: the user's modules that are loaded by a computed name.
+Each hit checks the plugins' source files, and the globals that they read. A *hidden input* is one
+that no hit could check.
 
 A key covers the code that a function imports with ``import`` statements. It cannot cover
 ``import_module(name)``, `runpy`, an entry point or ``gym.make("envs:Grid")``, whose targets are
@@ -149,7 +151,7 @@ def _on_exec(frame: FrameType, code: CodeType) -> None:
 
 @events.handles("import")
 def _on_import(frame: FrameType, module_name: str, *details: object) -> None:
-    """Record a request for a module of the user's that is loaded already.
+    """Record a plugin when code asks by name for one of the user's modules that is loaded already.
 
     If the module is not loaded yet, it is about to be executed, and `_on_exec` will record it.
     """
@@ -158,6 +160,7 @@ def _on_import(frame: FrameType, module_name: str, *details: object) -> None:
     if not namespace or not is_user_code(module):
         return
 
+    # The requesting code may hold a string such as "envs:Grid", which selects a class or function.
     definitions = _definitions_named_by(_strings_held_by_loader(frame), module_name)
     path = file_of(namespace)
     if path:
@@ -334,9 +337,10 @@ class PluginInputs:
     ) -> Call:
         """Record the globals that plugins read, and return the call extended by the plugins' code.
 
-        The caller searches the returned call for the names of data files. So it gets only the
-        plugins' functions that the call mentions: another function may name a file that it writes
-        after each call, which would make every call a miss.
+        The plugins are analyzed twice. Their globals are taken from the whole modules. But the
+        returned call gets only the functions that the call mentions, because it is searched for the
+        names of data files. Another function may name a file that it writes after each call, which
+        would make every call a miss.
         """
         requested = self._find_requested(namespaces, strings)
         all_plugins = requested | {plugin for plugin in namespaces if _is_certainly_plugin(plugin)}
@@ -411,10 +415,10 @@ class PluginInputs:
         return self._keys.code.reach_of_extra_code(tuple(entry_points), build_functions)
 
     def _record_globals(self, call: Call, plugin_code: Reach) -> Iterator[HiddenInput]:
-        """Record the hashes of the globals that plugins read, and yield those that cannot be.
+        """Record the hash of each global that plugins read, or else yield a hidden input for it.
 
-        The globals are hashed after the run. That says nothing about the earlier value of a global
-        that the run may have changed, so such a global is a hidden input unless it is in the key.
+        The globals are hashed only now, after the run. If the run may have changed one, its earlier
+        value is unknown, unless the key covers it.
         """
 
         code_in_key = call.reachable_code
@@ -426,7 +430,10 @@ class PluginInputs:
             is_in_key = any(variable.symbol in code.symbols for code in code_in_key)
 
             module, _ = split_at_loaded_module(variable.qualified_name)
-            if _was_loaded_by_run(ModuleFile(file_of(globals_in(module)) or "")):
+            module_file = ModuleFile(file_of(globals_in(module)) or "")
+            is_module_loaded_by_run = _was_loaded_by_run(module_file)
+
+            if is_module_loaded_by_run:
                 if not may_have_changed:
                     self._record_global_of_late_module(module, variable.qualified_name)
             elif not may_have_changed:
@@ -452,12 +459,14 @@ class PluginInputs:
 
 
 def _classes_named_by_strings(call: Call) -> set[Plugin]:
-    """Return the classes outside a call's key whose names it has as strings, such as "Net".
+    """Return the user's classes that a call names only in strings, such as "Net".
 
-    A library may look such a class up in the module of a function, without any import. Functions
-    are not matched, because their names are too often ordinary words, such as "train".
+    A library may look such a class up in the module of a function, without any import, so the key
+    does not cover its code. Functions are not matched, because their names are too often ordinary
+    words, such as "train".
     """
-    if not any(map(is_library, call.library_packages - {"tiercluster"})):
+    uses_library = any(map(is_library, call.library_packages - {"tiercluster"}))
+    if not uses_library:
         return set()
 
     texts = {argument.value for argument in call.arguments if type(argument.value) is str}
@@ -466,9 +475,8 @@ def _classes_named_by_strings(call: Call) -> set[Plugin]:
     for code in call.reachable_code:
         texts |= code.files.strings
         classes_in_key.update(map(id, code.definitions.classes))
-        namespaces |= {
-            id(each.__globals__): each.__globals__ for each in code.definitions.functions
-        }
+        for function in code.definitions.functions:
+            namespaces[id(function.__globals__)] = function.__globals__
 
     classes: set[Plugin] = set()
     for namespace in namespaces.values():
@@ -604,9 +612,10 @@ def _globals_read_by(plugin_code: Reach) -> Iterator[_Global]:
     }
 
     for symbol, variable in plugin_code.variables.items():
-        owner, name = variable.id
-        is_variable = bool(name)
-        if not is_variable or variable.summary:  # a summary covers its package by the source files
+        owner, name = variable.id  # The owner of a class attribute is the `id` of its class.
+        is_named_variable = bool(name)
+        is_covered_by_package_files = bool(variable.summary)
+        if not is_named_variable or is_covered_by_package_files:
             continue
 
         is_in_class = owner in class_names

@@ -65,7 +65,7 @@ def preview_arguments(call: Call, hidden_types: tuple[type, ...]) -> str:
         text = ", ".join(
             _format_argument(argument, hidden_types)
             for argument in arguments_that_may_fit
-            if type(argument.value) is not ClassOf
+            if type(argument.value) is not ClassOf  # the stand-in for an ignored ``self``
         )
     return _truncate(escape_unprintable(text), MAX_PREVIEW_CHARS)
 
@@ -165,7 +165,8 @@ def _format_fields(
 
     Text is never shown, since it may be secret. With ``may_nest``, one more level is shown.
     """
-    separator = ": " if cls is dict else "="
+    is_dict = cls is dict
+    separator = ": " if is_dict else "="
     items = []
     for name, item in fields.items():
         if _is_secret_name(name):
@@ -179,11 +180,11 @@ def _format_fields(
             items.append(f"{name}{separator}{nested}")
 
     if not items:
-        return f"<dict of {len(fields)}>" if cls is dict else f"<{cls.__name__}>"
+        return f"<dict of {len(fields)}>" if is_dict else f"<{cls.__name__}>"
     if len(items) < len(fields):
         items.append("...")
     text = ", ".join(items)
-    return f"{{{text}}}" if cls is dict else f"{cls.__name__}({text})"
+    return "{" + text + "}" if is_dict else f"{cls.__name__}({text})"
 
 
 def _format_number(number: Any, hidden_types: tuple[type, ...]) -> str:

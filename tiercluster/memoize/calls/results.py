@@ -1,10 +1,12 @@
 """Fills the cache after a miss: claims keys, runs the function, and stores results.
+An invalidation ends a key's *claim*, so that no outdated result is stored. A result's *trace* lists
+the inputs that a later hit must check, such as files.
 
     claim the keys --> read the tags' tokens --> compute --> store each result with its record
                                                                '--not stored--> withdraw its claim
 
-Each tag has a random *token*, which changes when the tag is invalidated. A result's *trace* lists
-the inputs that a later hit must check, and its *record* describes it in listings and explanations.
+Each tag has a random *token*, which changes when the tag is invalidated. A result's *record*
+describes it in listings and explanations.
 If another caller is computing the same result, a *backup claim* holds a further variant of the key.
 
 A failure of the cluster, at any of these steps, only leaves the result uncached. But if an outage
@@ -172,12 +174,17 @@ class CacheFill:
         self._before_store = before_store
 
         self._claims = list(existing_claims) or [Claim(context.api, call.key) for call in calls]
-        self._backup_claims: dict[int, Claim] = {}  # by index; see `_compute_with_backup_claims`
+        # Second keys for the calls that another caller is computing too, by the call's index.
+        self._backup_claims: dict[int, Claim] = {}
 
+        # A result that contains one of these paths is valid only in this copy of the project.
         self._checkout_paths = context.keys.scheme.input_checker.private_path_prefixes()
-        self._extra_inputs = double_inputs()  # the mocks in place, and later the declarations used
-        self._shared_metadata: dict[_TraceSources, Metadata] = {}  # see `_complete_trace`
-        self._frame: _Frame | None = None  # of the packed row that was encoded last
+        # The inputs for every trace. At first, these are the mocks that a test has put in place.
+        self._extra_inputs = double_inputs()
+
+        # The rows of a batch are mostly alike, so parts of their encoding are reused.
+        self._shared_metadata: dict[_TraceSources, Metadata] = {}
+        self._frame: _Frame | None = None
 
     def run(self, compute: Computation) -> Procedure[list[Outcome]]:
         """Claim the keys, compute the results, and store those that were not invalidated."""
@@ -204,7 +211,7 @@ class CacheFill:
     def _run(self, compute: Computation) -> Procedure[list[Outcome]]:
         """Claim the keys, run the function, and store its results. Return each call's outcome."""
         metadata = yield from self._prepare()
-        results = yield from self._compute(partial(self._compute_as_heir, compute), metadata)
+        results = yield from self._compute(partial(self._compute_and_inherit, compute), metadata)
 
         writes, outcomes = yield from self._encode_all(results)
         if self._before_store is not None:
@@ -224,33 +231,44 @@ class CacheFill:
         computation = self._compute_with_backup_claims(compute(metadata))
         return claims.withdraw_on_error(backups, computation)
 
-    def _compute_as_heir(
+    def _compute_and_inherit(
         self, compute: Computation, metadata: Sequence[Metadata | None]
     ) -> Procedure[RunResults]:
-        """Run the function, and give its results the expiry and tags of those that it has used."""
+        """Run the function, and let its results inherit from the cached results that it has used.
+
+        If ``report()`` calls a cached ``price()``, its result gets the tags of that price, and
+        expires no later. A result that cannot inherit all this is not stored.
+        """
         context = self._context
-        declarations = Exclusions(context.keys.scheme.input_checker, ignored_paths=())
+
+        # With a default key, the user can exempt a called function by the ``untracked`` option.
+        untracked = Exclusions(context.keys.scheme.input_checker, ignored_paths=())
         has_default_key = context.keys.scheme.has_variants
-        heir = Heir(context.source, declarations.excludes_name if has_default_key else None)
+        is_untracked = untracked.excludes_name if has_default_key else None
+
+        heir = Heir(context.source, is_declared=is_untracked)
         results = yield from heir.run(compute(metadata))
 
         storable = [result for result in results if isinstance(result, Storable)]
         if not storable:
             return results
 
-        tokens = yield from heir.settle(max(len(result.metadata.tokens) for result in storable))
-        refusal = yield from self._check_inheritance(heir)
+        own_tag_count = max(len(result.metadata.tokens) for result in storable)
+        inherited_tags = yield from heir.settle(own_tag_count)
+        refusal = yield from self._check_inheritance(heir)  # None if the results may be stored
         self._ttl_s = heir.limit_ttl(self._ttl_s)
-        self._extra_inputs += tuple(declarations.used_patterns_as_inputs())
+        self._extra_inputs += tuple(untracked.used_patterns_as_inputs())
+        if not inherited_tags and refusal is None:
+            return results
 
-        def settled(result: Storable | Outcome) -> Storable | Outcome:
-            if isinstance(result, Outcome):
+        def with_inheritance(result: Storable | Outcome) -> Storable | Outcome:
+            if isinstance(result, Outcome):  # it is not to be stored anyway
                 return result
             if refusal is not None:
                 return refusal._replace(value=result.value)
-            return result._replace(metadata=add_inherited(tokens, result.metadata))
+            return result._replace(metadata=add_inherited(inherited_tags, result.metadata))
 
-        return list(map(settled, results)) if tokens or refusal else results
+        return [with_inheritance(result) for result in results]
 
     def _check_inheritance(self, heir: Heir) -> Procedure[Outcome | None]:
         """Return the outcome for all results of a run if they cannot inherit what they must."""
@@ -321,7 +339,11 @@ class CacheFill:
         return results
 
     def _move_to_backup_keys(self, results: RunResults) -> Procedure[RunResults]:
-        """Give its backup key to each result that cannot share a key with another caller."""
+        """Avoid overwriting the result of another caller that is computing the same calls.
+
+        Each such call has claimed a second key as a backup. A result that may not suit the other
+        caller is moved to that key, or dropped if a usable result has been stored meanwhile.
+        """
         movable = self._results_with_backup_key(results)
 
         # If the cluster cannot tell which results need their backup keys, they all use them.
@@ -351,18 +373,18 @@ class CacheFill:
     def _select_needing_backup(
         self, results: dict[int, Storable]
     ) -> Procedure[dict[int, Storable]]:
-        """Select the results that cannot be stored under the key that another caller claimed.
+        """Select the results that need a backup key, because another caller has claimed theirs.
 
-        We may use that key only if the claim still stands, and our result is good for the
-        other caller, too. That is certain only if it depends on no files or variables, which may
-        differ there.
+        A result may stay under the shared key only if that key has not been invalidated, and the
+        result is right for the other caller, too. The latter is certain only if the result depends
+        on no files or variables, which may differ there.
         """
-        candidates = [
+        claims_of_shareable_results = [
             self._claims[index]
             for index, result in results.items()
             if not self._has_recorded_inputs(result)
         ]
-        usable_claims = yield from claims.find_intact(candidates)
+        usable_claims = yield from claims.find_intact(claims_of_shareable_results)
         return {
             index: result
             for index, result in results.items()
@@ -443,15 +465,17 @@ class CacheFill:
         return choice.call if has_moved else None
 
     def _encode(self, index: int, result: Storable) -> Procedure[EncodedResult]:
-        """Serialize a result together with its trace."""
+        """Serialize and compress a result and its trace into the entry that is to be stored."""
         codec = self._api.values
-        value = result.value
-        content = result.value
-        if result.batch_size is not None:
+        value = result.value  # what is serialized
+        content = result.value  # what the user's function has returned for this call
+        is_row_of_batch = result.batch_size is not None
+        if is_row_of_batch:
             content = rows.part_of(result.value)
             if not codec.is_built_in:  # the user's own serializer may not accept bytes
                 value = rows.as_pair(result.value)
 
+        # Serializing takes two steps, because the first reveals further inputs for the trace.
         encoded_key = self._claims[index].encoded_key
         buffers, pickle_inputs, finish_payload = draft_of(codec, value, encoded_key)
 
@@ -463,14 +487,8 @@ class CacheFill:
         is_batch = len(self._calls) > 1
         data, flags = self._api.build_entry(payload, payload_flags, metadata, is_bulk=is_batch)
 
-        has_shared_metadata = (
-            metadata is result.metadata or metadata in self._shared_metadata.values()
-        )
-        if is_batch and type(value) is bytes and type(data) is bytes and has_shared_metadata:
-            before, row, after = data.partition(value)
-            if row and after == metadata.trace:  # The entry holds the packed row uncompressed.
-                self._frame = _Frame(result.metadata, len(row), before, after, flags)
-
+        if is_batch and type(value) is bytes and type(data) is bytes:
+            self._remember_frame(result, metadata, row=value, entry=data, flags=flags)
         return self._build_write(index, result, data, flags, size_bytes=sum(map(len, buffers)))
 
     def _reuse_frame(self, index: int, result: Storable) -> EncodedResult | None:
@@ -483,6 +501,21 @@ class CacheFill:
             return None
         data = frame.before + row + frame.after
         return self._build_write(index, result, data, frame.flags, size_bytes=len(row))
+
+    def _remember_frame(
+        self, result: Storable, metadata: Metadata, *, row: bytes, entry: bytes, flags: int
+    ) -> None:
+        """Keep the bytes around a row in its entry, so that `_reuse_frame` can encode the next."""
+        is_metadata_shared_by_rows = (
+            metadata is result.metadata or metadata in self._shared_metadata.values()
+        )
+        if not is_metadata_shared_by_rows:
+            return
+
+        before, found_row, after = entry.partition(row)
+        is_uncompressed = found_row and after == metadata.trace
+        if is_uncompressed:
+            self._frame = _Frame(result.metadata, len(row), before, after, flags)
 
     def _complete_trace(
         self, result: Storable, pickle_inputs: tuple[Input, ...], *, has_project_path: bool
@@ -521,7 +554,8 @@ class CacheFill:
         # Readers open the files that a trace names, so they must be able to tell who wrote it.
         trust = self._context.trust
         metadata = result.metadata._replace(trace=trust.sign(result.call, trace))
-        if result.batch_size is not None and not trust.needs_signature(trace):
+        fits_other_rows = result.batch_size is not None and not trust.needs_signature(trace)
+        if fits_other_rows:
             self._shared_metadata[sources] = metadata
         return metadata
 
@@ -561,10 +595,16 @@ class CacheFill:
         assert isinstance(first, Storable)
         code_hashes = self._context.keys.scheme.symbols(first.call)
         writer = ResultWriter(self._api, self._context.explainer, code_hashes, self._ttl_s)
+
+        # Results that were quick to compute need not reach the disk before the reply is sent.
         is_quick = first.metadata.cost_s * len(self._calls) < COSTLY_S
-        # The next batch must know whether records were stored, and must not delay any request.
-        is_only_request = len(writes) == len(results) and writes[0].record is None
-        may_suspend = self._before_store is not None and is_quick and is_only_request
+
+        # The next batch may then even run before the reply is read. But it must not delay a further
+        # request, and it has to know whether records (descriptions for listings) were stored.
+        is_only_request = len(writes) == len(results)
+        has_records = writes[0].record is not None
+        can_overlap_batches = self._before_store is not None
+        may_suspend = can_overlap_batches and is_quick and is_only_request and not has_records
         store_once = partial(writer.store, writes, may_sync_later=is_quick, may_suspend=may_suspend)
 
         outcomes = {}

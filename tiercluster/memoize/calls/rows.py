@@ -1,11 +1,10 @@
 """Splits the result of a batched function into one row for each item, and joins rows again.
+A row is a pair of the result's type name and the item's part of the result. The row of a small
+numeric array, such as an embedding, is instead *packed*: it is the bytes of a .npy file.
 
-A row holds the name of the result's type and the item's part of the result, because a call whose
-items all hit must return the type that the function would. The part of an array or a table keeps
-its first axis, with a length of one.
-
-The row of a small array of numbers, such as an embedding, is *packed*: it is the bytes of a .npy
-file. Packed rows are split, stored and joined without an array for each item.
+A row holds the type's name because a call whose items all hit must return the type that the
+function would. The part of an array or a table keeps its first axis, with a length of one. Packed
+rows are split, stored and joined without an array for each item.
 """
 
 from __future__ import annotations
@@ -259,7 +258,8 @@ def _fields_of(record: Any, depth: int = 0) -> Iterator[Any]:
 def select_rows(values: Mapping[K, Any]) -> dict[K, Row]:
     """Return those cached values that are rows. A custom key may hold any other value."""
     rows = {}
-    # Packed rows with the same header and size are all valid if one is.
+
+    # To save time, a packed row is accepted if it has the header and size of the last valid one.
     valid_header = b""
     valid_size = None
     for key, value in values.items():
@@ -367,20 +367,24 @@ def _join_packed(rows: Sequence[Row]) -> Any:
 
     first_row = packed_rows[0]
     header = _header_of(first_row)
-    part = _numpy_formats().unpack_small_array(first_row)
-    if len(part) != 1 or not all(row.startswith(header) for row in packed_rows):
+    first_array = _numpy_formats().unpack_small_array(first_row)
+    if len(first_array) != 1 or not all(row.startswith(header) for row in packed_rows):
         return None
 
-    joined = import_module("numpy").empty((len(rows), *part.shape[1:]), part.dtype)
+    numpy = import_module("numpy")
+    row_shape = first_array.shape[1:]
+    joined = numpy.empty((len(rows), *row_shape), first_array.dtype)
     for start in range(0, len(rows), _ROWS_PER_COPY):
         block = packed_rows[start : start + _ROWS_PER_COPY]
-        # View the rows as one array whose first axis steps over their headers.
-        joined[start : start + len(block)] = type(joined)(
-            shape=(len(block), *part.shape[1:]),
-            dtype=part.dtype,
+
+        # The buffer alternates between headers and numbers. View it as an array that starts after
+        # the first header, and advances by a whole packed row, so that it skips the others.
+        joined[start : start + len(block)] = numpy.ndarray(
+            shape=(len(block), *row_shape),
+            dtype=first_array.dtype,
             buffer=b"".join(block),
             offset=len(header),
-            strides=(len(first_row), *part.strides[1:]),
+            strides=(len(first_row), *first_array.strides[1:]),
         )
     return joined
 

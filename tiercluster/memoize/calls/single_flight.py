@@ -340,6 +340,8 @@ def load_missing(
 def _load_once_in_process(loader: Loader, started_at: float) -> Procedure[Outcome]:
     """Wait for a caller in this process that computes the same value, or else compute it.
 
+    A computation in progress is a *flight*, and the caller that performs it is its leader. If
+    several leaders fail in a row, this caller stops waiting and computes the value itself.
     ``started_at`` is the monotonic time before the read that has missed.
     """
     key = (id(loader.api.store), loader.encoded_key)
@@ -351,7 +353,8 @@ def _load_once_in_process(loader: Loader, started_at: float) -> Procedure[Outcom
         flight, is_leader = flights.begin_or_find(key, owns_claim=loader.owns_claim)
         if is_leader:
             with flight.leading():
-                # An earlier leader may have stored the value since our miss.
+                # An earlier leader may have stored the value since our miss. That is ruled out
+                # if our read has reserved ("claimed") the empty key.
                 may_be_stored = not loader.owns_claim and flights.was_stored_since(key, started_at)
                 return (yield from _lead(flight, loader, lock_state, read_first=may_be_stored))
 
@@ -384,8 +387,12 @@ def _lead(
         flight.finish(Ending.FAILED)
         raise
 
-    # ``unless=`` or ``cache_none=`` may exclude this result, and still accept the next one.
-    flight.finish(Ending.FAILED if outcome.reason == EXCLUDED else _ENDINGS[outcome.status])
+    if outcome.reason == EXCLUDED:
+        # ``unless=`` or ``cache_none=`` has rejected this result, but may accept the next one. So
+        # let a waiting caller try again, as after a failure.
+        flight.finish(Ending.FAILED)
+    else:
+        flight.finish(_ENDINGS[outcome.status])
     return outcome
 
 
