@@ -110,12 +110,17 @@ def _is_validation_error(error: Exception) -> bool:
 def with_bug_fallback(
     procedure: Procedure[T], caveats: Caveats, fallback: Callable[[Just | None], Procedure[T]]
 ) -> Procedure[T]:
-    """Run a procedure. If it runs into a bug of this library, warn and finish with ``fallback``.
+    """Run a cached call. If it runs into a bug of this library, warn and finish with ``fallback``.
+
+    The user's function must never run twice, so this notes whether it has started, and what it has
+    returned.
 
     Args:
-        procedure: Calls the user's function at most once, by a plain `Compute` step.
+        procedure: A generator that has the user's function called at most once, by yielding a
+            `Compute` step.
         caveats: Collects the warning about the bug.
-        fallback: Is called with the function's result, or with None if the function has not run.
+        fallback: Is called with the function's result (wrapped in `Just`, since it may be None), or
+            with None if the function has not run.
 
     Raises:
         FunctionFailed: The user's function has raised.
@@ -123,7 +128,8 @@ def with_bug_fallback(
     """
     user_call = _UserCall()
     try:
-        return (yield from intercepted(procedure, Compute, user_call.observe))
+        observed_procedure = intercepted(procedure, Compute, user_call.observe)
+        return (yield from observed_procedure)
     except Exception as error:
         if not user_call.has_started and is_bug(error):
             # The fallback would run the function, which the user may have forbidden.
@@ -133,7 +139,7 @@ def with_bug_fallback(
             raise
         caveats.add(_warning_about(error))
 
-    # If the function has raised, its exception must reach the user, and it must not run again.
+    # A bug has been tolerated. If the function itself has raised, its error must reach the user.
     has_raised = user_call.has_started and user_call.result is None
     if has_raised:
         raise FunctionFailed

@@ -50,15 +50,16 @@ def identify_replacements() -> list[tuple[str, str]]:
     A mock cannot be hashed, so each object gets a random token, which no other process has.
     """
     may_be_testing = "_pytest" in sys.modules or _is_unittest_running()
-    if not may_be_testing or in_place() <= {ANY}:
+    if not may_be_testing or in_place() <= {ANY}:  # no particular attribute is patched
         return []
 
     replacements = []
     for owner, attribute in _patched_attributes():
         value = getattr_static(owner, attribute, None)
-        entry = _tokens.get(id(value)) or (value, secrets.token_hex())
-        _tokens.put(id(value), entry)
-        replacements.append((attribute, entry[1]))
+        # The value is kept with its token, so that no other object can get the same id.
+        kept_value, token = _tokens.get(id(value)) or (value, secrets.token_hex())
+        _tokens.put(id(value), (kept_value, token))
+        replacements.append((attribute, token))
     return sorted(replacements)
 
 

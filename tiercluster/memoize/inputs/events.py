@@ -1,4 +1,6 @@
 """Records what Python reports about a running cached function: files, programs and variables.
+Each running cached function has a *watch*, which collects those inputs. The *caller* of an access
+says whether the user's code or a library has made it.
 
 The audit hook and the wrappers in `patches` call the ``on_...`` functions, in any thread. They must
 call them directly, because these functions find the caller by counting frames.
@@ -133,7 +135,7 @@ def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
         else:  # mode "r", "r+" or "a+"
             watch.record_read(name, caller)
             watch.record_readers(name, caller, _user_code_on_stack(frame))
-            if watch.read_listener is not None:
+            if watch.read_listener is not None:  # It tracks what plugins read as they load.
                 watch.read_listener.on_file_read(frame, os_path.abspath(name))
             if flags & os.O_RDWR:
                 watch.record_write(name, caller, is_append=bool(flags & os.O_APPEND))
@@ -337,22 +339,27 @@ def _is_inside_reader(frame: FrameType) -> bool:
 
 
 def _record_path_text(frame: FrameType | None, text: str) -> None:
-    """Record a path string for the running cached functions, unless other events cover it."""
+    """Record that a path has been turned into a string, which native code could open unseen.
+
+    It becomes a possible input of the running cached functions, unless other events cover it.
+    """
     watches = active_watches()
-    standard_function = outermost_standard_function(frame)
-    if watches and standard_function in _SELF_REPORTING_FUNCTIONS:
+    stdlib_function_name = outermost_standard_function(frame)
+    if watches and stdlib_function_name in _SELF_REPORTING_FUNCTIONS:
         return  # A function such as ``Path.read_text`` raises an event for the file itself.
 
     caller = find_caller_for_file(text, frame)
     if caller is None or frame is None:
         return
-    if standard_function == "join" and caller is Caller.USER:
+    if stdlib_function_name == "join" and caller is Caller.USER:
         return  # This is only one part of a path. The joined path is recorded instead.
 
     if watches:
         running_code = _user_code_on_stack(frame)
         for watch in watches:
             watch.record_path_text(text, caller, running_code)
+
+        # Inside a function such as `read_parquet`, the file is about to be read.
         if caller is Caller.LIBRARY and _is_inside_reader(frame):
             for watch in watches:
                 watch.record_native_read(text)
@@ -399,6 +406,7 @@ def _record_command(frame: FrameType, command: Any) -> None:
         if len(watch.command_words) < watching.MAX_WATCHED:
             watch.command_words.update(arguments, words)
 
+    # If a module such as `platform` starts a program for its own purposes, the user did not ask.
     if outermost_standard_package(frame) not in _PROGRAM_STARTERS:
         caller = Caller.LIBRARY
     if words:

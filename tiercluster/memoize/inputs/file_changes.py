@@ -86,7 +86,11 @@ class FileChanges:
         return bool(created) and not created.isdisjoint(path_and_parents(path))
 
     def is_output(self, path: str) -> bool:
-        """Return whether the run wrote a file, or probably did so through native code."""
+        """Return whether the run wrote a file, or probably did so through native code.
+
+        Native writes cannot be observed. So a file that has changed during the run is taken for its
+        output, unless something shows that the run reads that file.
+        """
         if path in self.written or self.is_in_new_directory(path):
             return True
 
@@ -95,9 +99,11 @@ class FileChanges:
         )
         if not may_have_written or path in self.read or not self.has_changed(path):
             return False
-        return not (
-            self._has_changed_since_read(path) or self._strings.is_only_given_to_readers(path)
-        )
+
+        # The file has changed. If it went to a function such as `read_csv`, somebody else did that.
+        if self._has_changed_since_read(path):
+            return False
+        return not self._strings.is_only_given_to_readers(path)
 
     def _has_changed_since_read(self, path: str) -> bool:
         """Return whether a reader has got a file, and the file has changed afterwards."""

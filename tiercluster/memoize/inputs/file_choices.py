@@ -1,7 +1,7 @@
 """Works out whether a cached function chose particular files from a folder, or may have read all.
+A function that opens ``photos/7.jpg`` has *chosen* it, and does not depend on the other photos.
 
-A function that opens ``photos/7.jpg`` has *chosen* that file, and does not depend on the other
-``*.jpg`` files in ``photos``. Otherwise, one new photo would recompute the results for all photos.
+Without this, one new photo would recompute the results for all photos.
 """
 
 from __future__ import annotations

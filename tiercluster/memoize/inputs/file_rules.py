@@ -1,4 +1,6 @@
 """Decides which files the result of a cached function depends on, once the function has run.
+Native code, such as Polars, opens files unseen, so a file that the call merely names may be an
+input, too. To *add* a file is to make the result depend on it.
 
 1. Each file that the run *opens* or looks for.
 2. Each file or folder that its arguments, variables, code or settings files *name*.
@@ -107,6 +109,7 @@ class FileRules:
     def __init__(
         self, watch: Watch, strings: CallStrings, project: str, files_in_key: Collection[str]
     ) -> None:
+        """Keep the observations of the run. The results stay empty until `apply` is called."""
         self._watch = watch
         self._strings = strings
         self._project = project
@@ -458,6 +461,7 @@ class FileRules:
 
     def _add_passed_paths(self) -> None:
         """Add the files, folders and globs that the run has passed to code which may read them."""
+        # A path below a folder that the call names always matters. Any other must look like data.
         names = [*self._passed.in_named_folders, *filter(self._may_be_data, self._passed.elsewhere)]
         self._add_possibly_read_files(list(filter(os_path.isfile, names)))
 
@@ -488,6 +492,7 @@ class FileRules:
 
     def _add_files_in_value(self, value: Any) -> None:
         """Add the files and folders that a table, a long list or a library's object names."""
+        # Searching is slow. It is exhaustive only if native code may open a file in any one cell.
         is_exhaustive = self._may_read_cells_natively
         locate_anywhere = partial(self._strings.locate, max_directories=None)
         search = FileSearch(
@@ -650,9 +655,10 @@ class FileRules:
             self.too_large.add(name)
             return
 
+        # If the run has chosen files only to write them, it may have read the others of that type.
+        # For example, it writes ``total.csv`` from all the other CSV files.
         chosen_by_type = self._choices.chosen_in(path)
         for file_type, chosen in chosen_by_type.items():
-            # Writing ``total.csv`` does not show that the other CSV files went unread.
             are_all_outputs = all(self.changes.is_output(self._path_of(file)) for file in chosen)
             if are_all_outputs:
                 self._add_all_but_outputs(folder, Listing(name, file_type), outputs=chosen)

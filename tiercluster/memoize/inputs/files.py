@@ -327,6 +327,7 @@ class RealPaths(dict[str, str]):
     """Maps each path that is looked up to its real path. Each directory is resolved only once."""
 
     def __missing__(self, path: str) -> str:
+        """Resolve the symbolic links in a path that is looked up for the first time."""
         directory, name = os_path.split(path)
         if name in ("", os.curdir, os.pardir) or os_path.islink(path):
             real_path = os_path.realpath(path)

@@ -105,7 +105,11 @@ def current_digest(name: str) -> bytes:
 
 
 def holds_random_query(values: Iterable[Any]) -> bool:
-    """Return whether any value is a lazy query or an expression of Polars that would draw."""
+    """Return whether any value is a Polars expression or lazy query that uses random numbers.
+
+    Polars does not reveal its generator's state, so this searches the text of each query's plan for
+    operations such as ``sample``.
+    """
     for value in values:
         if derives_from(type(value), "polars:Expr"):
             plan = str(value)
@@ -117,7 +121,8 @@ def holds_random_query(values: Iterable[Any]) -> bool:
         else:
             continue
 
-        if re.search("|".join(OPAQUE_GENERATORS["polars"].samplers), plan, re.IGNORECASE):
+        random_operations = OPAQUE_GENERATORS["polars"].samplers
+        if re.search("|".join(random_operations), plan, re.IGNORECASE):
             return True
     return False
 

@@ -1,4 +1,6 @@
-"""Checks whether the files and variables that a cached result was computed from have changed."""
+"""Checks whether the files and variables that a cached result was computed from have changed.
+Each recorded input has a *state*: a short hash of its contents or value.
+"""
 
 from __future__ import annotations
 
@@ -135,21 +137,24 @@ class InputChecker(NamedTuple):
             return False
 
         name = os.fsdecode(recorded.name)
-        if recorded.kind in ON_DISK and self.pattern_for_path(
-            os_path.abspath(self.path_of(recorded))
-        ):
-            return True
+        if recorded.kind in ON_DISK:
+            absolute_path = os_path.abspath(self.path_of(recorded))
+            if self.pattern_for_path(absolute_path):
+                return True
 
+        # Each ``pattern_for_...`` method returns the entry of ``untracked`` that matches, if any.
         match recorded.kind:
             case Kind.VARIABLE | Kind.SETTINGS:
                 return bool(self.pattern_for_variable(name))
             case Kind.SECRET:
                 return bool(self.pattern_for_name(name, recorded.option, f"secret:{name}"))
             case Kind.SECRET_IN_FILE:
-                return bool(self.pattern_for_name(recorded.option, f"secret:{recorded.version}"))
+                secret_name = recorded.version  # For this kind, the field holds the secret's name.
+                return bool(self.pattern_for_name(recorded.option, f"secret:{secret_name}"))
             case Kind.LIBRARY:
                 # Users know a library both by the name that they import, and by the one for pip.
-                names = [name, *os.fsdecode(recorded.pattern).split()]
+                pip_names = os.fsdecode(recorded.pattern).split()
+                names = [name, *pip_names]
                 names += [each.replace("_", "-") for each in names]
                 return bool(self.pattern_for_name(*(f"package:{each}" for each in names)))
             case Kind.GENERATOR | Kind.UNCHECKED:
@@ -184,6 +189,7 @@ class InputChecker(NamedTuple):
             with suppress(UncheckableInput):
                 file_hashes = files.read_states(paths)
 
+        # Likewise, the values of each helper under `functools.cache` are hashed only once.
         helpers = {os.fsdecode(wanted.name) for wanted in inputs if wanted.kind is Kind.MEMO}
         memo_states = {name: memo_values.read_states(name) for name in helpers}
 

@@ -128,7 +128,10 @@ class CallStrings:
     package_directories: Collection[str]
 
     def __post_init__(self) -> None:
-        """Normalize the strings as paths, and add the quoted strings inside them."""
+        """Normalize the strings as paths, and add the quoted strings inside them.
+
+        For example, the query ``SELECT * FROM 'sales.csv'`` also gives ``sales.csv``.
+        """
         self.code_strings = _possible_paths_in(self.code_strings)
         self.function_strings = set[str]()
         if self.function_code is not None:
@@ -307,21 +310,30 @@ class CallStrings:
         return not self.is_hard_coded(path) or _base_name(path) in self._base_names_in_containers
 
     def is_only_given_to_readers(self, path: str) -> bool:
-        """Return whether the code uses a file's name only in calls such as ``read_csv(name)``."""
-        # The name may be a literal in the code, or the value of a variable or parameter.
+        """Return whether the code uses a file's name only in calls such as ``read_csv(name)``.
+
+        If so, the run cannot have written the file. In case of doubt, the answer is False.
+        """
+        # Find the literals, variables and parameters that hold the name.
         name = _base_name(path)
         operands = [Operand(text, is_literal=True) for text in self._literals_by_base_name[name]]
-        for holder, text, _is_path in (*self.variable_strings, *self._strings_in_arguments):
+        for variable, text, _is_path in (*self.variable_strings, *self._strings_in_arguments):
             if _base_name(text) == name:
-                operands.append(Operand(holder or "", is_literal=False))
+                operands.append(Operand(variable or "", is_literal=False))
 
-        # An f-string or a query may name the file as well, and write it.
+        # A longer string may be an SQL query that writes the file.
         queries = [text for text in self.code_strings if name in text and _base_name(text) != name]
         if not all(is_only_read_in_query(query, name) for query in queries):
             return False
-        if self.guess_output_pattern(path) != file_type_of(path) or not (operands or queries):
+
+        # An f-string such as ``f"plot_{n}.png"`` may produce the name, for an unknown purpose.
+        matches_f_string = self.guess_output_pattern(path) != file_type_of(path)
+        is_name_in_code = bool(operands or queries)
+        if matches_f_string or not is_name_in_code:
             return False
-        return all(self._reader_operands.get(operand) for operand in operands)
+
+        is_only_passed_to_readers = self._reader_operands
+        return all(is_only_passed_to_readers.get(operand) for operand in operands)
 
     @lazy_property
     def _reader_operands(self) -> dict[Operand, bool]:
@@ -419,7 +431,7 @@ class CallStrings:
         """The working directory (first, as ""), followed by the directories that the call names."""
         existing_paths = [path for path in self.paths if os_path.isdir(path)]
         directories = dict.fromkeys(["", *existing_paths])  # an ordered set
-        if self._outer_directories:
+        if self._outer_directories:  # The code may refer to the home or a parent directory.
             directories |= dict.fromkeys(self._find_outer_subdirectories(directories))
 
         # Try each string as a subdirectory of each directory found so far. Repeating this follows a
@@ -597,7 +609,8 @@ class CallStrings:
     def _uses_by_name(self) -> dict[str, set[_StringUse]]:
         """What the code does with each of the call's strings, by the string's base name.
 
-        A string's *role* says whether it is used as a whole path, or only as a part of one.
+        In ``read(folder)``, the string is a WHOLE path, so everything below it may be read. In
+        ``read(f"{folder}/a.csv")`` it is only PARTIAL, and does not make the folder an input.
         """
         path_parameters = frozenset(self._parameters_naming_entries())
         roles = find_roles(self.codes, self.function_code, path_parameters)
@@ -606,9 +619,10 @@ class CallStrings:
         for directory in self.package_directories:
             uses[_base_name(directory)].add(_StringUse(directory, Role.PARTIAL, is_path=False))
 
+        # A string's source is the literal or the variable that it comes from.
         for source, text, is_path in self._strings_with_sources():
             name = _base_name(text)
-            if name in self._unread_setting_names:
+            if name in self._unread_setting_names:  # It is in an attribute that is never read.
                 role = Role.PARTIAL
             elif source is None:  # It is in a container, so its uses cannot be followed.
                 role = Role.WHOLE
@@ -663,17 +677,17 @@ class CallStrings:
 
     def _find_unread_attributes(self) -> set[str]:
         """Return the attributes of the arguments that the code neither reads nor mentions."""
-        records = [value for value in self.arguments.values() if is_plain_record(value)]
+        settings_objects = [value for value in self.arguments.values() if is_plain_record(value)]
         uses_reflection = self._uses_any_of(_REFLECTION)  # such as `getattr`
-        if not records or uses_reflection:
+        if not settings_objects or uses_reflection:
             return set()
 
         words_in_strings = _WORD().findall(" ".join(self.code_strings))
         mentioned = {*self.identifiers, *self.arguments, *words_in_strings}
 
         unread = set[str]()
-        for record in records:
-            attribute_names = set(attributes(record))
+        for settings_object in settings_objects:
+            attribute_names = set(attributes(settings_object))
             # If the code mentions no attribute at all, it presumably passes the object to a
             # library, which may read any of them.
             if attribute_names & mentioned:

@@ -1,4 +1,6 @@
 """Works out which paths a cached function has passed to code that may read files natively.
+A path is *passed* once the run has turned it into a string, as by ``str(path)`` or `os.path.join`,
+since native code can open that string without Python's knowledge.
 
 A call that names the folder ``data`` may pass it to native code, which reads all of it unseen. But
 often the folder is only the start of a longer path, however that is built. A run shows this:
@@ -55,9 +57,10 @@ class PassedPaths:
         self._result = result
 
     def can_replace(self, folder: str) -> bool:
-        """Return whether the passed paths below a folder are all that the run can have read there.
+        """Return whether the passed paths in a folder can be the inputs, instead of all of it.
 
-        If so, the result depends on those paths instead of the whole folder.
+        For ``read_parquet(DATA / "a.parquet")``, only that file matters, and not the rest of
+        ``DATA``. This is safe only if native code cannot have got the folder's own path.
         """
         path = self._watch.absolute(folder)
         is_folder_itself_passed = path in self._names_by_path
@@ -69,15 +72,23 @@ class PassedPaths:
         # The folder exists as a plain string, which native code could get without our noticing.
         if self._may_read_natively and not self._strings.is_only_joined(folder):
             return False
+
+        # If we saw no use of anything in the folder, we do not know what it is needed for.
         return any(used.startswith(f"{path}/") for used in self._used_paths)
 
     def _is_never_text(self, folder: str) -> bool:
-        """Return whether a folder has only existed as a `Path`, and never as a plain string."""
+        """Return whether a folder has only existed as a `Path`, and never as a plain string.
+
+        Native code cannot have opened such a folder, because we see each conversion of a `Path`.
+        """
         if self._watch.absolute(folder) in self._names_by_path:  # The run has converted it.
             return False
 
+        # Look at the call's plain strings that end in the folder's name.
         texts = self._strings.texts_ending_in(folder)
-        if texts is None or any("/" in text for text in texts):
+        if texts is None:  # The name was computed, so we cannot tell.
+            return False
+        if any("/" in text for text in texts):  # Such a string may be the whole path.
             return False
         if not texts:
             return True
@@ -111,7 +122,7 @@ class PassedPaths:
 
     @lazy_property
     def _has_seen_all_paths(self) -> bool:
-        """Whether the run cannot have passed on any path without our noticing."""
+        """Whether we have seen every path that the run may have handed to native code."""
         watch = self._watch
         uses_other_processes = (
             watch.has_workers
@@ -126,6 +137,7 @@ class PassedPaths:
         if may_shorten_paths and self._may_read_natively:
             return False
 
+        # A path that does not exist may be the start of a file's name. Only a few are followed up.
         missing = [name for name in self.in_named_folders if not os_path.exists(name)]
         return len(missing) <= MAX_MISSING_PATHS
 

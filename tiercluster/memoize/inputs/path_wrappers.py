@@ -31,7 +31,7 @@ def wrap_conversion(convert: Callable[[Any], Any]) -> Callable[..., Any]:
 
 def wrap_join(join_parts: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `os.path.join`. Libraries join many paths of their own, so record only the user's."""
-    is_finalizing = sys.is_finalizing
+    is_finalizing = sys.is_finalizing  # kept here, since globals may be gone when Python exits
 
     def join(*parts: Any) -> Any:
         text = join_parts(*parts)
@@ -47,14 +47,16 @@ def wrap_join(join_parts: Callable[..., Any]) -> Callable[..., Any]:
 
 def wrap_import(import_module: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `__import__`, which raises no audit event for a module that is already loaded."""
-    is_finalizing = sys.is_finalizing
+    is_finalizing = sys.is_finalizing  # kept here, since globals may be gone when Python exits
 
     def __import__(name: str, *args: Any, **kwargs: Any) -> Any:
-        # Import statements come here too, but their code does not mention `__import__`.
+        # Report only a library's explicit calls. Import statements come here too, but their code
+        # does not mention `__import__`.
         frame = None if is_finalizing() else sys._getframe().f_back
         if frame is not None and "__import__" in frame.f_code.co_names:
-            is_library = role_of(frame.f_code.co_filename) is CodeRole.APPLICATION
-            if is_library and not is_user_frame(frame) and name in sys.modules:
+            is_user_or_library = role_of(frame.f_code.co_filename) is CodeRole.APPLICATION
+            is_library = is_user_or_library and not is_user_frame(frame)
+            if is_library and name in sys.modules:
                 events.on_audit_event("import", (name,))
         return import_module(name, *args, **kwargs)
 

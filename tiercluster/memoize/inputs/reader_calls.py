@@ -1,4 +1,6 @@
 """Finds the names that code passes to functions which read files, such as ``read_csv``.
+Such a function is a *reader*. An *operand* is a string literal, or the name of a variable or
+attribute.
 
 The operating system does not tell who has changed a file. So if a run may write files in native
 code, a file that changes during the run is taken for its output. That would be wrong for a file
@@ -53,7 +55,10 @@ class _Occurrence(NamedTuple):
 
 
 def find_reader_operands(codes: Iterable[CodeType]) -> dict[Operand, bool]:
-    """Return for each operand in some code whether all its uses are arguments of readers."""
+    """Return for each operand in some code whether it is only ever passed to readers.
+
+    In ``path = "in.csv"; read_csv(path)``, that is true of both ``"in.csv"`` and ``path``.
+    """
     occurrences = defaultdict[Operand, list[_Occurrence]](list)
     for code in codes:
         for occurrence in _occurrences_in(code, READER()):
@@ -62,6 +67,8 @@ def find_reader_operands(codes: Iterable[CodeType]) -> dict[Operand, bool]:
     def is_read(occurrence: _Occurrence) -> bool:
         if occurrence.alias is None:
             return occurrence.is_read
+
+        # The operand is assigned to a variable (its alias), so the uses of that variable decide.
         uses_of_alias = occurrences.get(occurrence.alias, [])
         return bool(uses_of_alias) and all(use.is_read for use in uses_of_alias)
 
@@ -95,7 +102,11 @@ def is_only_read_in_query(query: str, name: str) -> bool:
 
 
 def _occurrences_in(code: CodeType, reader: re.Pattern[str]) -> Iterator[_Occurrence]:
-    """Yield the operands in some code and in its nested code. ``reader`` matches the readers."""
+    """Yield each use of an operand in some bytecode, and whether it is passed to a reader.
+
+    An operand counts as passed if it is loaded after a name that matches ``reader``, and before the
+    next call or the end of the statement. Nested functions are searched, too.
+    """
     is_in_reader_call = False
     for instruction, following in pairwise(instructions_of(code)):
         argument = instruction.argument
@@ -107,7 +118,7 @@ def _occurrences_in(code: CodeType, reader: re.Pattern[str]) -> Iterator[_Occurr
         elif is_name and reader.fullmatch(argument):
             is_in_reader_call = True
         elif is_name or is_literal:
-            is_assigned = following.name == "STORE_FAST"
+            is_assigned = following.name == "STORE_FAST"  # as in ``path = "in.csv"``
             alias = Operand(following.argument, is_literal=False) if is_assigned else None
             yield _Occurrence(Operand(argument, is_literal), is_in_reader_call, alias)
         elif instruction.name.startswith("CALL") or instruction.name in STATEMENT_ENDS:

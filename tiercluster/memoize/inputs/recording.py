@@ -1,4 +1,7 @@
-"""Turns the files and variables that a cached function used into its result's stored inputs."""
+"""Turns the files and variables that a cached function used into its result's stored inputs.
+Each input has a *state*, the hash that a hit compares. A *hidden input* is one that no hit could
+check, and prevents storing the result.
+"""
 
 from __future__ import annotations
 
@@ -83,14 +86,16 @@ class Recording:
         checker: InputChecker,
         files_in_key: Collection[str],
     ) -> None:
+        """Prepare to examine a finished run. No file is read until `collect_inputs`."""
         self._watch = watch
         self._strings = strings
         self._checker = checker
         self._files_in_key = files_in_key
 
-        # Every file in a project is taken for the user's data. A home directory that stands in for
-        # a project also holds what libraries have downloaded.
-        project = "" if checker.project in user_home_prefixes() else checker.project
+        # Every file in the project is taken for the user's data. That would be wrong if the project
+        # is the home directory, which also holds what libraries have downloaded.
+        is_project_the_home = checker.project in user_home_prefixes()
+        project = "" if is_project_the_home else checker.project
         self._rules = FileRules(watch, strings, project, files_in_key)
         self._files = self._rules.files
         self._path_of = self._rules.changes.path_of
@@ -111,12 +116,15 @@ class Recording:
             SerializationError: An input changed during the run, or cannot be checked.
         """
         try:
+            # Find the files, including those that only a settings file or a database view names.
             self._rules.apply(result)
             self._rules.add_indirectly_named(self._find_names_in_settings())
             if "duckdb" in self._strings.libraries:
                 self._rules.add_indirectly_named(databases.names_in_views(self._database_names()))
+
             if self._files:
                 self._read_file_states()
+
             self.hidden_inputs += [*self._find_hidden_inputs(), *self._find_unnamed_reads()]
             self.hidden_inputs += self._find_network_paths()
             return self._inputs_by_item(result, items)
@@ -354,11 +362,16 @@ class Recording:
             yield from self._portable_inputs(Kind.LINK, link, [state])
 
     def _links_that_libraries_may_resolve(self) -> set[str]:
-        """Return the symbolic links that the call names, and whose targets contain its inputs.
+        """Return the symbolic links that a library may have followed to reach the run's inputs.
 
-        Libraries also resolve many links of their own, which are irrelevant.
+        If ``latest`` points to ``run7``, the result must be recomputed once it points elsewhere.
+        Only links that the call names or lists count, since libraries also resolve many of their
+        own.
         """
-        names = [*self._strings.named_directories, *self._rules.named, *self._rules.listed_names()]
+        named_folders = self._strings.named_directories
+        named_files = self._rules.named
+        entries_of_listed_folders = self._rules.listed_names()
+        names = [*named_folders, *named_files, *entries_of_listed_folders]
         links = {link for name in names for link in self._links_along(name)}
         if not links:
             return links
@@ -390,6 +403,8 @@ class Recording:
         """Yield the globals and the environment variables that a hit has to check."""
         for name, hashes in sorted(self._watch.globals.items()):
             yield _make_input(Kind.GLOBAL, name, hashes)
+
+        # The values that helpers under `functools.cache` hold are treated like globals.
         for (name, arguments), states in sorted(self._watch.memo_values.items()):
             yield _make_input(Kind.MEMO, name, states, pattern=arguments)
 
@@ -402,7 +417,7 @@ class Recording:
                 states = [environment.value_digest(value), environment.value_digest(original)]
                 yield _make_input(Kind.VARIABLE, name, states)
 
-        if self._watch.has_iterated_environment:
+        if self._watch.has_iterated_environment:  # Then any variable may have been read.
             yield self._settings_input()
 
     def _secret_inputs(self) -> Iterator[Input]:
@@ -419,17 +434,18 @@ class Recording:
             yield from self._inputs_for_secrets_in(name)
 
     def _inputs_for_secrets_in(self, file_name: str) -> Iterator[Input]:
+        """Yield an input for each secret in a file such as ``.env``, to notice if it changes."""
         locations = self._relocator.locations_of(file_name)
-        location = next(location for location in locations if location.is_required)
+        main_location = next(location for location in locations if location.is_required)
 
         secrets = secret_hashes.secrets_in_file(self._watch.absolute(file_name))
         for name, value in sorted(secrets.items()):
             yield replace(
                 secret_input(name, value),
                 kind=Kind.SECRET_IN_FILE,
-                root=location.root,
-                name=os.fsencode(location.name),
-                version=name,
+                root=main_location.root,
+                name=os.fsencode(main_location.name),
+                version=name,  # ``name`` is taken by the file, so this field names the secret.
             )
 
     def _absent_module_inputs(self) -> Iterator[Input]:
@@ -454,9 +470,11 @@ class Recording:
         if self._relocator.uses_home and _contains_name_of_home(result):
             return True
 
-        # A call that has the directory itself, but uses no file there, must need it as a value.
-        if HOME_VARIABLE not in self._variables and not self._relocator.holds_home_itself:
+        knows_home = HOME_VARIABLE in self._variables or self._relocator.holds_home_itself
+        if not knows_home:
             return False
+
+        # A call that knows the directory, but uses no file there, must need it as a value.
         used_paths = [file.name for file in self._files.values()]
         used_paths += [listing.directory for listing in self._rules.listings]
         used_paths += self._files_in_key
@@ -540,14 +558,20 @@ class Recording:
                 )
 
     def _find_unnamed_reads(self) -> Iterator[HiddenInput]:
-        """Yield the native readers that each run calls, if no file that they read was found."""
+        """Yield a hidden input if the function certainly reads a file, but we have not found which.
+
+        An example is a call of ``cv2.imread`` outside of any branch, with a path that is built in a
+        way that we cannot follow.
+        """
         code = self._strings.function_code
-        libraries = NATIVE_READERS.intersection(self._strings.packages)
-        if code is None or not libraries or self._has_possible_source():
+        native_libraries = NATIVE_READERS.intersection(self._strings.packages)
+        if code is None or not native_libraries or self._has_possible_source():
             return
 
         for reader in filter(_FILE_READER.fullmatch, _attributes_always_used_by(code)):
-            is_native = any(f"{each}.{reader}" in self._strings.libraries for each in libraries)
+            is_native = any(
+                f"{each}.{reader}" in self._strings.libraries for each in native_libraries
+            )
             if is_native:
                 yield HiddenInput(
                     f"it calls {reader}, and tiercluster cannot tell which file that reads",
@@ -565,9 +589,8 @@ class Recording:
 
         opened = {slashed(read.name) for read in list(self._watch.read.values())}
         for parameter, value in self._strings.arguments.items():
-            if any(
-                is_remote(text) and slashed(text) not in opened for text in plain_strings_in(value)
-            ):
+            network_paths = filter(is_remote, plain_strings_in(value))
+            if any(slashed(path) not in opened for path in network_paths):
                 yield HiddenInput(
                     f"its argument {parameter} has a network path, which cannot be checked",
                     "Pass a Path or use a drive letter, unless the file never changes",

@@ -1,4 +1,6 @@
 """Stores the paths of a cached function's input files so that they work in any checkout.
+A `Location` is a path relative to a root: the project, the home directory, or none. If it is not
+*required*, a colleague may lack the file there, but must not have a different one.
 
 A colleague who calls the same function has the project in another directory, and has another home
 directory. Their check of a result must look at the files that their own run would read.
@@ -54,26 +56,28 @@ class Relocator:
 
         # A path that the code spells out is the same for everyone. Any other was built at run time,
         # probably from the project's directory or the user's home.
-        rooted = self._relative_to_root(name)
+        usual_location = self._relative_to_root(
+            name
+        )  # relative to the project or home that contains it
         is_hard_coded = name.startswith(self._hard_coded_prefixes)
         if is_hard_coded:
             yield Location(Root.NONE, name)
         else:
-            yield from self._locations_of_built_path(name, rooted)
+            yield from self._locations_of_built_path(name, usual_location)
 
         # A path that is in the project, or that seems to be spelled out, may still have been built
         # from the home directory. The colleague's run would then read the file in their own home.
         path_in_home = self._relative_to_home(name)
         if path_in_home is not None and self.uses_home:
-            if rooted.root is Root.PROJECT:
+            if usual_location.root is Root.PROJECT:
                 yield Location(Root.HOME, path_in_home, is_required=False)
             elif is_hard_coded:
                 yield Location(Root.HOME, path_in_home)
 
         # A path outside the project may also be built from it, as in ``PROJECT / "../data"``.
-        is_outside_project = bool(self._project) and rooted.root is not Root.PROJECT
+        is_outside_project = bool(self._project) and usual_location.root is not Root.PROJECT
         if is_outside_project and self._may_start_from_project(is_hard_coded=is_hard_coded):
-            yield self._location_beside_project(name, rooted, is_hard_coded=is_hard_coded)
+            yield self._location_beside_project(name, usual_location, is_hard_coded=is_hard_coded)
 
     def may_start_from_home(self, name: str) -> bool:
         """Return whether the call may have built a file's path from the user's home directory."""
@@ -131,12 +135,17 @@ class Relocator:
         return [Location(Root.NONE, relative_path), rooted._replace(is_required=False)]
 
     def _location_beside_project(
-        self, path: str, rooted: Location, *, is_hard_coded: bool
+        self, path: str, usual_location: Location, *, is_hard_coded: bool
     ) -> Location:
         """Express a path outside the project relative to the project, as in ``../data.csv``.
 
         Suppose /a/project/train.py reads ``Path(__file__).parents[1] / "data.csv"``. The same
         script in /b/project has the same cache key, but must check /b/data.csv, not /a/data.csv.
+
+        Args:
+            path: The absolute path.
+            usual_location: The same path, relative to the home directory if it is inside.
+            is_hard_coded: Whether the code spells out the absolute path.
         """
         relative_path = os_path.relpath(path, self._project)
 
@@ -145,11 +154,10 @@ class Relocator:
         first_segment = segments[0] if segments else ""
         is_spelled_in_code = first_segment in self._all_segments
 
-        # If it does, and nothing else explains the path, the path was built from the project's.
-        # A colleague who has no file there must then get a miss.
-        is_built_from_home = rooted.root is Root.HOME and self.uses_home
-        has_other_origin = is_hard_coded or is_built_from_home
-        is_required = is_spelled_in_code and not has_other_origin
+        # If it does, and nothing else explains the path, the code has built it from the project's
+        # directory. A colleague's run would do the same, so the file must exist there for a hit.
+        is_built_from_home = usual_location.root is Root.HOME and self.uses_home
+        is_required = is_spelled_in_code and not is_hard_coded and not is_built_from_home
         return Location(Root.PROJECT, relative_path, is_required)
 
     def _relative_to_root(self, path: str) -> Location:
@@ -196,7 +204,7 @@ class Relocator:
         prefixes = []
         for text in texts:
             if os_path.isabs(text):
-                fixed_part = re.split(r"[{*]", text)[0]
+                fixed_part = re.split(r"[{*]", text)[0]  # up to the first format field or wildcard
                 # A string such as "/sales.csv" is more likely the end of a longer path.
                 if fixed_part.count("/") > 1:
                     prefixes.append(fixed_part)

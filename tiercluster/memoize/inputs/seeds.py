@@ -32,6 +32,10 @@ SAMPLE_BYTES: Final = 16  # of the next numbers, which identify a position in a 
 _TOP_BIT = 0x80000000
 _WORD = 0xFFFFFFFF
 
+# The multipliers in the two passes of ``init_by_array``.
+_FIRST_PASS_FACTOR = 1664525
+_SECOND_PASS_FACTOR = 1566083941
+
 State = tuple[Any, ...]  # as from `random.getstate`
 
 
@@ -51,6 +55,8 @@ class SeedDetector:
         return latest[1]
 
     def _detect_seed(self, state: State) -> bool:
+        """Return whether a state comes from a seed, and remember it if it does not."""
+        # On first use, examine the state from the time of the import, which was put off until now.
         first_state = self._unchecked_first_state
         if first_state is not None:
             if _is_new_and_unseeded(first_state):
@@ -69,7 +75,11 @@ class SeedDetector:
         return True
 
     def _continues_unseeded_sequence(self, state: State) -> bool:
-        """Search the numbers after the last unseeded state for those that ``state`` gives next."""
+        """Return whether a state has resulted from the last unseeded one just by drawing numbers.
+
+        This replays the generator from that unseeded state, chunk by chunk, and looks in its output
+        for the bytes that ``state`` would give next.
+        """
         start = self._unseeded_state
         if start is None:
             return False
@@ -81,7 +91,8 @@ class SeedDetector:
         for _ in range(MAX_CHUNKS):
             chunk_start = generator.getstate()
             chunk = generator.randbytes(CHUNK_BYTES)
-            if sample in previous_chunk[-SAMPLE_BYTES:] + chunk:
+            overlap = previous_chunk[-SAMPLE_BYTES:]  # The sample may span two chunks.
+            if sample in overlap + chunk:
                 # Stay one chunk behind, since another thread may still ask about an earlier state.
                 self._unseeded_state = previous_start
                 return True
@@ -105,21 +116,29 @@ def _is_new_and_unseeded(state: State) -> bool:
 
 
 def _has_repeating_key(words: Sequence[int]) -> bool:
-    """Undo the two passes of ``init_by_array``, and return whether the key's words repeat."""
+    """Return whether a fresh state of the Mersenne Twister was made from a short seed.
+
+    Python mixes a *key* into the state in two passes (``init_by_array``), and this undoes both. A
+    program's seed is repeated to fill the key, whereas the operating system's words all differ.
+    """
     # Both passes end by changing the first few words again, so those are skipped.
     indexes = range(3, WORDS)
-    after_first_pass = {
-        index: ((words[index] + index) ^ _scramble(words[index - 1], 1566083941)) & _WORD
-        for index in indexes
-    }
 
-    base = _words_before_key()
-    key_words = [
-        (after_first_pass[index] - (base[index] ^ _scramble(after_first_pass[index - 1], 1664525)))
-        & _WORD
-        for index in indexes[1:]
-    ]
-    return len(set(key_words)) < WORDS // 2
+    # Undo the second pass, which mixes each word with the one before it.
+    after_first_pass = {}
+    for index in indexes:
+        mixed_in = _scramble(words[index - 1], _SECOND_PASS_FACTOR)
+        after_first_pass[index] = ((words[index] + index) ^ mixed_in) & _WORD
+
+    # Undo the first pass, which adds a word of the key to each word of a constant state.
+    constant_words = _words_before_key()
+    distinct_key_words = set()
+    for index in indexes[1:]:
+        mixed_in = _scramble(after_first_pass[index - 1], _FIRST_PASS_FACTOR)
+        without_key = constant_words[index] ^ mixed_in
+        distinct_key_words.add((after_first_pass[index] - without_key) & _WORD)
+
+    return len(distinct_key_words) < WORDS // 2
 
 
 @cache

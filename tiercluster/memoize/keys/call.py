@@ -163,7 +163,7 @@ class Call:
         self.checked_at = monotonic()
 
     def including(self, items: Sequence[Call]) -> Call:
-        """Return a copy of this batched call that also covers the inputs of some of its items.
+        """Return one call that stands for a whole batch: this shared part, plus some ``items``.
 
         In ``embed(texts, model)``, this call stands for ``model``, and each of ``items`` for one
         text. An item's ``arguments`` are its text, followed by the arguments of this call.

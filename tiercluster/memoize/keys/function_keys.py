@@ -119,7 +119,8 @@ class FunctionKeys:
         else:
             self._use_custom_keys(key, version)
 
-        checked_tags(self._with_own_tag(self._tags))  # the added tag may exceed the limit
+        # A custom key may add a tag for `clear`, so check the limit on tags once more.
+        checked_tags(self._with_own_tag(self._tags))
 
     def _use_custom_keys(self, key: str | Callable[..., Key], version: Version) -> None:
         """Derive keys from the user's template or function, and choose how `clear` finds them."""

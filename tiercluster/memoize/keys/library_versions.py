@@ -76,16 +76,21 @@ class LibraryVersions:
         return self.find_changed(Libraries(tuple(used), recorded.requirement_hashes))
 
     def _compare(self, recorded: Libraries) -> list[Input]:
-        """Compare the libraries and their requirements, except those in ``untracked``."""
+        """Return the libraries whose versions have changed since a result was stored.
+
+        This covers the libraries that the function uses, and all that those require. The ones in
+        ``untracked`` are left out.
+        """
         changed = self._input_checker.find_changed(recorded.used)
         if recorded.requirement_hashes is None:
             return changed
 
-        # A library that is used directly has been compared above, under the name that is imported.
-        distributions = _distributions_of(recorded.used)
-        hashes = _split_hashes(recorded.requirement_hashes)
-        for name, version in sorted(required_versions(distributions).items()):
-            if name in distributions or _hash_requirement(name, version) in hashes:
+        # Of the requirements, the result has only a hash of each name and version.
+        directly_used = _distributions_of(recorded.used)
+        recorded_hashes = _split_hashes(recorded.requirement_hashes)
+        for name, version in sorted(required_versions(directly_used).items()):
+            was_compared_above = name in directly_used
+            if was_compared_above or _hash_requirement(name, version) in recorded_hashes:
                 continue
             requirement = Input(Kind.LIBRARY, Root.NONE, os.fsencode(name))
             if not self._input_checker.is_untracked(requirement):

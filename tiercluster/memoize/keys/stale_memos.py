@@ -1,8 +1,9 @@
 """Detects that a result may be computed from an outdated value that the program keeps in memory.
+Such a value sits in a *memo*: a function under `functools.cache`, or a variable or attribute that
+is loaded on first use. Its *loader* is the code that fills it.
 
-Such a value sits in a *memo*: a memoized function, or a variable or attribute that is loaded on
-first use. It would be stored in the new result, and so outlive the process. So the
-result is not stored. Clearing the memo could break the program, since it may hold a singleton.
+The outdated value would be stored in the new result, and so outlive the process. So the result is
+not stored. Clearing the memo could break the program, since it may hold a singleton.
 """
 
 from __future__ import annotations
@@ -83,15 +84,22 @@ def note_empty_memos(memos: Iterable[Any]) -> None:
 
 
 def _memos_of(call: Call) -> Iterator[tuple[Any, bytes | None]]:
-    """Yield each in-memory cache that a call may use, with the hash of the code that fills it."""
-    # The caches that the code refers to, including variables that this run has loaded on first use.
-    code_with_new_loads = [code for code in call.reachable_code_after if code.writes.loads]
-    for code in [*call.reachable_code, *code_with_new_loads]:
+    """Yield each memo that a call may use, with the hash of its loader's code if that is known."""
+    # The memos that the code referred to before the run.
+    for code in call.reachable_code:
         yield from code.memo_digests.items()
+
+    # Variables that this run has filled, as by ``if model is None: model = load()``, show up only
+    # in the analysis from after the run.
+    for code in call.reachable_code_after:
+        has_lazy_variables = bool(code.writes.loads)
+        if has_lazy_variables:
+            yield from code.memo_digests.items()
 
     # The attributes of arguments that are loaded on first use, by methods of their classes.
     argument_classes = [code for code in call.reachable_code if code.origin.is_argument]
-    for attribute in call.loads:
+    lazy_attributes = call.loads
+    for attribute in lazy_attributes:
         method_digests: set[bytes] = set()
         for class_code in argument_classes:
             method_digests.update(class_code.hash_loaders_of(attribute.name))
@@ -102,8 +110,9 @@ def _memos_of(call: Call) -> Iterator[tuple[Any, bytes | None]]:
 def _possible_inputs(
     settings: KeySettings, call: Call, code_digest: bytes | None
 ) -> Iterator[tuple[Hashable, bytes]]:
-    """Yield a name and the current hash for each input that a loaded value may depend on.
+    """Yield each input that a memo's value may depend on, as an identifier and its current hash.
 
+    These are the loader's code, and the call's files, environment variables and URLs.
     ``code_digest`` is the hash of the loader's own code and variables, if that is known.
     """
     if code_digest is None:

@@ -1,8 +1,9 @@
 """Decides which files and variables a cached result from an untrusted writer may make us check.
+The writer could otherwise list any file as an input, and learn about it from whether we then hit.
+So it may list only what our own call refers to.
 
-Each result lists the inputs that it depends on (its *trace*). A malicious writer could list any
-file, and learn about the file from whether the reader then has a hit. So a trace without a trusted
-signature may list only what the reader's own call refers to. See docs/design/inputs.md#trust.
+Each result lists the inputs that it depends on (its *trace*). A writer is untrusted if that trace
+has no trusted signature. See docs/design/inputs.md#trust.
 """
 
 from __future__ import annotations
