@@ -1,4 +1,5 @@
 """Calls of a batched function, which takes a list of items and caches a result row for each.
+
 A key is *claimed* before its row is computed, so that an invalidation during the run is noticed. A
 *record* describes a stored result in listings and explanations.
 

@@ -1,4 +1,5 @@
 """Stops caching a function, or warns, if hashing (*checking*) its inputs takes longer than a run.
+
 To *bypass* the cache is to run the function directly. The *catalog* holds the measurements that all
 processes share.
 

@@ -1,4 +1,5 @@
 """Claims a cache key while its value is computed, so that no invalidation is undone.
+
 To *claim* a key is to note the version of its entry, so that the result can be stored by
 compare-and-set. A missing key first gets a placeholder, the *claim entry*.
 

@@ -1,4 +1,5 @@
 """Makes a global random generator an input and an output of the runs that draw from it.
+
 A hit requires the generator's state from before the run, and then sets the state that the run left,
 so the program gets the same random numbers with and without the cache.
 

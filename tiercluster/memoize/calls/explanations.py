@@ -1,4 +1,5 @@
 """Explains why a call hits or misses, by comparing it with the records of earlier results.
+
 A *record* notes a result's key, code version and input hashes. The *catalog* keeps the records,
 even of results that are gone.
 """

@@ -1,4 +1,5 @@
 """Finds the results that a script has stored under an earlier name of its project.
+
 Each copy of a script has a random *token*. For each project name, the cache holds an *owner*: the
 token of the first copy that has used the name.
 

@@ -1,4 +1,5 @@
 """Passes the expiry, tags and invalidation of a cached result on to the results that use it.
+
 A result is stored with a random *token* for each of its tags, and is invalid once a token changes.
 Cached calls have automatic tags, too (`CallTags`). A `Heir` collects all this for one run.
 

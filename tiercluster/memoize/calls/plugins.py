@@ -1,4 +1,5 @@
 """Makes cached results depend on plugins: the user's modules that are loaded by a computed name.
+
 Each hit checks the plugins' source files, and the globals that they read. A *hidden input* is one
 that no hit could check.
 

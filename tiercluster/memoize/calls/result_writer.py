@@ -1,4 +1,5 @@
 """Stores encoded results under their claims, at once or after an outage.
+
 A key is *claimed* before its result is computed, and an invalidation meanwhile ends the claim.
 """
 

@@ -1,4 +1,5 @@
 """Fills the cache after a miss: claims keys, runs the function, and stores results.
+
 An invalidation ends a key's *claim*, so that no outdated result is stored. A result's *trace* lists
 the inputs that a later hit must check, such as files.
 

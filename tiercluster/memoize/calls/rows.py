@@ -1,4 +1,5 @@
 """Splits the result of a batched function into one row for each item, and joins rows again.
+
 A row is a pair of the result's type name and the item's part of the result. The row of a small
 numeric array, such as an embedding, is instead *packed*: it is the bytes of a .npy file.
 

@@ -1,4 +1,5 @@
 """Records what Python reports about a running cached function: files, programs and variables.
+
 Each running cached function has a *watch*, which collects those inputs. The *caller* of an access
 says whether the user's code or a library has made it.
 

@@ -1,4 +1,5 @@
 """Works out whether a cached function chose particular files from a folder, or may have read all.
+
 A function that opens ``photos/7.jpg`` has *chosen* it, and does not depend on the other photos.
 
 Without this, one new photo would recompute the results for all photos.

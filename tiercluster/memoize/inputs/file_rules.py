@@ -1,4 +1,5 @@
 """Decides which files the result of a cached function depends on, once the function has run.
+
 Native code, such as Polars, opens files unseen, so a file that the call merely names may be an
 input, too. To *add* a file is to make the result depend on it.
 

@@ -1,4 +1,5 @@
 """Checks whether the files and variables that a cached result was computed from have changed.
+
 Each recorded input has a *state*: a short hash of its contents or value.
 """
 

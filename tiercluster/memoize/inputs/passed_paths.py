@@ -1,4 +1,5 @@
 """Works out which paths a cached function has passed to code that may read files natively.
+
 A path is *passed* once the run has turned it into a string, as by ``str(path)`` or `os.path.join`,
 since native code can open that string without Python's knowledge.
 

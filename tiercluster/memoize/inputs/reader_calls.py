@@ -1,4 +1,5 @@
 """Finds the names that code passes to functions which read files, such as ``read_csv``.
+
 Such a function is a *reader*. An *operand* is a string literal, or the name of a variable or
 attribute.
 

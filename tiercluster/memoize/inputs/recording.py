@@ -1,4 +1,5 @@
 """Turns the files and variables that a cached function used into its result's stored inputs.
+
 Each input has a *state*, the hash that a hit compares. A *hidden input* is one that no hit could
 check, and prevents storing the result.
 """

@@ -1,4 +1,5 @@
 """Stores the paths of a cached function's input files so that they work in any checkout.
+
 A `Location` is a path relative to a root: the project, the home directory, or none. If it is not
 *required*, a colleague may lack the file there, but must not have a different one.
 

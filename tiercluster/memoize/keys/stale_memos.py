@@ -1,4 +1,5 @@
 """Detects that a result may be computed from an outdated value that the program keeps in memory.
+
 Such a value sits in a *memo*: a function under `functools.cache`, or a variable or attribute that
 is loaded on first use. Its *loader* is the code that fills it.
 

@@ -1,4 +1,5 @@
 """Decides which files and variables a cached result from an untrusted writer may make us check.
+
 The writer could otherwise list any file as an input, and learn about it from whether we then hit.
 So it may list only what our own call refers to.
 
