@@ -385,7 +385,8 @@ class Hasher:
             raise TypeError(f"{type(error).__name__}: {error}") from error
 
         # ``f(a, a)`` needs another key than ``f(a, b)``, even if ``a`` and ``b`` have equal state.
-        # So give each object whose identity matters a reference that later arguments will reuse.
+        # The walk has numbered the objects whose identity matters. Remember them, so that a later
+        # argument with one of the same objects is described by a reference to it.
         self._earlier_objects += self._graph.numbered
         for numbered in self._graph.numbered:
             self._earlier_references[id(numbered)] = ["earlier", len(self._earlier_references)]
@@ -484,6 +485,7 @@ class Hasher:
         if is_cycle or max_depth <= 0:
             return graph.enqueue(value, self._context)
 
+        # Note how far the walk has come, to tell afterwards whether the contents include caches.
         object_index = graph.objects
         cache_entry_count = len(graph.deferred_entries)
         graph.in_progress.add(value_id)
@@ -498,14 +500,18 @@ class Hasher:
         if contains_caches:
             graph.cache_owner_indexes[value_id] = object_index
 
-        # An object that was queued meanwhile is already represented by its number.
+        # If the object turned out to contain itself, it has been given a number meanwhile.
         if value_id not in graph.descriptions:
             graph.descriptions[value_id] = ["value", digest_of(description)]
             graph.kept_alive.append(value)
         return graph.descriptions[value_id]
 
     def _find_previous_description(self, value_id: int) -> list[Any] | None:
-        """Return the description of an object that was visited before, or None for a new object."""
+        """Return the description of an object that was visited before, or None for a new object.
+
+        The object may have occurred earlier in this value, in an earlier argument, or in the object
+        whose internal cache is being hashed.
+        """
         graph = self._graph
         if value_id in graph.cache_owner_indexes:
             # Descriptions omit internal caches, so a copy with other caches would look the same.
@@ -843,7 +849,7 @@ class Hasher:
             return None
 
         cls: Any = type(group[0])
-        are_records = is_record(cls)  # instances of a plain data class
+        are_records = is_record(cls)  # plain data objects, such as instances of a dataclass
         max_column_length = nesting.max_length_for(group)
         if are_records:
             group_columns = self._split_records(group, max_column_length)
@@ -855,6 +861,8 @@ class Hasher:
         self._record_bulk_values(group)
         self._record_module(package_of(cls))
 
+        # The description consists of the class, followed by each column. The context, which says
+        # whether we are in the user's data or a library's, changes while we are inside the records.
         outer_context = self._context
         if are_records:
             description = ["group", self._describe_class(cls)]
@@ -910,6 +918,8 @@ class Hasher:
         if attribute_columns is None:
             return None
         _lengths, names, _values = attribute_columns
+
+        # Only hashing one by one can set internal caches apart from the other attributes.
         has_internal_caches = bool(cache_roles(cls, tuple(dict.fromkeys(names))))
         if has_internal_caches:
             return None
@@ -1021,14 +1031,16 @@ class Hasher:
     ) -> None:
         """Hash one entry of an object's internal cache, and add it to ``caches``.
 
-        An entry that a cached function has filled in stays out of the key. Otherwise, calling the
-        function would change the key of its own argument.
+        The entry, such as a cached property's value, normally goes into the key. But if a cached
+        function has filled it in, it stays out. Otherwise, calling the function would change the
+        key of its own argument.
         """
         # Each entry gets a walk of its own, so that its hash does not depend on the other entries.
         child = self._create_child(self._hash_by)
         enclosing_graphs = [self._graph, *self._enclosing_graphs]
         key_digest, fingerprint = child._hash_cache_entry(deferred, enclosing_graphs)
 
+        # Identify the entry by the value that contains it, and by its place in that value.
         entry_id = digest_of(
             [digest_without_caches, deferred.object_index, deferred.attribute, key_digest]
         )
@@ -1036,15 +1048,15 @@ class Hasher:
         caches.all_entries[entry_id] = entry
         caches.all_entries.update(fingerprint.entries)  # the value may have caches of its own
 
-        fill = find_fill(entry_id, entry)  # None unless a cached function has added the entry
-        if fill is None:
+        added_by_function = find_fill(entry_id, entry)
+        if added_by_function is None:
             # The program may have assigned the entry, so it belongs in the key.
             caches.entries_in_key.append([entry_id, fingerprint.digest])
             caches.first_error = caches.first_error or fingerprint.hashing_error
             self._merge_child(child)
-        elif fill.replaced_digest:
+        elif added_by_function.replaced_digest:
             # The function has overwritten a value like ``_is_loaded = False``. Keep hashing that.
-            caches.entries_in_key.append([entry_id, fill.replaced_digest])
+            caches.entries_in_key.append([entry_id, added_by_function.replaced_digest])
 
     def _add_details(self, digest_without_caches: bytes, cache_entries: list[list[bytes]]) -> bytes:
         """Extend a value's hash with details such as its caches and the positions of its streams.
@@ -1385,6 +1397,7 @@ class Hasher:
         if generic_alias:
             type_hint = self.describe(type_structure(generic_alias), max_depth)
 
+        # Attributes that were read directly say nothing about the class, so it must be importable.
         if state.is_direct or is_user_code(cls):
             return ["object", self._describe_class(cls), contents, type_hint]
 

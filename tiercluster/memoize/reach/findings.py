@@ -363,16 +363,18 @@ class Findings:
         self.origin = origin
         self.labels = labels
 
+        # The hashes that go into the key, and details of the variables, by their names in the key.
         self.symbols: dict[Symbol, bytes] = {}
         self.variables: dict[Symbol, HashedVariable] = {}
         self.variable_values: dict[Symbol, VariableValues] = {}
-        self.indexed_variables: dict[Symbol, IndexedVariable] = {}
-        self.summarized: set[Symbol] = set()
+        self.indexed_variables: dict[Symbol, IndexedVariable] = {}  # as in ``rates[country]``
+        self.summarized: set[Symbol] = set()  # globals of large packages, hashed only roughly
         self.dependencies: list[DependsOn] = []
-        self.secrets: dict[str, str] = {}
+        self.secrets: dict[str, str] = {}  # the credentials that were left out of the hashes
         self.has_tensors = False
         self.has_client = False
 
+        # What else the analysis of the code has shown.
         self.definitions = Definitions()
         self.names = Names()
         self.files = FileHints()
@@ -380,6 +382,7 @@ class Findings:
         self.writes = Writes()
         self.unhashed = Unhashed()
 
+        # Quick checks that tell later calls whether any of this has changed.
         self.guards = Guards()
-        self.guard_ranges: dict[Symbol, GuardRange] = {}
-        self.extension_guards: Guards | None = None
+        self.guard_ranges: dict[Symbol, GuardRange] = {}  # which guards belong to which variable
+        self.extension_guards: Guards | None = None  # for the code that one call's arguments add

@@ -133,10 +133,13 @@ def groups_for(libraries: Collection[str], names: AbstractSet[str]) -> list[Sett
     groups = []
     all_names = {*names, *libraries}
     for group in _GROUPS:
+        # Some settings matter only to code with certain names, as the locale does to "strftime".
         if group.names is not None and group.names.isdisjoint(all_names):
             continue
         if not group.unless_names.isdisjoint(names):
             continue
+
+        # A library's settings matter if the code uses it directly, or through another library.
         package = group.module.partition(".")[0]
         if (
             group.library is None
@@ -335,6 +338,11 @@ class _PandasOptions(NamedTuple):
 
 
 def _read_pandas(config: Any, *, for_display: bool) -> Settings:
+    """Return the options of pandas that differ from their defaults.
+
+    With ``for_display``, these are the options that format tables, and otherwise all the rest. An
+    option that controls a warning matters only if it turns that warning into an error.
+    """
     option_count = len(vars(config)["_registered_options"])
     options = _find_pandas_options(config, option_count, for_display=for_display)
 
@@ -352,11 +360,18 @@ def _read_pandas(config: Any, *, for_display: bool) -> Settings:
 
 @lru_cache(2)
 def _find_pandas_options(config: Any, option_count: int, *, for_display: bool) -> _PandasOptions:
-    """Locate the options for display, or all others. Another ``option_count`` repeats that."""
-    options = _PandasOptions([], [], [], [])
+    """Return the name and default of each option of pandas, and the dict that holds its value.
+
+    ``for_display`` selects either the options that format tables, or all the rest. The result is
+    cached, and ``option_count`` serves only to renew it when an option is registered.
+    """
+    options = _PandasOptions(names=[], holders=[], keys=[], defaults=[])
     for name, option in list(vars(config)["_registered_options"].items()):
-        if name.startswith(_PANDAS_DISPLAY_GROUPS) != for_display:
+        is_for_display = name.startswith(_PANDAS_DISPLAY_GROUPS)
+        if is_for_display != for_display:
             continue
+
+        # The value of "display.max_rows" is in ``_global_config["display"]["max_rows"]``.
         *groups, key = name.split(".")
         holder = vars(config)["_global_config"]
         for group in groups:

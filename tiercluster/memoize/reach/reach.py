@@ -267,10 +267,10 @@ class Reach(Findings):
         return accept_harmless_changes(before=self, after=after_run)
 
     def adds_only_constants(self, earlier: Sequence[Reach], old_modules: Collection[int]) -> bool:
-        """Return whether the inputs that a run's imports have added can be hashed after the run.
+        """Return whether it is safe to derive a call's key after the call has imported new modules.
 
-        A module that was imported during a run could not be hashed before it. Hashing it afterwards
-        is safe only if its variables cannot have changed since the run read them.
+        Those modules could not be hashed before the call ran. Hashing them afterwards is safe only
+        if nothing that they add to this reach can have changed since the call read it.
 
         Args:
             earlier: The call's code and variables from before the run imported those modules.

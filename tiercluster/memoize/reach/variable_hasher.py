@@ -131,7 +131,7 @@ class VariableHasher(Hasher):
             # The value as a whole is unhashable, so hash only its class.
             return self._fingerprint_class_only(value)
 
-        # A part of the value, such as an entry of a cache, may have been unhashable.
+        # An unhashable entry in an object's internal cache is reported here, and not raised above.
         reason = fingerprint.hashing_error
         if reason and not self._tolerate_error(TypeError(reason), value):
             raise TypeError(reason)

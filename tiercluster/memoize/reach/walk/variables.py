@@ -302,7 +302,8 @@ class VariableCollector:
         if change.digest_after != variable.fingerprint.digest:
             return variable  # something else has changed the variable since
 
-        # The first walk only collects the changes. The second reverts those of this function.
+        # We revert only changes by this function's own code, which is not fully known until the
+        # search ends. So a first search lists all changes, and a second is told which to revert.
         self._findings.writes.changes.append(change)
         if variable.id not in self._reverted:
             return variable  # the change may be another cached function's, and so a real input
