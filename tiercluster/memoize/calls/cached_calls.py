@@ -1,5 +1,8 @@
 """Implements the calls of a cached function: read the cache, and on a miss, compute and store.
 
+A key is *claimed* before its result is computed, so that an invalidation meanwhile is noticed. A
+call may have several results (*variants*), for different files or environments.
+
 The methods are generators that yield their I/O steps, so that sync and async clients share them.
 
     hit, fresh ------------> return the result
@@ -9,9 +12,8 @@ The methods are generators that yield their I/O steps, so that sync and async cl
 
 A result outlives its TTL only by the seconds of the ``stale`` option.
 
-A miss first goes through `single_flight`, so that only one caller computes. A call may have several
-results, its *variants*, for different files or environments. A script may also have results under a
-*former name*, from before its project was renamed, because keys contain that name.
+A miss first goes through `single_flight`, so that only one caller computes. A script may also have
+results under a *former name*, from before its project was renamed, because keys contain that name.
 """
 
 from __future__ import annotations
@@ -545,9 +547,9 @@ class CachedCalls:
 
         caveat = Caveat(RUNS_UNCACHED, why_uncached(error))
         if isinstance(error, UntestedPython):  # one warning speaks for all functions
-            shared = Caveats(self.caveats.function, source=UntestedPython)
-            shared.add(caveat)
-            shared.log()
+            shared_caveats = Caveats(self.caveats.function, source=UntestedPython)
+            shared_caveats.add(caveat)
+            shared_caveats.log()
         else:
             self.caveats.add(caveat)
         brief = error.brief if isinstance(error, NoKey) else "its files cannot be hashed"
@@ -574,12 +576,13 @@ class CachedCalls:
             record_files(call_with_imports.keyed_paths)
             return (yield from self._get_or_compute(call_with_imports, started_at))
 
-        # The store lets a read claim the key only if the call has no other variant.
+        # If the read has claimed the key, the store has found no other variant of the call.
         may_have_variants = not claim.is_owned
         if may_have_variants:
             choice = yield from self._choose_variant(call, claim)
             if choice.cached is not None:
-                if self._stale_s and choice.call.variant > call.variant:
+                is_later_variant = choice.call.variant > call.variant
+                if self._stale_s and is_later_variant:
                     # Read it again with its TTL, since it may be due for renewal.
                     return (yield from self._get_or_compute(choice.call, started_at))
                 self._count_hit(choice.call, started_at)
@@ -587,9 +590,10 @@ class CachedCalls:
                 return choice.cached.value
             call = choice.call
 
-            call_with_states = self._trust.with_generator_states(call)
-            if call_with_states is not None:
-                return (yield from self._get_or_compute(call_with_states, started_at))
+            # If the stored result came from another random seed, try a key that covers ours.
+            call_with_seed = self._trust.with_generator_states(call)
+            if call_with_seed is not None:
+                return (yield from self._get_or_compute(call_with_seed, started_at))
 
         # A script may have stored the result before its project was renamed.
         cached = yield from self._read_under_former_names(call, started_at)
@@ -805,8 +809,10 @@ class CachedCalls:
             if outcome.status is not Status.STORED
         ]
 
-        # Inside another cached function, reaching the callers would invalidate that very function.
-        call_ids = [] if current_heir() else [call.group or call.key for call in calls]
+        # The results that were computed from these calls are invalidated, too. Skip that inside
+        # another cached function, since it would invalidate the result that is being computed.
+        is_inside_cached_function = current_heir() is not None
+        call_ids = [] if is_inside_cached_function else [call.group or call.key for call in calls]
 
         if unreplaced_keys:
             # Some calls are left without a result, so record this as an invalidation.
@@ -950,11 +956,12 @@ class CachedCalls:
         if explanation.reason == "hit":
             return explanation
 
-        call_with_states = self._trust.with_generator_states(call)
-        if call_with_states is not None:
-            explanation_for_states = yield from self._explainer.explain(call_with_states)
-            if explanation_for_states.reason == "hit":
-                return explanation_for_states
+        # If the stored result came from another random seed, try a key that covers ours.
+        call_with_seed = self._trust.with_generator_states(call)
+        if call_with_seed is not None:
+            explanation_with_seed = yield from self._explainer.explain(call_with_seed)
+            if explanation_with_seed.reason == "hit":
+                return explanation_with_seed
 
         # A script may have stored the result before its project was renamed.
         former_functions = yield from self._find_under_former_names()

@@ -1,12 +1,13 @@
 """Runs a cached function after a miss, and records what else its result depends on.
 
+The *trace* is the list of such inputs, which each hit checks. A *hidden input* is one that no hit
+could check, and prevents storing the result. A `Watch` collects what the run reads.
+
 A key describes what is known before a call. The caller of `begin_run` then takes these steps:
 
 1. `Run.compute` calls the function, and watches which files and environment variables it uses.
 2. `Run.check_inputs` verifies that nothing in the key changed while the function was running.
-3. `Run.build_traces` lists the inputs that the key lacks. That list, the *trace*, is stored with
-   the result, and checked at each hit. If the run has an input that no hit could check, the
-   result is not stored.
+3. `Run.build_traces` lists the inputs that the key lacks, to be stored with the result.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from tiercluster.memoize.inputs.earlier_runs import CONNECTIONS, SERVICE_VARIABL
 from tiercluster.memoize.inputs.generators import holds_random_query
 from tiercluster.memoize.inputs.input_checks import InputChecker
 from tiercluster.memoize.inputs.job_wrappers import OLDER_PROCESSES, OLDER_THREADS
+from tiercluster.memoize.inputs.named_files import CallStrings
 from tiercluster.memoize.inputs.recording import Recording
 from tiercluster.memoize.inputs.traces import (
     MAX_CACHED_TRACES,
@@ -173,6 +175,7 @@ class DefaultKeyRun:
         # Copying `sys.modules` is slow, and needed only if the function may import more modules.
         self._modules_before = sys.modules.copy() if call.awaited_modules else None
 
+        # Prepare to observe what the function reads, also in the threads that it starts.
         self._exclusions = Exclusions(scheme.input_checker, scheme.arguments.excluded_paths(call))
         self._watch = Watch(self._exclusions)
         follow_into_threads(self._watch)
@@ -185,7 +188,8 @@ class DefaultKeyRun:
             if call.is_watched and path not in call.files:
                 self._watch.record_path_argument(path)
 
-        # A stored result that failed to load may have left the states for a hit.
+        # A hit restores the states of random generators. Discard any that were prepared for a
+        # stored result which then failed to load, and note the generators' current states.
         scope = current_scope.get()
         if scope is not None:
             scope.generator_states.clear()
@@ -277,8 +281,8 @@ class DefaultKeyRun:
                 new_modules.append(name)
 
         # The run may also have loaded attributes of modules that have a ``__getattr__``.
-        awaited = self._call.awaited_modules.difference(new_modules)
-        new_modules += sorted(filter(is_loaded, awaited))
+        unloaded_before_run = self._call.awaited_modules.difference(new_modules)
+        new_modules += sorted(filter(is_loaded, unloaded_before_run))
 
         if new_modules:
             yield from catalog.add_imports(self._scheme.imports_id(calls), new_modules, ttl_s)
@@ -314,34 +318,36 @@ class DefaultKeyRun:
         if self._call.is_watched:
             inputs_per_result = yield from self._collect_inputs(call, result, items)
         else:
+            # Reads were not observed, so only look for outdated values under `functools.cache`.
             inputs_per_result = [()] * _count_results(items)
             self._hidden_inputs += check_memos(self._settings, call, guessed={}, seen={})
 
         yield from self._inherit_from_workers(call)
         used_network = self._has_used_network(call)
-        draws = self._draws.describe(
+        random_use = self._draws.describe(
             call,
             used_by_hits=self._watch.generators,
             used_network=used_network,
             is_batch=bool(items),
         )
-        self._check_no_hidden_inputs(call, draws.hidden_inputs)
+        self._check_no_hidden_inputs(call, random_use.hidden_inputs)
 
-        shared = Trace(
+        common_trace = Trace(
             inputs=(
-                *draws.inputs,
+                *random_use.inputs,
                 *self._find_inputs_outside_key(call),
                 *self._exclusions.used_patterns_as_inputs(),
             ),
             libraries=self._libraries.record(call),
-            generator_changes=tuple(draws.changes),
+            generator_changes=tuple(random_use.changes),
             used_network=used_network,
             streams_read=self._scheme.arguments.find_streams_read(self._call, is_batch=bool(items)),
         )
 
         # The items of a batch mostly have the same inputs, so each distinct trace is packed once.
         traces = {
-            inputs: self._pack_trace(shared, inputs) for inputs in dict.fromkeys(inputs_per_result)
+            inputs: self._pack_trace(common_trace, inputs)
+            for inputs in dict.fromkeys(inputs_per_result)
         }
         return [traces[inputs] for inputs in inputs_per_result]
 
@@ -368,12 +374,9 @@ class DefaultKeyRun:
         extra_values = (*batch_items, *self._environment_values(call))
         strings = collect_call_strings(self._settings.function, call_with_plugins, extra_values)
 
-        values = [*strings.argument_values, *strings.variable_values]
-        if "polars" in call.library_packages and holds_random_query(values):
-            self._watch.generators.add("polars")
-        if "put" in strings.identifiers and any(type(each) in _UNWATCHED_QUEUES for each in values):
-            self._watch.has_unwatched_thread = True
+        self._note_unobservable_uses(call, strings)
 
+        # A value that was loaded once and kept in memory still depends on the files behind it.
         passed = [*batch_items, *(argument.value for argument in call.arguments)]
         self._hidden_inputs += self._loaders.record(
             call_with_plugins, passed, self._plugins.helpers_filled_before
@@ -393,8 +396,22 @@ class DefaultKeyRun:
         self._hidden_inputs += self._find_older_workers(call, [*states.seen, *states.guessed])
         return inputs_per_result
 
+    def _note_unobservable_uses(self, call: Call, strings: CallStrings) -> None:
+        """Infer from a call's values what the run has used without raising any event."""
+        values = [*strings.argument_values, *strings.variable_values]
+        if "polars" in call.library_packages and holds_random_query(values):
+            self._watch.generators.add("polars")
+
+        # By ``queue.put``, the run may have handed work to a thread that we do not observe.
+        if "put" in strings.identifiers and any(type(each) in _UNWATCHED_QUEUES for each in values):
+            self._watch.has_unwatched_thread = True
+
     def _find_older_workers(self, call: Call, inputs: Iterable[InputId]) -> Iterator[HiddenInput]:
-        """Yield the threads and processes from before the run that may have given old answers."""
+        """Yield a hidden input for each use of a thread or process that predates the run.
+
+        We have not seen what such a worker has loaded, so it may have answered with outdated code
+        or data.
+        """
         if self._watch.has_unwatched_thread:
             yield HiddenInput(
                 "it sends work to a thread that was already running, and whose inputs are unknown",
@@ -417,15 +434,14 @@ class DefaultKeyRun:
         functions = [
             function for code in call.reachable_code for function in code.definitions.functions
         ]
-        paths = {function.__code__.co_filename for function in functions}
-        if any(
-            code.memo_digests for code in call.reachable_code
-        ):  # A worker may have loaded data, too.
-            paths.update(call.files, (each.name for each in inputs if each.kind is Kind.FILE))
+        files_kept_in_memory = {function.__code__.co_filename for function in functions}
+        may_keep_loaded_data = any(code.memo_digests for code in call.reachable_code)
+        if may_keep_loaded_data:
+            files_kept_in_memory.update(call.files)
+            files_kept_in_memory.update(each.name for each in inputs if each.kind is Kind.FILE)
 
-        if self._workers.may_be_outdated(
-            workers, [code.digest for code in call.reachable_code], paths
-        ):
+        code_digests = [code.digest for code in call.reachable_code]
+        if self._workers.may_be_outdated(workers, code_digests, files_kept_in_memory):
             yield HiddenInput(
                 "it sends work to processes that were already running, and that may have older "
                 "code or variables",
@@ -490,7 +506,7 @@ class DefaultKeyRun:
         return False
 
     def _check_no_hidden_inputs(self, call: Call, from_draws: Sequence[HiddenInput]) -> None:
-        """Raise `HasHiddenInputs` unless the user has declared all that the run has revealed."""
+        """Raise `HasHiddenInputs` if the run has a hidden input that is not in ``untracked=``."""
         hidden_inputs = [*self._hidden_inputs, *from_draws, *find_missing_dependencies(call)]
         hidden_inputs += find_other_caches(call, list(self._watch.read))
 

@@ -1,4 +1,8 @@
-"""Hashes the arguments of a call for its cache key, and checks that its run leaves them alone."""
+"""Hashes the arguments of a call for its cache key, and checks that its run leaves them alone.
+
+A key begins with a *prefix* (``call.group``), which depends only on the function's name and
+arguments.
+"""
 
 from __future__ import annotations
 
@@ -254,6 +258,8 @@ class ArgumentHasher:
         # that, so that the next call with the same objects gets the same key.
         for argument in arguments:
             remember_fills(argument.before, argument.after)
+
+        # Attributes that were loaded on first use are checked later for outdated contents.
         call.loads = [load for argument in arguments for load in lazy_loads_in(argument.after)]
 
     def _rehash(self, call: Call, hashed: HashedArguments) -> Iterator[_RehashedArgument]:

@@ -1,4 +1,8 @@
-"""Hashes the code and variables that a call depends on, reusing the hashes while they are valid."""
+"""Hashes the code and variables that a call depends on, reusing the hashes while they are valid.
+
+A `Reach` holds all code and variables that can be reached from one function or class, with their
+hashes.
+"""
 
 from __future__ import annotations
 
@@ -179,7 +183,7 @@ class CodeHasher:
         introspected = frozenset(attributes_read.intersection(INTROSPECTED))
 
         # Large packages that are already in the key need not be hashed again.
-        known_packages = _with_most_summaries(code_so_far)
+        code_with_package_hashes = _with_most_summaries(code_so_far)
 
         # Only so much code is analyzed for one key. The exact amount so far differs from call to
         # call, and would keep them from sharing this analysis. So round it to all or nothing.
@@ -189,10 +193,14 @@ class CodeHasher:
         # The id is safe to use as a key, because a cached result keeps its definition alive.
         cache_key = (id(definition), introspected, earlier_work)
         cached = self._other_reaches.get(cache_key)
-        if cached is not None and cached.origin.sibling is known_packages and cached.is_current():
-            return cached
+        if cached is not None:
+            has_same_package_hashes = cached.origin.sibling is code_with_package_hashes
+            if has_same_package_hashes and cached.is_current():
+                return cached
 
-        code = self._hash_argument_code(definition, introspected, known_packages, earlier_work)
+        code = self._hash_argument_code(
+            definition, introspected, code_with_package_hashes, earlier_work
+        )
         is_nested_or_lambda = "<" in getattr(definition, "__qualname__", "")
         if not is_nested_or_lambda:  # caching a closure could keep a lot of data alive
             self._other_reaches.put(cache_key, code)
@@ -282,7 +290,8 @@ class CodeHasher:
         if changes.by_others:
             raise _changed_during_run(call, changes.by_others)
 
-        # Hashing the function again shows which values it has loaded.
+        # The only changes are harmless, such as ``if model is None: model = load()``. Hashing the
+        # function again shows which values it has loaded in that way.
         function_code = self.current_version().reach
         if function_code.indexed_variables:  # it reads items such as ``RATES[country]``
             call.reachable_code_after = self.hash_selected_parts(call, function_code).reachable_code

@@ -97,9 +97,13 @@ class DefaultKeys:
         # Without a call, no environment variables are known by name; see `input_checker_for`.
         self.input_checker = InputChecker(settings.checkout, settings.tracking.untracked, dict)
 
+        # A call may have several results ("variants"), for different files or environments. Only
+        # the first is read, until the function is known to have others.
         self.has_variants = True
         self.searches_all_variants = False
-        self.calls: set[ref[Call]] = set()  # a `WeakSet` would slow each hit down
+
+        # The calls in progress. A `WeakSet` would slow each hit down.
+        self.calls: set[ref[Call]] = set()
 
     # --- the key of a call ----------------------------------------------------------------------
 
@@ -437,8 +441,9 @@ class DefaultKeys:
             group = self.arguments.key_prefix([shared.group, digest])
             calls.append(PlainItemCall(plain_items, index, group, group + key_suffix))
 
+        # Register the calls as being in progress, until they are garbage-collected.
         forget_call = self.calls.discard
-        self.calls.update([ref(call, forget_call) for call in calls])  # they are in progress
+        self.calls.update([ref(call, forget_call) for call in calls])
         return calls
 
     def are_item_keys_current(self, old_shared: Call, shared: Call, items: Iterable[Any]) -> bool:
@@ -474,7 +479,8 @@ class DefaultKeys:
         )
         digests = {**call.inputs, **code_digests}
 
-        # Derive a key from the item alone, so that the shared code's files are not read again.
+        # Derive a key from the item alone, so that the shared code's files are not read again. For
+        # that step, the call temporarily lists only the code that the item has added.
         call.reachable_code = all_code[len(shared_code) :]
         call.paths = contents.paths
         call.has_tensors = contents.has_tensors

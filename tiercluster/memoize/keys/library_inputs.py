@@ -1,9 +1,11 @@
 """Hashes the settings of libraries, and the user's monkey patches of their classes.
 
-No name in a function's code leads to such an input, because a library holds it. A *patch* is
-a function or property that the user has added to a library's class, such as a pandas accessor. The
-docstrings that a library may read are hashed here too. Most calls have none of these, and then
-nothing is added to their keys.
+A *patch* is a member that the user has added to a library's class. A *plan* lists the settings and
+patches that can affect a call, and its *guards* are quick checks that it is still current.
+
+No name in a function's code leads to such an input, because a library holds it. An example of a
+patch is a pandas accessor. The docstrings that a library may read are hashed here too. Most calls
+have none of these, and then nothing is added to their keys.
 """
 
 from __future__ import annotations
@@ -59,10 +61,11 @@ class _Plan:
         self._names = {name for use in uses for name in use.names}
         self._tracking = tracking
 
+        # Patches are looked for in third-party packages, and in those of the standard library.
         packages = {module.partition(".")[0] for module in modules} - {"tiercluster", "builtins"}
-        libraries = {package for package in packages if is_library(package)}
-        self._packages = libraries | (packages & sys.stdlib_module_names)
-        self.setting_groups = global_settings.groups_for(libraries, self._names)
+        third_party = {package for package in packages if is_library(package)}
+        self._packages = third_party | (packages & sys.stdlib_module_names)
+        self.setting_groups = global_settings.groups_for(third_party, self._names)
         self.extension_digests = {
             symbol: digest
             for symbol, digest in hash_extension_modules(modules).items()
@@ -71,11 +74,12 @@ class _Plan:
         self.has_docstring_reader = any(map(may_read_docstrings, packages))
 
         # A library or a pickle may return a DataFrame, even if the code never imports pandas.
-        may_get_any_object = bool(libraries) or "pickle" in packages
+        may_get_any_object = bool(third_party) or "pickle" in packages
         self._other_packages = _ACCESSOR_LIBRARIES if may_get_any_object else ()
 
+        # The plan is outdated once a patch is added, or a known one is replaced.
         self.guards = Guards()
-        self._guard_against_new_patches(uses, modules, libraries)
+        self._guard_against_new_patches(uses, modules, third_party)
         self.patches = self.find_patches()
         for patch in self.patches:
             read_member = partial(vars(patch.owner).get, patch.name)
@@ -116,7 +120,10 @@ class LibraryInputs:
         self._plans: Recent[tuple[LibraryUse, ...], _Plan] = Recent(MAX_PLANS)
 
     def hash_inputs(self, call: Call) -> dict[Symbol, bytes]:
-        """Return the hashes to add to a call's key. Any patches join the call's code.
+        """Return the hashes of the library settings, patches and docstrings that may affect a call.
+
+        The code of any patches is also appended to ``call.reachable_code``, so that it is checked
+        like the rest of the call's code.
 
         Raises:
             NoKey: A setting, or a variable of a patch, cannot be hashed.
@@ -126,16 +133,16 @@ class LibraryInputs:
             call.libraries += (code.library_use,)
         plan = self._plan_for(call)
 
-        # A patch may use further libraries, which may have patches too. So repeat this
-        # until no more turn up.
-        hashed_count = 0
-        while len(plan.patch_code) > hashed_count:
-            hashed_count = len(plan.patch_code)
-            definitions = {_PATCH_CODE: plan.patch_code}
+        # A patch may use further libraries, which may have patches too. So repeat this until no
+        # more turn up. Each round hashes all patches so far, and replaces the previous hashes.
+        hashed_patch_count = 0
+        while len(plan.patch_code) > hashed_patch_count:
+            hashed_patch_count = len(plan.patch_code)
             call.reachable_code, digests = self._code.hash_definitions(
-                definitions, call.reachable_code, {}
+                {_PATCH_CODE: plan.patch_code}, call.reachable_code, batch_cache={}
             )
-            call.libraries += (call.reachable_code[-1].library_use,)
+            code_of_patches = call.reachable_code[-1]
+            call.libraries += (code_of_patches.library_use,)
             plan = self._plan_for(call)
 
         if plan.extension_digests:

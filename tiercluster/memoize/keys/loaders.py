@@ -1,5 +1,8 @@
 """Makes results depend on the files behind values that were loaded once and kept in memory.
 
+A *loader* is a function under `functools.cache`, or one that fills a variable on first use. Its
+*history* lists the files that it has read, for the later runs that use its value.
+
 A loader reads its files only once, but each result that is computed with the loaded value depends
 on them.
 
@@ -82,6 +85,7 @@ class Loaders:
     """The loaders that one run may use. Create this right before the run."""
 
     def __init__(self, call: Call, watch: Watch, heir: Inheriting | None) -> None:
+        """Note the state of each memoized function, to tell afterwards how the run has used it."""
         self._watch = watch
         self._heir = heir
         self._hits_before: dict[Any, int] = {}
@@ -127,7 +131,11 @@ class Loaders:
         return hidden_inputs
 
     def _record_lazy_variables(self, call: Call, arguments: Sequence[Any]) -> None:
-        """Handle the variables that are loaded on first use, as in ``if model is None: ...``."""
+        """Make the result depend on the files behind variables that are loaded on first use.
+
+        After ``if model is None: model = load(path)``, later runs use the model without reading its
+        file. So the file is remembered, and added to the inputs of those runs.
+        """
         cached_function = innermost(call.reachable_code[0].origin.root)
 
         for variable, all_loaders in _lazy_loads_of(call):

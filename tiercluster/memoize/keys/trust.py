@@ -123,13 +123,14 @@ class Trust:
                 del entries[index]
 
         # The results in a batch mostly have the same inputs, which are then checked only once.
-        accepted = set[bytes]()
+        # Their signatures differ, so traces are compared without those.
+        accepted_traces = set[bytes]()
         for index, entry in list(entries.items()):
-            trace = entry.metadata.trace
-            if not trace or trace[:-SIGNATURE_BYTES] in accepted:
+            signed_trace = entry.metadata.trace
+            if not signed_trace or signed_trace[:-SIGNATURE_BYTES] in accepted_traces:
                 continue
-            if (yield from self.accepts(keys[index], trace)):
-                accepted.add(trace[:-SIGNATURE_BYTES])
+            if (yield from self.accepts(keys[index], signed_trace)):
+                accepted_traces.add(signed_trace[:-SIGNATURE_BYTES])
             else:
                 del entries[index]
 
@@ -179,7 +180,7 @@ class Trust:
 
         if self._changes_to_announce:  # The call will not run, so cancel any warning that it will.
             self._changes_to_announce.put(without_variant(encoded_key), ())
-        if trace.generator_changes:
+        if trace.generator_changes:  # The hit must advance random generators as the run did.
             _prepare_generator_changes(trace)
         if trace.streams_read and (scope := current_scope.get()) is not None:
             scope.streams_read[:] = trace.streams_read
