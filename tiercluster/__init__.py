@@ -67,7 +67,8 @@ if TYPE_CHECKING:
     from tiercluster.memoize.reach.declarations import constant
     from tiercluster.memoize.switches import cached_off, cached_refresh
     from tiercluster.tiermap import Event
-    from tiercluster.values.serialization import DEFAULT, Serializer
+    from tiercluster.values.serialization import DEFAULT
+    from tiercluster.values.serializers import Serializer
     from tiercluster.values.shape_registry import register_type
 
 __version__ = "0.2.0"
@@ -122,7 +123,7 @@ _HOMES = {
     "Imported": "client.archives.imports",
     "Item": "calls.results",
     "Placement": "calls.results",
-    "Serializer": "values.serialization",
+    "Serializer": "values.serializers",
     "Stats": "calls.results",
     "TierStatus": "calls.results",
     "async_connect": "client.connect",

@@ -30,15 +30,9 @@ from tiercluster.operations.operations import StoreOp
 from tiercluster.operations.part_files import PartFile
 from tiercluster.operations.parts import Manifest, Part, value_id
 from tiercluster.operations.steps import Procedure
+from tiercluster.values.encodings import ENVELOPE, MANIFEST, PERSISTENT, RAW
+from tiercluster.values.envelopes import Metadata, in_envelope
 from tiercluster.values.keys import namespaced_key
-from tiercluster.values.serialization import (
-    ENVELOPE,
-    MANIFEST,
-    PERSISTENT,
-    RAW,
-    Metadata,
-    in_envelope,
-)
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 

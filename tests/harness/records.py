@@ -6,7 +6,7 @@ from tiercluster.calls.api import Api
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.records import Record
 from tiercluster.operations.steps import Procedure
-from tiercluster.values.serialization import RAW
+from tiercluster.values.encodings import RAW
 
 
 def put_record(api: Api, function: str, record: Record, flags: int = 0) -> Procedure[int]:

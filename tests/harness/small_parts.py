@@ -11,7 +11,7 @@ from tiercluster.calls import files
 from tiercluster.cluster.large import disk_cache, download, transfer, upload
 from tiercluster.node.store.parts import service
 from tiercluster.operations import compression, parts
-from tiercluster.values import serialization
+from tiercluster.values import envelopes, serialization
 
 PART_PIECES = 4
 RELAYED_PIECES = 2
@@ -31,7 +31,10 @@ def small_parts(piece_bytes: int, *more: tuple[Any, str, Any]) -> Iterator[None]
         *((module, "PART_PIECES", PART_PIECES) for module in (parts, upload, disk_cache, service)),
         *((module, "RELAYED_PIECES", RELAYED_PIECES) for module in (transfer, download, service)),
         (disk_cache, "MAX_STEP_PIECES", 2 * PART_PIECES),
-        *((module, "MAX_VALUE_BYTES", 8 * piece_bytes) for module in (serialization, files)),
+        *(
+            (module, "MAX_VALUE_BYTES", 8 * piece_bytes)
+            for module in (serialization, envelopes, files)
+        ),
         *more,
     ]
     with ExitStack() as stack:

@@ -51,32 +51,30 @@ from tiercluster.operations.steps import (
     with_deadline,
     with_one_timeout,
 )
+from tiercluster.values.encodings import (
+    COMPRESSED,
+    ENVELOPE,
+    IN_SECTIONS,
+    MANIFEST,
+    PERSISTENT,
+    cost_flags,
+    needs_writable_buffer,
+)
+from tiercluster.values.envelopes import (
+    NO_METADATA,
+    Envelope,
+    Large,
+    Metadata,
+    checked_persist,
+    seal,
+    with_cost,
+)
 from tiercluster.values.keys import Key, Space
 from tiercluster.values.numbers import integer
 from tiercluster.values.pieces import joined, view_of
 from tiercluster.values.sections import Buffer
-from tiercluster.values.serialization import (
-    COMPRESSED,
-    DEFAULT,
-    ENVELOPE,
-    IN_SECTIONS,
-    MANIFEST,
-    NO_METADATA,
-    PERSISTENT,
-    TTL,
-    Default,
-    Envelope,
-    Large,
-    Metadata,
-    Serializer,
-    ValueCodec,
-    checked_persist,
-    cost_flags,
-    needs_writable_buffer,
-    seal,
-    seconds,
-    with_cost,
-)
+from tiercluster.values.serialization import DEFAULT, TTL, Default, ValueCodec, seconds
+from tiercluster.values.serializers import Serializer
 
 from .error_policy import ErrorPolicy
 from .failures import Swallowed, no_room_error

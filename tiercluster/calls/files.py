@@ -19,19 +19,12 @@ from tiercluster.operations.interface import Download, PartGone, Upload
 from tiercluster.operations.operations import GetOp, Use
 from tiercluster.operations.parts import Manifest, bytes_of, pieces, read_manifest
 from tiercluster.operations.steps import Procedure
+from tiercluster.values.encodings import COMPRESSED, ENVELOPE, MANIFEST, RAW
+from tiercluster.values.envelopes import Envelope, Metadata
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.numbers import integer
-from tiercluster.values.serialization import (
-    COMPRESSED,
-    ENVELOPE,
-    MANIFEST,
-    RAW,
-    TTL,
-    Default,
-    Envelope,
-    Metadata,
-)
+from tiercluster.values.serialization import TTL, Default
 
 from .api import Api
 from .failures import no_room_error

@@ -38,9 +38,10 @@ from tiercluster.operations.operations import (
     TouchOp,
 )
 from tiercluster.operations.steps import Procedure, with_deadline
+from tiercluster.values.encodings import ENVELOPE
+from tiercluster.values.envelopes import claim_placeholder
 from tiercluster.values.keys import namespace_of
 from tiercluster.values.limits import CLAIM_S
-from tiercluster.values.serialization import ENVELOPE, claim_placeholder
 
 RENEW_S = 1.0  # between two rounds
 ROUND_S = 2.0  # the timeout for a round's renewals, and for its releases

@@ -21,12 +21,9 @@ from tiercluster.operations.steps import (
     Procedure,
     with_one_timeout,
 )
-from tiercluster.values.keys import Key, Space, fallback_tag_id
-from tiercluster.values.serialization import (
-    ENVELOPE,
+from tiercluster.values.encodings import ENVELOPE, PERSISTENT, RAW
+from tiercluster.values.envelopes import (
     NO_METADATA,
-    PERSISTENT,
-    RAW,
     TOKEN_BYTES,
     Envelope,
     Metadata,
@@ -34,6 +31,7 @@ from tiercluster.values.serialization import (
     tag_ids,
     unseal,
 )
+from tiercluster.values.keys import Key, Space, fallback_tag_id
 
 from .failures import no_room_error
 from .unconfirmed import Unconfirmed

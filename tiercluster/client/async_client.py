@@ -52,7 +52,8 @@ from tiercluster.operations.steps import (
     run_async,
 )
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import DEFAULT, TTL, Default, Serializer, SerializerName
+from tiercluster.values.serialization import DEFAULT, TTL, Default
+from tiercluster.values.serializers import Serializer, SerializerName
 
 from .background import EVENTS_POLL_INTERVAL_S, EVENTS_RETRY_DELAY_S
 from .files import AsyncFile

@@ -41,15 +41,10 @@ from tiercluster.errors import TierclusterError
 from tiercluster.operations.interface import AsyncConnection, Connection
 from tiercluster.operations.operations import GetOp, Mode, Operation
 from tiercluster.operations.steps import Compute, Pause, Procedure, Resume, Step, run
+from tiercluster.values.encodings import ENVELOPE
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import (
-    DEFAULT,
-    ENVELOPE,
-    TTL,
-    Default,
-    Serializer,
-    SerializerName,
-)
+from tiercluster.values.serialization import DEFAULT, TTL, Default
+from tiercluster.values.serializers import Serializer, SerializerName
 
 from .files import as_file
 from .setup import BaseClient, clone_client, connection_of

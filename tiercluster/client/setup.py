@@ -45,7 +45,8 @@ from tiercluster.operations.options import (
 )
 from tiercluster.operations.steps import Procedure, Resume
 from tiercluster.values.keys import Space, encode_namespace
-from tiercluster.values.serialization import TTL, Serializer, SerializerName, ValueCodec
+from tiercluster.values.serialization import TTL, ValueCodec
+from tiercluster.values.serializers import Serializer, SerializerName
 from tiercluster.values.signed import HmacKey, find_secret
 
 from .background import DeleteRetrier, HitReporter, LockKeeper, Prober

@@ -22,8 +22,8 @@ from tiercluster.operations.options import DiskCacheOptions
 from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.tiermap import NodeState, TierMap, TierState
+from tiercluster.values.envelopes import Large, Metadata
 from tiercluster.values.keys import Space
-from tiercluster.values.serialization import Large, Metadata
 
 from . import scans
 from .large.compressed import CompressingUpload, DecompressingDownload

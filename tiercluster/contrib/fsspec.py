@@ -24,7 +24,8 @@ from fsspec.spec import AbstractBufferedFile
 
 from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.values.serialization import DEFAULT, NO_METADATA
+from tiercluster.values.envelopes import NO_METADATA
+from tiercluster.values.serialization import DEFAULT
 
 from .procedures import add
 from .settings import Location, client_for_bytes

@@ -15,8 +15,9 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.calls.get_or_set import ValueLoader
 from tiercluster.operations.operations import GetOp, Mode
 from tiercluster.operations.steps import Procedure
+from tiercluster.values.envelopes import NO_METADATA, Large, Metadata, checked_tags
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import NO_METADATA, TTL, Large, Metadata, checked_tags
+from tiercluster.values.serialization import TTL
 
 T = TypeVar("T")
 P = ParamSpec("P")

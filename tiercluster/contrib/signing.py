@@ -27,20 +27,13 @@ from tiercluster.common.credentials import credentials_in, hmac_key_in
 from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.errors import SerializationError
 from tiercluster.values import sections, signed
+from tiercluster.values.encodings import IN_SECTIONS, INT, RAW, Encoding
+from tiercluster.values.envelopes import Large, as_entry
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.pieces import Piece, view_of
 from tiercluster.values.sections import ALIGNMENT, Buffer
-from tiercluster.values.serialization import (
-    IN_SECTIONS,
-    INT,
-    MIN_PICKLE_SECTION_BYTES,
-    RAW,
-    Encoding,
-    Large,
-    Serializer,
-    ValueCodec,
-    as_entry,
-)
+from tiercluster.values.serialization import ValueCodec
+from tiercluster.values.serializers import MIN_PICKLE_SECTION_BYTES, Serializer
 from tiercluster.values.signed import (
     VARIABLE,
     Binding,

@@ -24,7 +24,7 @@ from tiercluster.common.files import OpenFile
 from tiercluster.common.threads import OnDemand
 from tiercluster.operations.parts import Manifest
 from tiercluster.platforms.files import sync_data
-from tiercluster.values.serialization import COSTLY_S
+from tiercluster.values.encodings import COSTLY_S
 
 from . import value_files
 from .database import LOG_FILE

@@ -13,7 +13,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.operations.interface import ClientClosed, Counts, Overloaded
 from tiercluster.operations.operations import Operation, StoreOp
 from tiercluster.operations.parts import Manifest, manifest_in
-from tiercluster.values.serialization import PERSISTENT
+from tiercluster.values.encodings import PERSISTENT
 
 from . import value_files
 from .database import Database

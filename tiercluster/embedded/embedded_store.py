@@ -19,8 +19,9 @@ from tiercluster.operations.operations import GetOp, Operation, Use
 from tiercluster.operations.parts import Manifest
 from tiercluster.operations.selectors import Selection, selection_of
 from tiercluster.operations.steps import Procedure
+from tiercluster.values.encodings import COSTLY_S, IN_SECTIONS
+from tiercluster.values.envelopes import Large, Metadata
 from tiercluster.values.keys import Space, scope_of
-from tiercluster.values.serialization import COSTLY_S, IN_SECTIONS, Large, Metadata
 
 from . import entries, eviction, value_files
 from .connection import EmbeddedConnection, SizeLimit

@@ -31,17 +31,11 @@ from tiercluster.operations.operations import (
     TouchOp,
 )
 from tiercluster.operations.steps import Procedure
+from tiercluster.values.encodings import ENCODING, INT, PERSISTENT
+from tiercluster.values.envelopes import claim_placeholder, is_claim
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.result_keys import variant_keys
-from tiercluster.values.serialization import (
-    ENCODING,
-    INT,
-    MAX_INT,
-    MIN_INT,
-    PERSISTENT,
-    claim_placeholder,
-    is_claim,
-)
+from tiercluster.values.serialization import MAX_INT, MIN_INT
 
 from . import entries
 from .database import PAGE_BYTES, Database

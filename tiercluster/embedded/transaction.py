@@ -22,7 +22,7 @@ from tiercluster.operations.ranking import (
     counted_bytes,
     gain_of,
 )
-from tiercluster.values.serialization import (
+from tiercluster.values.encodings import (
     COST,
     COST_SHIFT,
     COSTS_S,
@@ -30,10 +30,8 @@ from tiercluster.values.serialization import (
     ENVELOPE,
     PERSISTENT,
     RAW,
-    head_of,
-    is_claim,
-    unseal,
 )
+from tiercluster.values.envelopes import head_of, is_claim, unseal
 
 from . import value_files
 from .database import Database

@@ -21,9 +21,10 @@ from tiercluster.operations.interface import Commit, Download, NotKept, PartGone
 from tiercluster.operations.part_files import DamagedFile
 from tiercluster.operations.parts import ID_BYTES, Manifest, Part, bytes_of, out_of_memory, pieces
 from tiercluster.operations.steps import FileWork, Procedure
+from tiercluster.values.encodings import MANIFEST
+from tiercluster.values.envelopes import Metadata, in_envelope
 from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
-from tiercluster.values.serialization import MANIFEST, Metadata, in_envelope
 
 from . import entries, eviction, value_files
 from .database import Database

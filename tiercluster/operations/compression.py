@@ -28,8 +28,9 @@ from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content
 from tiercluster.errors import SerializationError
 from tiercluster.platforms.memory import copy_without_gil
 from tiercluster.platforms.proc import usable_cores
+from tiercluster.values.encodings import COMPRESSED, ENVELOPE, MANIFEST
+from tiercluster.values.envelopes import COMPRESSION_HEADER
 from tiercluster.values.pieces import Buffer, Deferred, Piece, view_of
-from tiercluster.values.serialization import COMPRESSED, COMPRESSION_HEADER, ENVELOPE, MANIFEST
 
 from . import byte_planes
 

@@ -6,8 +6,9 @@ import threading
 from collections.abc import Iterator, Sequence
 
 from tiercluster.common.threads import start_helpers
+from tiercluster.values.encodings import COMPRESSED
+from tiercluster.values.envelopes import Large
 from tiercluster.values.pieces import Buffer, Piece
-from tiercluster.values.serialization import COMPRESSED, Large
 
 from . import compression
 from .compression import LENGTH, Header

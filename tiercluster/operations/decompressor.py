@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 from tiercluster.common.threads import start_helpers
 from tiercluster.platforms.memory import uncleared
+from tiercluster.values.encodings import IN_SECTIONS
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.pieces import Buffer
 from tiercluster.values.sections import Sliceable
-from tiercluster.values.serialization import IN_SECTIONS
 
 from . import compression
 from .buffers import fill_new_buffer

@@ -15,10 +15,10 @@ from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
+from tiercluster.values.envelopes import Large, Metadata
 from tiercluster.values.keys import Space
 from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
-from tiercluster.values.serialization import Large, Metadata
 
 from .operations import GetOp, Operation, Use
 from .parts import Manifest

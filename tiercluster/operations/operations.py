@@ -8,8 +8,9 @@ from functools import cached_property
 from typing import Any, ClassVar, Final, NamedTuple, cast
 
 from tiercluster.errors import ProtocolError, SerializationError, TierclusterError
+from tiercluster.values.encodings import COST, ENCODING, PERSISTENT
 from tiercluster.values.sections import Buffer
-from tiercluster.values.serialization import COST, ENCODING, PERSISTENT, ValueCodec
+from tiercluster.values.serialization import ValueCodec
 
 UNSTORED = -1  # as a version: the write's condition held, but no tier could store the value
 

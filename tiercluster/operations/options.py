@@ -14,8 +14,10 @@ from tiercluster.common.credentials import credentials_in
 from tiercluster.common.setting_text import FLAG_WORDS, read_variable
 from tiercluster.common.units import Duration, duration_argument, parse_seconds, size_argument
 from tiercluster.common.urls import refuse_url
+from tiercluster.values.envelopes import checked_persist
 from tiercluster.values.keys import encode_namespace
-from tiercluster.values.serialization import TTL, Serializer, ValueCodec, checked_persist, seconds
+from tiercluster.values.serialization import TTL, ValueCodec, seconds
+from tiercluster.values.serializers import Serializer
 from tiercluster.values.signed import Secret
 
 from .interface import Store

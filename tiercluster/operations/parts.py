@@ -17,6 +17,8 @@ from struct import Struct
 from typing import NamedTuple
 
 from tiercluster.errors import SerializationError
+from tiercluster.values.encodings import COMPRESSED, ENVELOPE
+from tiercluster.values.envelopes import inner_size, is_manifest, unseal
 from tiercluster.values.keys import (
     MAX_USER_NAMESPACE_BYTES,
     UPLOADS,
@@ -25,7 +27,6 @@ from tiercluster.values.keys import (
     scope_prefix,
 )
 from tiercluster.values.limits import MAX_KEY_BYTES
-from tiercluster.values.serialization import COMPRESSED, ENVELOPE, inner_size, is_manifest, unseal
 
 from .compression import Header, read_header
 

@@ -17,10 +17,10 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from tiercluster.common import codec
+from tiercluster.values.encodings import COSTLY_S
 from tiercluster.values.keys import CATALOG, MAX_USER_NAMESPACE_BYTES, namespaced_key, scope_of
 from tiercluster.values.limits import MAX_KEY_BYTES
 from tiercluster.values.result_keys import ResultKey
-from tiercluster.values.serialization import COSTLY_S
 
 LONG_RETENTION_S: Final = 7 * 24 * 3600.0  # how long the record of a costly result outlives it
 SHORT_RETENTION_S: Final = 600.0  # the same for a cheap result, of which there may be millions

@@ -105,7 +105,8 @@ from tiercluster.tiermap.raft import snapshot
 from tiercluster.tiermap.raft.journal import _record
 from tiercluster.tiermap.raft.messages import PeerHello, encode_hello, encode_raft
 from tiercluster.tiermap.raft.pysyncobj_setup import dumps
-from tiercluster.values.serialization import Encoding, ValueCodec
+from tiercluster.values.encodings import Encoding
+from tiercluster.values.serialization import ValueCodec
 
 from .fields import fields_of
 

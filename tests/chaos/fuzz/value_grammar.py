@@ -42,7 +42,8 @@ from tiercluster.errors import SerializationError
 from tiercluster.values import sections
 from tiercluster.values.arrays import of_numpy
 from tiercluster.values.converter import BLOCK_CELLS, MIN_COMPONENTS, MIN_NUMBERS, MIN_ROWS
-from tiercluster.values.serialization import Encoding, ValueCodec
+from tiercluster.values.encodings import Encoding
+from tiercluster.values.serialization import ValueCodec
 
 from . import value_classes as app
 

@@ -18,8 +18,9 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.values.converter import MAX_CONTAINERS
+from tiercluster.values.encodings import Encoding
 from tiercluster.values.limits import MAX_VALUE_BYTES
-from tiercluster.values.serialization import Encoding, ValueCodec
+from tiercluster.values.serialization import ValueCodec
 
 from .conftest import Run
 from .staged import store_nothing

@@ -15,8 +15,9 @@ from tests.harness.stores import StoreUnderTest
 from tests.integration.both_clients import Make
 from tiercluster import Client
 from tiercluster.cluster.protocol.messages import Kind
+from tiercluster.values.encodings import PERSISTENT
+from tiercluster.values.envelopes import is_claim
 from tiercluster.values.keys import CATALOG, Space
-from tiercluster.values.serialization import PERSISTENT, is_claim
 
 LARGE = bytes(90_000)
 

@@ -13,7 +13,7 @@ from tiercluster.node.common.blocks import Record
 from tiercluster.node.peers.replication.intake import CopyAdmission
 from tiercluster.node.peers.replication.reconciler import Reconciler
 from tiercluster.node.store.ledger.ledger_table import LedgerTable
-from tiercluster.values.serialization import COST
+from tiercluster.values.encodings import COST
 
 from .planting import Bug, Plant, only, set_to, wrapped
 

@@ -42,8 +42,8 @@ from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.memoize.catalog import catalog, hits
 from tiercluster.operations.operations import StoreOp
 from tiercluster.operations.steps import Compute, Pause, Procedure, intercepted
+from tiercluster.values.encodings import PERSISTENT
 from tiercluster.values.keys import Space
-from tiercluster.values.serialization import PERSISTENT
 
 if TYPE_CHECKING:
     from .world import ClusterWorld

@@ -20,8 +20,8 @@ from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import claims
 from tiercluster.operations.operations import Attachment, DeleteOp
 from tiercluster.operations.steps import Pause, Procedure
+from tiercluster.values.encodings import INT, PERSISTENT
 from tiercluster.values.keys import Space
-from tiercluster.values.serialization import INT, PERSISTENT
 
 from .plan import Plan
 

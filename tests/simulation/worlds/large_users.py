@@ -36,8 +36,8 @@ from tiercluster.node.store.parts import files as part_files
 from tiercluster.operations.operations import StoreOp
 from tiercluster.operations.parts import Part, read_part
 from tiercluster.operations.steps import Pause, Procedure
+from tiercluster.values.envelopes import is_manifest
 from tiercluster.values.keys import Space
-from tiercluster.values.serialization import is_manifest
 
 from .plan import Plan
 

@@ -37,8 +37,8 @@ from tiercluster.tiermap import (
     encode_command,
     outcome_of,
 )
+from tiercluster.values.encodings import PERSISTENT
 from tiercluster.values.keys import Space
-from tiercluster.values.serialization import PERSISTENT
 
 from . import procedures
 from .plan import NAMESPACES, PAUSES_S, Plan

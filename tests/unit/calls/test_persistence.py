@@ -15,8 +15,9 @@ from tiercluster.errors import Unavailable
 from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.node.store.entries.retention import pin_queue_for
 from tiercluster.operations.operations import GetOp, OnceStoreOp
+from tiercluster.values.encodings import ENVELOPE, MANIFEST, PERSISTENT
+from tiercluster.values.envelopes import tag_ids
 from tiercluster.values.keys import Space
-from tiercluster.values.serialization import ENVELOPE, MANIFEST, PERSISTENT, tag_ids
 
 KEY = b"\0k"
 

@@ -15,8 +15,9 @@ from tests.harness.seeds import seeds
 from tiercluster.errors import InvalidKey, SerializationError, Unavailable
 from tiercluster.memoize.calls.get_or_set import get_or_set
 from tiercluster.operations.operations import GetOp, OnceStoreOp, PeekOp
+from tiercluster.values.encodings import ENVELOPE
+from tiercluster.values.envelopes import MAX_TAGS, Large, Metadata, seal, unseal
 from tiercluster.values.limits import MAX_VALUE_BYTES
-from tiercluster.values.serialization import ENVELOPE, MAX_TAGS, Large, Metadata, seal, unseal
 
 BYTE = st.integers(0, 255)
 

@@ -31,8 +31,8 @@ from tiercluster.errors import ArchiveError, TierclusterError, UnknownRef
 from tiercluster.memoize.calls.claims import MAX_ATTACHED_BYTES
 from tiercluster.node.settings import TierSettings
 from tiercluster.operations.local_directory import LocalDirectory
+from tiercluster.values.encodings import COMPRESSED, MANIFEST, RAW, SIGNED, cost_flags
 from tiercluster.values.limits import MAX_VALUE_BYTES
-from tiercluster.values.serialization import COMPRESSED, MANIFEST, RAW, SIGNED, cost_flags
 
 OTHER_SECRET = "another secret, as long"
 FOREVER = Retention(0.0, None, 0.0, False)

@@ -12,8 +12,8 @@ from tiercluster.calls.failures import NotSigned
 from tiercluster.contrib.signing import SignedCodec
 from tiercluster.errors import SerializationError
 from tiercluster.values import signed
+from tiercluster.values.encodings import RAW, Encoding
 from tiercluster.values.pieces import joined
-from tiercluster.values.serialization import RAW, Encoding
 
 SECRET = b"sixteen bytes or more"
 KEY = b"\0key"

@@ -25,7 +25,7 @@ from tiercluster.memoize.calls import batches, claims
 from tiercluster.memoize.calls.batch_arguments import MAX_COLUMNS
 from tiercluster.operations.operations import DeleteOp, FillOp, GetOp, OnceStoreOp
 from tiercluster.operations.steps import run
-from tiercluster.values.serialization import PERSISTENT
+from tiercluster.values.encodings import PERSISTENT
 
 from .batched import Batched, double
 

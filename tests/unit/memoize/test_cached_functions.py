@@ -26,9 +26,9 @@ from tiercluster.operations.operations import GetOp, OnceStoreOp, StoreOp
 from tiercluster.operations.options import OnError
 from tiercluster.operations.selectors import selects
 from tiercluster.operations.steps import Compute
+from tiercluster.values.encodings import COST, COSTLY_S, ENCODING, ENVELOPE
 from tiercluster.values.keys import Space, encode_key
 from tiercluster.values.limits import CLAIM_S
-from tiercluster.values.serialization import COST, COSTLY_S, ENCODING, ENVELOPE
 
 TTL_S = 60.0
 

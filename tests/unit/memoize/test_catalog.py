@@ -30,9 +30,9 @@ from tiercluster.memoize.catalog.reports import FUNCTION_HEADINGS, FunctionStats
 from tiercluster.node.workers import functions_page
 from tiercluster.operations import steps
 from tiercluster.tiermap import Tier, TierRecovered, TierRecovering, TierRef
+from tiercluster.values.encodings import RAW
 from tiercluster.values.keys import CATALOG, Space
 from tiercluster.values.limits import MAX_VALUE_BYTES
-from tiercluster.values.serialization import RAW
 
 Patch = pytest.MonkeyPatch
 APP = """

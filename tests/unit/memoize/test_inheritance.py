@@ -16,7 +16,7 @@ import pytest
 from tiercluster import Client
 from tiercluster.memoize.calls.inheritance import MAX_SINGLE_CALLS
 from tiercluster.memoize.inputs.workers import WorkerDetector
-from tiercluster.values.serialization import MAX_TAGS
+from tiercluster.values.envelopes import MAX_TAGS
 
 Log = pytest.LogCaptureFixture
 

@@ -22,7 +22,8 @@ from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.memoize.catalog.records import MAX_UNSAMPLED_ROWS, QUICK_ROW_S, SAMPLE_ROWS
 from tiercluster.operations.operations import OnceStoreOp, PeekOp
 from tiercluster.operations.steps import run
-from tiercluster.values.serialization import COSTLY_S, is_claim
+from tiercluster.values.encodings import COSTLY_S
+from tiercluster.values.envelopes import is_claim
 
 from .batched import Batched
 

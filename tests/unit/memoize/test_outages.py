@@ -30,7 +30,7 @@ from tiercluster.operations.operations import (
     TouchOp,
 )
 from tiercluster.operations.steps import Compute, Pause, Procedure
-from tiercluster.values.serialization import COSTLY_S
+from tiercluster.values.encodings import COSTLY_S
 
 KINDS = (GetOp, ShortGetOp, PeekOp, StoreOp, OnceStoreOp, FillOp, DeleteOp, TouchOp)
 TTL_S = 60.0

@@ -37,14 +37,8 @@ from tiercluster.memoize.inputs.traces import Input, Kind, Root, Trace
 from tiercluster.operations.operations import GetOp
 from tiercluster.values import signed
 from tiercluster.values.classes import attributes
-from tiercluster.values.serialization import (
-    ENVELOPE,
-    SIGNED,
-    Encoding,
-    Envelope,
-    Metadata,
-    in_envelope,
-)
+from tiercluster.values.encodings import ENVELOPE, SIGNED, Encoding
+from tiercluster.values.envelopes import Envelope, Metadata, in_envelope
 
 Patch = pytest.MonkeyPatch
 Log = pytest.LogCaptureFixture

@@ -27,7 +27,7 @@ from tiercluster.memoize.calls import claims
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.operations.key_slots import tag_in_slot
 from tiercluster.operations.operations import Attachment, GetOp, Operation, Path
-from tiercluster.values.serialization import RAW, RAW_FLAGS
+from tiercluster.values.encodings import RAW, RAW_FLAGS
 
 KEY, RECORD = b"\0{k}", b"\0{k}record"
 

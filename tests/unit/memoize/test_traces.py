@@ -31,15 +31,8 @@ from tiercluster.memoize.calls import runs
 from tiercluster.memoize.inputs import file_rules, files, named_files, traces, watching
 from tiercluster.memoize.inputs.named_files import MAX_GUESSED
 from tiercluster.memoize.inputs.value_strings import MAX_SEARCHED, strings_in
-from tiercluster.values.serialization import (
-    ENVELOPE,
-    MANIFEST,
-    RAW,
-    Metadata,
-    head_of,
-    in_envelope,
-    unseal,
-)
+from tiercluster.values.encodings import ENVELOPE, MANIFEST, RAW
+from tiercluster.values.envelopes import Metadata, head_of, in_envelope, unseal
 
 from .data_files import defined, home, write
 

@@ -9,7 +9,7 @@ import numpy as np
 from tiercluster import Client
 from tiercluster.client.setup import api_of
 from tiercluster.memoize.pickles.result_codec import api_for_results, draft_of
-from tiercluster.values.serialization import Large, Metadata
+from tiercluster.values.envelopes import Large, Metadata
 
 
 def test_an_array_goes_to_a_file_from_its_own_memory_and_to_an_entry_as_a_copy() -> None:

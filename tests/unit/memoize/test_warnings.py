@@ -18,7 +18,7 @@ from tiercluster.calls.failures import Swallowed
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.calls import batches, cached_calls, call_loader
 from tiercluster.memoize.caveats import Caveat, Caveats
-from tiercluster.values.serialization import COSTLY_S
+from tiercluster.values.encodings import COSTLY_S
 
 Patch = pytest.MonkeyPatch
 Log = pytest.LogCaptureFixture

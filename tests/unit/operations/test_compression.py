@@ -20,9 +20,9 @@ from tiercluster.operations.compression import LENGTH, Damaged, Header, estimate
 from tiercluster.operations.compressor import Compressor, compress
 from tiercluster.operations.decompressor import DecompressedSlices, Decompressor, decompress
 from tiercluster.operations.steps import Procedure, run
+from tiercluster.values.encodings import COMPRESSED, ENVELOPE, MANIFEST, RAW, SIGNED
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.pieces import Deferred, Piece
-from tiercluster.values.serialization import COMPRESSED, ENVELOPE, MANIFEST, RAW, SIGNED
 
 FRAME = 1024
 MIB = 2**20

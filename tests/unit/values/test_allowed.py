@@ -29,7 +29,7 @@ from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.values import allowed, derived_shapes
 from tiercluster.values.allowed import MAX_EQUAL_HASHES, MAX_NAME_CHARS, MAX_TEXT_CHARS
 from tiercluster.values.converter import NAMED
-from tiercluster.values.serialization import Encoding
+from tiercluster.values.encodings import Encoding
 
 MODULUS = sys.hash_info.modulus
 

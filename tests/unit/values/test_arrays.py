@@ -12,7 +12,8 @@ from tiercluster.contrib.signing import SignedCodec
 from tiercluster.errors import SerializationError
 from tiercluster.values import sections
 from tiercluster.values.arrays.of_numpy import MAX_DTYPE_CHARS, MAX_INLINE_BYTES
-from tiercluster.values.serialization import Encoding, ValueCodec
+from tiercluster.values.encodings import Encoding
+from tiercluster.values.serialization import ValueCodec
 
 CBOR = ValueCodec("cbor")
 CODECS = {

@@ -25,8 +25,9 @@ from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.values import converter
 from tiercluster.values.arrays import of_numpy
 from tiercluster.values.converter import NAMED
+from tiercluster.values.encodings import Encoding
 from tiercluster.values.pieces import joined
-from tiercluster.values.serialization import Encoding, ValueCodec
+from tiercluster.values.serialization import ValueCodec
 
 CODEC = ValueCodec("cbor")
 BERLIN = ZoneInfo("Europe/Berlin")

@@ -7,7 +7,8 @@ import pytest
 from tiercluster import register_type
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.reach.reach import fingerprint
-from tiercluster.values.serialization import Encoding, ValueCodec
+from tiercluster.values.encodings import Encoding
+from tiercluster.values.serialization import ValueCodec
 
 CBOR = ValueCodec("cbor")
 

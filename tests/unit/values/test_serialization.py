@@ -16,17 +16,10 @@ from hypothesis import strategies as st
 
 from tiercluster.errors import SerializationError
 from tiercluster.values.converter import MAX_DEPTH
+from tiercluster.values.encodings import INT, RAW, Encoding
+from tiercluster.values.envelopes import Large
 from tiercluster.values.limits import MAX_VALUE_BYTES
-from tiercluster.values.serialization import (
-    INT,
-    MAX_INT,
-    MIN_INT,
-    RAW,
-    Encoding,
-    Large,
-    ValueCodec,
-    seconds,
-)
+from tiercluster.values.serialization import MAX_INT, MIN_INT, ValueCodec, seconds
 from tiercluster.values.signed import VARIABLE, find_secret
 
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text()

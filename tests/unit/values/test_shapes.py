@@ -24,7 +24,8 @@ from tiercluster import register_type
 from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.values.columns import MAX_JOINED_CHARS
 from tiercluster.values.converter import MAX_DEPTH, MIN_NUMBERS, MIN_ROWS, NAMED
-from tiercluster.values.serialization import Encoding, ValueCodec
+from tiercluster.values.encodings import Encoding
+from tiercluster.values.serialization import ValueCodec
 
 Point = namedtuple("Point", "x y")
 columns: dict[str, Any] = {"first name": (str, ...)}

@@ -25,7 +25,8 @@ from tiercluster.values.arrays import of_pandas, of_polars
 from tiercluster.values.arrays.ipc import MAX_DICTIONARY_READS, MAX_TYPE_DEPTH
 from tiercluster.values.arrays.of_numpy import NpySection
 from tiercluster.values.arrays.of_pandas import MAX_LEVELS
-from tiercluster.values.serialization import Encoding, ValueCodec
+from tiercluster.values.encodings import Encoding
+from tiercluster.values.serialization import ValueCodec
 
 CBOR = ValueCodec("cbor")
 VALUES = all_values()

@@ -38,10 +38,11 @@ from tiercluster.memoize.inputs.traces import MAX_TRACE_BYTES
 from tiercluster.operations.parts import PIECE_BYTES
 from tiercluster.platforms.files import sync_file
 from tiercluster.platforms.portable import system
+from tiercluster.values.encodings import ENVELOPE, MANIFEST, Encoding
+from tiercluster.values.envelopes import MAX_TAGS
 from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES
 from tiercluster.values.limits import MAX_COST_S, MAX_KEY_BYTES, MAX_TTL_S, MAX_VALUE_BYTES
 from tiercluster.values.sections import Buffer
-from tiercluster.values.serialization import ENVELOPE, MANIFEST, MAX_TAGS, Encoding
 
 from .remote import FILE_MODE, RemoteFile, is_url, temporary_name
 

@@ -32,16 +32,10 @@ from tiercluster.operations.interface import Download, PartGone
 from tiercluster.operations.operations import Use
 from tiercluster.operations.parts import PART_PIECES, Manifest, bytes_of, read_manifest
 from tiercluster.operations.steps import Procedure
+from tiercluster.values.encodings import COMPRESSED, COST_SHIFT, COSTS_S, MANIFEST, SIGNED
+from tiercluster.values.envelopes import Envelope
 from tiercluster.values.keys import Key, decode_text, encode_key, encode_namespace
 from tiercluster.values.limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES
-from tiercluster.values.serialization import (
-    COMPRESSED,
-    COST_SHIFT,
-    COSTS_S,
-    MANIFEST,
-    SIGNED,
-    Envelope,
-)
 
 from . import container
 from .container import Entry, Note, Progress, Retention, Writer, ignore_progress

@@ -56,24 +56,13 @@ from tiercluster.operations.operations import UNSTORED, Attachment, Mode, OnceSt
 from tiercluster.operations.parts import PIECE_BYTES, read_manifest
 from tiercluster.operations.steps import Procedure
 from tiercluster.values import signed
+from tiercluster.values.encodings import COMPRESSED, ENVELOPE, MANIFEST, RAW, SIGNED, Encoding
+from tiercluster.values.envelopes import Large, Metadata, as_entry, in_envelope, is_manifest
 from tiercluster.values.keys import Space, decode_text, encode_namespace
 from tiercluster.values.limits import MAX_VALUE_BYTES, MAX_VARIANTS
 from tiercluster.values.pieces import Deferred
 from tiercluster.values.result_keys import parse_default_key, variant_keys
 from tiercluster.values.sections import Buffer, Sliceable
-from tiercluster.values.serialization import (
-    COMPRESSED,
-    ENVELOPE,
-    MANIFEST,
-    RAW,
-    SIGNED,
-    Encoding,
-    Large,
-    Metadata,
-    as_entry,
-    in_envelope,
-    is_manifest,
-)
 
 from . import container
 from .container import Archive, Batch, Entry, LargeValue, Progress, Retention, ignore_progress

@@ -7,8 +7,9 @@ from tiercluster.operations.compression import HEADER_BYTES, read_header
 from tiercluster.operations.compressor import compress_if_worthwhile
 from tiercluster.operations.interface import Commit, NotKept
 from tiercluster.operations.steps import Procedure
+from tiercluster.values.encodings import COMPRESSED
+from tiercluster.values.envelopes import Large, in_one_entry
 from tiercluster.values.pieces import view_of
-from tiercluster.values.serialization import COMPRESSED, Large, in_one_entry
 
 from .compressed import CompressingUpload
 from .transfer import DiskTooSlow, TransferContext

@@ -55,8 +55,9 @@ from tiercluster.operations.parts import (
 )
 from tiercluster.operations.steps import Pause, Procedure, with_deadline
 from tiercluster.tiermap import NodeState
+from tiercluster.values.encodings import MANIFEST, RAW_FLAGS
+from tiercluster.values.envelopes import Metadata, in_envelope
 from tiercluster.values.pieces import Piece, view_of
-from tiercluster.values.serialization import MANIFEST, RAW_FLAGS, Metadata, in_envelope
 
 from .channels import Channel
 from .transfer import (

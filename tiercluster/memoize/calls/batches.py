@@ -50,9 +50,9 @@ from tiercluster.memoize.keys.default_keys import DefaultKeys
 from tiercluster.memoize.keys.errors import NoKey
 from tiercluster.operations.operations import PeekOp
 from tiercluster.operations.steps import Compute, FileWork, Just, Procedure
+from tiercluster.values.envelopes import Metadata
 from tiercluster.values.keys import Key
 from tiercluster.values.result_keys import variant_keys
-from tiercluster.values.serialization import Metadata
 
 from . import claims, rows
 from .batch_arguments import Batch, BatchParameters

@@ -70,17 +70,11 @@ from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.operations.operations import DeleteOp, GetOp
 from tiercluster.operations.steps import Compute, Just, Procedure, intercepted
 from tiercluster.values.classes import current_scope
+from tiercluster.values.envelopes import Metadata, checked_persist
 from tiercluster.values.keys import Key
 from tiercluster.values.numbers import period
-from tiercluster.values.serialization import (
-    DEFAULT,
-    TTL,
-    Default,
-    Metadata,
-    Serializer,
-    SerializerName,
-    checked_persist,
-)
+from tiercluster.values.serialization import DEFAULT, TTL, Default
+from tiercluster.values.serializers import Serializer, SerializerName
 
 from . import claims
 from .bypassing import KeepReason, PayoffMonitor, payoff_for, warn_about_slow_download

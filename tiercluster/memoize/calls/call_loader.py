@@ -18,7 +18,7 @@ from tiercluster.memoize.inputs.depends_on import UncheckableInput
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.errors import ImportedLate
 from tiercluster.operations.steps import Compute, Just, Procedure
-from tiercluster.values.serialization import Metadata
+from tiercluster.values.envelopes import Metadata
 
 from .call_log import CallLog
 from .claims import Claim

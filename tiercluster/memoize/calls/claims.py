@@ -51,17 +51,11 @@ from tiercluster.operations.operations import (
     PeekOp,
 )
 from tiercluster.operations.steps import Procedure, Suspend, with_deadline, with_one_timeout
+from tiercluster.values.encodings import ENVELOPE
+from tiercluster.values.envelopes import Large, Metadata, claim_placeholder, is_claim, is_manifest
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import CLAIM_S, MAX_VALUE_BYTES
 from tiercluster.values.result_keys import variant_keys
-from tiercluster.values.serialization import (
-    ENVELOPE,
-    Large,
-    Metadata,
-    claim_placeholder,
-    is_claim,
-    is_manifest,
-)
 
 T = TypeVar("T")
 

@@ -40,17 +40,10 @@ from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.operations.operations import GetOp
 from tiercluster.operations.parts import read_manifest
 from tiercluster.operations.steps import FileWork, Procedure
+from tiercluster.values.encodings import MANIFEST, RAW, SIGNED
+from tiercluster.values.envelopes import Envelope, Metadata, in_envelope, unseal
 from tiercluster.values.keys import Key, encode_key
 from tiercluster.values.result_keys import with_variant, without_variant
-from tiercluster.values.serialization import (
-    MANIFEST,
-    RAW,
-    SIGNED,
-    Envelope,
-    Metadata,
-    in_envelope,
-    unseal,
-)
 
 from .former_names import FormerNames
 from .variants import read_stored_variants

@@ -36,7 +36,8 @@ from tiercluster.operations.operations import DeleteOp, Mode, OnceStoreOp, Store
 from tiercluster.operations.selectors import Selection
 from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.platforms.machines import host_name
-from tiercluster.values.serialization import COST, PERSISTENT, RAW, TOKEN_BYTES
+from tiercluster.values.encodings import COST, PERSISTENT, RAW
+from tiercluster.values.envelopes import TOKEN_BYTES
 
 _SHARED = b"shared"  # the other copy may belong to another project, such as a template
 _FLAGS = bytes((RAW | COST | PERSISTENT,))  # to last as long as the costliest result

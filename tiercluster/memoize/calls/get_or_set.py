@@ -19,8 +19,9 @@ from tiercluster.common.units import Duration
 from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.memoize import switches
 from tiercluster.operations.steps import Just, Procedure
+from tiercluster.values.envelopes import Metadata, checked_persist, checked_tags
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import TTL, Default, Metadata, checked_persist, checked_tags
+from tiercluster.values.serialization import TTL, Default
 
 from . import claims
 from .claims import Claim, Entry, State

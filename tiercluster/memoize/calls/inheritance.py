@@ -33,8 +33,8 @@ from tiercluster.memoize.inputs.watching import Watch, innermost_watch, record_c
 from tiercluster.memoize.keys.loaders import Inherited, InheritedByFunction
 from tiercluster.operations.operations import GetOp
 from tiercluster.operations.steps import Just, Procedure, with_one_timeout
+from tiercluster.values.envelopes import MAX_TAGS, Envelope, Metadata, Tokens, tag_ids
 from tiercluster.values.keys import Key, fallback_tag_id
-from tiercluster.values.serialization import MAX_TAGS, Envelope, Metadata, Tokens, tag_ids
 
 T = TypeVar("T")
 _FindExpired = Callable[[Mapping[bytes, bytes]], Procedure[set[bytes]]]

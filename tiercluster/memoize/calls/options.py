@@ -9,7 +9,8 @@ from tiercluster.common.units import Duration
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.inputs.depends_on import Dependency
 from tiercluster.memoize.keys.function_keys import KeyMaker, Version
-from tiercluster.values.serialization import TTL, Default, Serializer, SerializerName
+from tiercluster.values.serialization import TTL, Default
+from tiercluster.values.serializers import Serializer, SerializerName
 
 
 class CommonOptions(TypedDict, total=False):

@@ -17,8 +17,8 @@ from collections.abc import Sequence
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from tiercluster.values.encodings import COSTLY_S
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import COSTLY_S
 
 NOTICEABLE_CHECK_S: Final = 0.002  # a quicker check of the inputs is ignored
 SLOW_CHECK_S: Final = 0.01  # a quicker check never leads to a bypass

@@ -14,7 +14,8 @@ from tiercluster.calls.circuit_breaker import DeferredResult
 from tiercluster.common.clock import monotonic
 from tiercluster.memoize.catalog.records import Record
 from tiercluster.operations.steps import Procedure
-from tiercluster.values.serialization import COSTLY_S, PERSISTENT, Large, Metadata
+from tiercluster.values.encodings import COSTLY_S, PERSISTENT
+from tiercluster.values.envelopes import Large, Metadata
 
 from . import claims
 from .claims import Entry, State

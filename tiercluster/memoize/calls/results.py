@@ -38,8 +38,9 @@ from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import draft_of
 from tiercluster.operations.steps import Procedure
+from tiercluster.values.encodings import COSTLY_S
+from tiercluster.values.envelopes import Large, Metadata
 from tiercluster.values.result_keys import ResultKey
-from tiercluster.values.serialization import COSTLY_S, Large, Metadata
 
 from . import claims, rows
 from .claims import Claim, Entry

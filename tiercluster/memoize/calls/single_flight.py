@@ -46,11 +46,8 @@ from tiercluster.operations.steps import (
     with_deadline,
     with_one_timeout,
 )
+from tiercluster.values.envelopes import Metadata, tag_ids
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import (
-    Metadata,
-    tag_ids,
-)
 
 from . import flights
 from .flights import Ending, Flight

@@ -27,10 +27,11 @@ from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.operations.operations import GetOp, PeekOp
 from tiercluster.operations.parts import read_manifest
 from tiercluster.operations.steps import Just, Procedure
+from tiercluster.values.encodings import MANIFEST
+from tiercluster.values.envelopes import Envelope
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_VARIANTS
 from tiercluster.values.result_keys import variant_keys
-from tiercluster.values.serialization import MANIFEST, Envelope
 
 LONG_RUN_S: Final = 1.0  # users notice when a result that took this long is computed again
 LARGE_RESULT_BYTES: Final = 4 * 2**20

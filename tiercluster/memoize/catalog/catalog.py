@@ -37,15 +37,7 @@ from tiercluster.operations.operations import (
 )
 from tiercluster.operations.record_subjects import LONG_RETENTION_S, SHORT_RETENTION_S
 from tiercluster.operations.steps import Procedure, with_deadline
-from tiercluster.values.keys import (
-    CATALOG,
-    Key,
-    Space,
-    encode_key,
-)
-from tiercluster.values.limits import MAX_TTL_S
-from tiercluster.values.result_keys import ResultKey, parse_default_key
-from tiercluster.values.serialization import (
+from tiercluster.values.encodings import (
     COST,
     COSTLY_S,
     ENCODING,
@@ -54,6 +46,14 @@ from tiercluster.values.serialization import (
     RAW_FLAGS,
     cost_flags,
 )
+from tiercluster.values.keys import (
+    CATALOG,
+    Key,
+    Space,
+    encode_key,
+)
+from tiercluster.values.limits import MAX_TTL_S
+from tiercluster.values.result_keys import ResultKey, parse_default_key
 
 from .entries import (
     Imports,

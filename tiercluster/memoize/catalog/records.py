@@ -21,9 +21,10 @@ from tiercluster.common import codec
 from tiercluster.common.codec import Range, Size, Unsigned
 from tiercluster.operations.record_subjects import retention_s_for
 from tiercluster.operations.selectors import KeyPattern
+from tiercluster.values.encodings import RAW
+from tiercluster.values.envelopes import Metadata, in_envelope, unseal
 from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES
 from tiercluster.values.limits import MAX_KEY_BYTES
-from tiercluster.values.serialization import RAW, Metadata, in_envelope, unseal
 
 T = TypeVar("T")
 

@@ -18,13 +18,8 @@ from tiercluster.operations.operations import (
 )
 from tiercluster.operations.parts import Sizes, manifest_in, value_sizes
 from tiercluster.operations.steps import Procedure
+from tiercluster.values.envelopes import TOKEN_BYTES, Tokens, is_claim, unseal
 from tiercluster.values.limits import MAX_COST_S
-from tiercluster.values.serialization import (
-    TOKEN_BYTES,
-    Tokens,
-    is_claim,
-    unseal,
-)
 
 from .entries import read_entries
 from .records import (

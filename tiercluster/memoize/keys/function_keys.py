@@ -28,8 +28,8 @@ from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.operations.selectors import KeyPattern
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import module_of
+from tiercluster.values.envelopes import checked_tags
 from tiercluster.values.keys import Key, decode_text, encode_key, own_tag_of
-from tiercluster.values.serialization import checked_tags
 
 from .call import Call
 from .default_keys import DefaultKeys

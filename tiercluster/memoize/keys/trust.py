@@ -40,9 +40,9 @@ from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.operations.operations import PeekOp
 from tiercluster.operations.steps import FileWork, Procedure
 from tiercluster.values.classes import current_scope
+from tiercluster.values.envelopes import Envelope
 from tiercluster.values.keys import encode_key
 from tiercluster.values.result_keys import parse_default_key, without_variant
-from tiercluster.values.serialization import Envelope
 from tiercluster.values.signed import VARIABLE
 
 from .call import Call

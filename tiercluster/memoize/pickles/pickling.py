@@ -62,7 +62,7 @@ from tiercluster.values.classes import (
 )
 from tiercluster.values.headroom import PickleFile, require_memory
 from tiercluster.values.sections import Buffer
-from tiercluster.values.serialization import stays_in_band
+from tiercluster.values.serializers import stays_in_band
 
 from .sentinels import SCALAR_TYPES, GlobalName, SentinelFinder, full_name, script_globals
 

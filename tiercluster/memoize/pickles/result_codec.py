@@ -34,9 +34,11 @@ from tiercluster.platforms.paths import SEPARATORS, is_remote, os_path
 from tiercluster.values import signed
 from tiercluster.values.classes import WouldBeLost, current_scope, module_of
 from tiercluster.values.derived_shapes import needs_type_arguments
+from tiercluster.values.encodings import ENVELOPE, SIGNED
+from tiercluster.values.envelopes import Large
 from tiercluster.values.pieces import Piece
 from tiercluster.values.sections import Buffer
-from tiercluster.values.serialization import ENVELOPE, SIGNED, Large, ValueCodec
+from tiercluster.values.serialization import ValueCodec
 from tiercluster.values.signed import VARIABLE, Binding, Pickled, Secret
 
 from . import pickling

@@ -20,7 +20,7 @@ from typing import NamedTuple, TypeVar
 import zstandard
 from xxhash import xxh3_64_digest
 
-from tiercluster.values.serialization import MAX_HEAD_BYTES, head_of
+from tiercluster.values.envelopes import MAX_HEAD_BYTES, head_of
 
 from .failures import Failure, FailureKind
 

@@ -30,8 +30,8 @@ from tiercluster.node.store.ledger.worths import band_of_worth
 from tiercluster.node.store.tables.key_hashes import SHARED_PREFIXES
 from tiercluster.node.store.tables.packed_index import BYTES_BY_SIZE_CLASS, Leaf, PackedIndex
 from tiercluster.operations.ranking import BANDS_AN_OCTAVE, is_valuable
+from tiercluster.values.encodings import PERSISTENT
 from tiercluster.values.keys import Space, scope_prefix
-from tiercluster.values.serialization import PERSISTENT
 
 from .census import BATCH_KEYS, KEY_COST_US, Steps
 

@@ -17,14 +17,10 @@ from tiercluster import Client
 from tiercluster.cli.admin.locate import STATE_DESCRIPTIONS
 from tiercluster.node.store.slot_states import LEGAL_STATES
 from tiercluster.operations.key_slots import slot_of
+from tiercluster.values.encodings import ENVELOPE, MANIFEST
+from tiercluster.values.envelopes import NO_METADATA, in_envelope
 from tiercluster.values.keys import encode_key, namespaced_key
-from tiercluster.values.serialization import (
-    ENVELOPE,
-    MANIFEST,
-    NO_METADATA,
-    ValueCodec,
-    in_envelope,
-)
+from tiercluster.values.serialization import ValueCodec
 
 KEY = "user:42"  # its preference is n2, n3, n1
 SLOT = slot_of(namespaced_key(b"", encode_key(KEY)))

@@ -33,14 +33,8 @@ from tiercluster.operations.parts import (
 from tiercluster.operations.steps import CpuWork
 from tiercluster.platforms.cgroups import MemoryLimit
 from tiercluster.values import headroom
-from tiercluster.values.serialization import (
-    COMPRESSED,
-    ENVELOPE,
-    MANIFEST,
-    NO_METADATA,
-    RAW,
-    in_envelope,
-)
+from tiercluster.values.encodings import COMPRESSED, ENVELOPE, MANIFEST, RAW
+from tiercluster.values.envelopes import NO_METADATA, in_envelope
 
 # An entry, a file that comes with the reply, a file of one part, and values of several parts.
 SIZES = [PIECE // 2, 3 * PIECE, 7 * PIECE, 30 * PIECE + 1, 150 * PIECE]

@@ -49,14 +49,8 @@ from tiercluster.operations.interface import NotKept
 from tiercluster.operations.operations import GetOp, Operation
 from tiercluster.operations.parts import Manifest, Part, read_part
 from tiercluster.operations.steps import CpuWork, Pause, Procedure, intercepted, with_deadline
-from tiercluster.values.serialization import (
-    ENVELOPE,
-    MANIFEST,
-    NO_METADATA,
-    RAW,
-    Metadata,
-    in_envelope,
-)
+from tiercluster.values.encodings import ENVELOPE, MANIFEST, RAW
+from tiercluster.values.envelopes import NO_METADATA, Metadata, in_envelope
 
 # --- where parts are, and when they leave ---------------------------------------------------------
 

@@ -24,8 +24,8 @@ from tiercluster.node.store.tables.key_hashes import SHARED_PREFIXES
 from tiercluster.node.usage import candidates, quotas
 from tiercluster.operations.parts import Part
 from tiercluster.tiermap import DiskExcluded, Drain, LimitNamespace, Tier
+from tiercluster.values.encodings import PERSISTENT, cost_flags
 from tiercluster.values.keys import Space, scope_prefix
-from tiercluster.values.serialization import PERSISTENT, cost_flags
 
 __all__ = ["make"]
 

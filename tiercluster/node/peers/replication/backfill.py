@@ -53,7 +53,7 @@ from tiercluster.node.store.entries.entry_store import (
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.walk import END_OF_SCAN, Listing, Walk
-from tiercluster.values.serialization import PERSISTENT
+from tiercluster.values.encodings import PERSISTENT
 
 from .check import DiskComparison, DiskComparisons, SharedEntry
 from .intake import MAX_WANTED, CopyAdmission

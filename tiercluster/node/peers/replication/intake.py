@@ -36,7 +36,7 @@ from tiercluster.node.store.ledger.worths import (
 )
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S, SecondCopies
 from tiercluster.operations.ranking import is_valuable
-from tiercluster.values.serialization import COST, PERSISTENT
+from tiercluster.values.encodings import COST, PERSISTENT
 
 # The most keys whose copies this node awaits at once. Beyond that, the oldest is forgotten.
 MAX_WANTED = 8192

@@ -56,8 +56,8 @@ from tiercluster.node.store.entries.walk import END_OF_SCAN, PAGE_ENTRIES, Listi
 from tiercluster.node.store.tables.key_hashes import KeyHashes
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.operations.selectors import any_selects
+from tiercluster.values.envelopes import head_of
 from tiercluster.values.limits import MAX_VALUE_BYTES
-from tiercluster.values.serialization import head_of
 
 from .positions import join_page_end, join_position, split_page_end, split_position
 from .replica_state import ReplicaState

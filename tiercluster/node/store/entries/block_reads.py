@@ -19,7 +19,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.tier_index import GONE
 from tiercluster.node.memory_budget import MAX_DISK_READ_BYTES
-from tiercluster.values.serialization import head_of
+from tiercluster.values.envelopes import head_of
 
 from .cold_queue import BATCH_BYTES, MAX_BATCH_ENTRIES, QUEUE_FULL, ColdQueue, Excerpts
 from .entry_store import (

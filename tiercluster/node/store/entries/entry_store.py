@@ -37,7 +37,7 @@ from tiercluster.node.store.tiers.eviction import MAX_READ_COUNT
 from tiercluster.node.store.tiers.hot import HotTier
 from tiercluster.operations.ranking import LAST
 from tiercluster.tiermap import Loss, TierMap
-from tiercluster.values.serialization import COST, PERSISTENT
+from tiercluster.values.encodings import COST, PERSISTENT
 
 from .accounts import Accounts
 from .change_log import ChangeLog

@@ -33,8 +33,9 @@ from tiercluster.node.store.tiers.eviction import (
     Ghosts,
 )
 from tiercluster.operations.parts import PREFIX as LEASES
+from tiercluster.values.encodings import ENCODING, ENVELOPE
+from tiercluster.values.envelopes import is_claim, is_manifest
 from tiercluster.values.keys import TAGS_MARK
-from tiercluster.values.serialization import ENCODING, ENVELOPE, is_claim, is_manifest
 
 from .entry_store import EntryStore, Found
 

@@ -46,7 +46,7 @@ from tiercluster.node.store.changes import Batch, Replication
 from tiercluster.node.store.ledger.ledger_table import MAX_LAG_BYTES
 from tiercluster.node.store.tiers.entry import Entry
 from tiercluster.node.store.tiers.eviction import PINNED_LIMIT_DIVISOR, WORK_PIN_QUEUE
-from tiercluster.values.serialization import PERSISTENT
+from tiercluster.values.encodings import PERSISTENT
 
 from .block_writer import BlockWriter
 from .clears import MAX_TOMBSTONES

@@ -62,20 +62,11 @@ from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.operations.key_slots import slots_with
 from tiercluster.operations.parts import Manifest, manifest_in
 from tiercluster.operations.selectors import prefix_of
+from tiercluster.values.encodings import ENCODING, ENVELOPE, PERSISTENT, RAW, TO_ENCODINGS
+from tiercluster.values.envelopes import claim_placeholder, head_of, is_claim, is_manifest
 from tiercluster.values.keys import UPLOADS, has_fallback_token, namespaced_key
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.result_keys import variant_keys
-from tiercluster.values.serialization import (
-    ENCODING,
-    ENVELOPE,
-    PERSISTENT,
-    RAW,
-    TO_ENCODINGS,
-    claim_placeholder,
-    head_of,
-    is_claim,
-    is_manifest,
-)
 
 from .block_reads import BYTES_PER_TURN
 from .clears import MAX_TOMBSTONES, Tombstone
@@ -92,7 +83,7 @@ KEYS_PER_ROOM_CHECK = 128  # keys of one STORE between two checks of the tiers' 
 STORE_WORK_PER_KEY_US = 15  # the estimated work for each key
 MAX_PROMOTED = 100  # by one request, as each displaces others; the rest wait for their next read
 INT64 = range(-(2**63), 2**63)
-COUNTER_FLAGS = 0  # used by integers only (values/serialization.py)
+COUNTER_FLAGS = 0  # used by integers only (values/encodings.py)
 
 _new = tuple.__new__  # half the time of a named tuple's own constructor
 _LEASES = namespaced_key(UPLOADS, b"")  # they are never persistent

@@ -48,8 +48,8 @@ from tiercluster.node.store.tiers.warm import Numbers
 from tiercluster.operations.ranking import LAST, TOKEN_PRIORITY, Rank
 from tiercluster.operations.selectors import prefix_of, selects
 from tiercluster.tiermap import Loss
+from tiercluster.values.envelopes import is_manifest
 from tiercluster.values.keys import is_bookkeeping, is_token
-from tiercluster.values.serialization import is_manifest
 
 from .batches import MANIFEST_BIT, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
 from .pace import RemovalPace

@@ -45,8 +45,8 @@ from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES
 from tiercluster.node.store.tables.packed_index import LeafMatches
 from tiercluster.operations.parts import Part, manifest_in
 from tiercluster.operations.record_subjects import CATALOG_PREFIX, subject_of
+from tiercluster.values.encodings import PERSISTENT
 from tiercluster.values.limits import CLAIM_S
-from tiercluster.values.serialization import PERSISTENT
 
 PAGE_ROWS = 64  # that are read in one round
 PAGE_BYTES = 256 * 2**10  # of those rows

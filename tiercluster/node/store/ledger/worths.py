@@ -32,8 +32,9 @@ from tiercluster.operations.ranking import (
     gain_of,
     is_valuable,
 )
+from tiercluster.values.encodings import COST, COST_SHIFT, COSTS_S
+from tiercluster.values.envelopes import is_manifest
 from tiercluster.values.keys import is_token
-from tiercluster.values.serialization import COST, COST_SHIFT, COSTS_S, is_manifest
 
 from .batches import MANIFEST_BIT, ROW_BITS, ROW_MASK, WORTH_BITS
 

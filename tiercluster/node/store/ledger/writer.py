@@ -73,7 +73,7 @@ from tiercluster.node.store.entries.entry_store import (
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.operations.ranking import LAST, Rank, kept_tokens
 from tiercluster.tiermap import TierMap
-from tiercluster.values.serialization import PERSISTENT
+from tiercluster.values.encodings import PERSISTENT
 
 from .batches import (
     MANIFEST_BIT,

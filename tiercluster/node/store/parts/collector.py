@@ -46,8 +46,9 @@ from tiercluster.node.common.tasks import Steps, Task, ask
 from tiercluster.node.store.tables.missing import Missing
 from tiercluster.operations.parts import Manifest, Part, lease_key, read_manifest
 from tiercluster.tiermap import Loss, NodeState
+from tiercluster.values.encodings import ENVELOPE, MANIFEST
+from tiercluster.values.envelopes import unseal
 from tiercluster.values.keys import Space
-from tiercluster.values.serialization import ENVELOPE, MANIFEST, unseal
 
 from .files import PartFiles
 from .part_table import LargeValue, PartTable

@@ -23,8 +23,9 @@ from tiercluster.node.common.effects import Origin, Outbox, Release
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.store.entries.lookup import deadline_of
 from tiercluster.operations.parts import Manifest
+from tiercluster.values.encodings import COMPRESSED
+from tiercluster.values.envelopes import envelope_head, unseal
 from tiercluster.values.limits import MAX_VALUE_BYTES
-from tiercluster.values.serialization import COMPRESSED, envelope_head, unseal
 
 from .files import PartFiles
 from .part_table import HeldPart, PartTable, disk_bytes_of

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, noise, put
-from tiercluster.values.serialization import PERSISTENT, cost_flags
+from tiercluster.values.encodings import PERSISTENT, cost_flags
 
 SIZE = 60_000  # a disk of 1 MiB has room for 16
 HOUR, SECOND = PERSISTENT | cost_flags(3600), PERSISTENT | cost_flags(1)

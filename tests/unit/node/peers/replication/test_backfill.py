@@ -21,7 +21,7 @@ from tiercluster.node.store.entries.block_reads import BYTES_PER_TURN
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.operations.selectors import Selection
 from tiercluster.tiermap import TIERS, AdminState, DrainMode, Health, NodeState, ReasonCode, Tier
-from tiercluster.values.serialization import PERSISTENT
+from tiercluster.values.encodings import PERSISTENT
 
 MAX_SENT_BYTES = MAX_AHEAD_BYTES + BYTES_PER_TURN + MiB
 

@@ -19,7 +19,7 @@ from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.store.ledger.suspended import Baseline
 from tiercluster.node.store.tiers.entry import NEVER, UNCHECKED
 from tiercluster.tiermap import MapState, Member
-from tiercluster.values.serialization import PERSISTENT
+from tiercluster.values.encodings import PERSISTENT
 
 N1, N2, N3 = (Member(f"n{i}", "a:1", incarnation=f"n{i}#1") for i in (1, 2, 3))
 NOW = 100.0

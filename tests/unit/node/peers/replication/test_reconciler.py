@@ -29,7 +29,7 @@ from tiercluster.node.store.entries.reads import MAX_SLOW_READS, SAMPLED_READS, 
 from tiercluster.node.store.ledger.worths import hits_of_worth
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S
 from tiercluster.tiermap import AdminState, Health, NodeState, Tier
-from tiercluster.values.serialization import PERSISTENT
+from tiercluster.values.encodings import PERSISTENT
 
 from .persistent_values import HOUR, SECOND, SIZE, named, total, write
 

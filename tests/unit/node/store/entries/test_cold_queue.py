@@ -30,7 +30,8 @@ from tiercluster.node.store.entries.block_reads import ENTRIES_PER_TURN
 from tiercluster.node.store.entries.cold_queue import MAX_BATCH_ENTRIES, MAX_READS_IN_FLIGHT
 from tiercluster.operations.operations import UNSTORED, Mode
 from tiercluster.tiermap import Tier
-from tiercluster.values.serialization import ENVELOPE, claim_placeholder
+from tiercluster.values.encodings import ENVELOPE
+from tiercluster.values.envelopes import claim_placeholder
 
 
 def on_disk(count: int) -> ShardUnderTest:

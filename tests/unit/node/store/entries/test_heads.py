@@ -22,9 +22,10 @@ from tiercluster.node.common.failures import Failure
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.tiers.injected_faults import Faults
 from tiercluster.operations.operations import GetOp
+from tiercluster.values.encodings import ENVELOPE, MANIFEST, RAW
+from tiercluster.values.envelopes import Metadata, in_envelope
 from tiercluster.values.keys import namespaced_key
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES
-from tiercluster.values.serialization import ENVELOPE, MANIFEST, RAW, Metadata, in_envelope
 
 __all__ = ["make", "three"]
 

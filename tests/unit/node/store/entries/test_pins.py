@@ -12,15 +12,9 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.tiering import MAX_CLAIMED_DIVISOR
 from tiercluster.node.store.tiers.eviction import VALUE_PIN_QUEUE, WORK_PIN_QUEUE, S3Fifo
 from tiercluster.operations.parts import lease_key
+from tiercluster.values.encodings import ENVELOPE, RAW
+from tiercluster.values.envelopes import NO_METADATA, TOKEN_BYTES, claim_placeholder, in_envelope
 from tiercluster.values.keys import Space
-from tiercluster.values.serialization import (
-    ENVELOPE,
-    NO_METADATA,
-    RAW,
-    TOKEN_BYTES,
-    claim_placeholder,
-    in_envelope,
-)
 
 from .pinned_values import A_MANIFEST, TOO_MANY
 

@@ -15,7 +15,7 @@ from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.entry_store import NO_ROOM_DELAY_S
 from tiercluster.tiermap import Tier
-from tiercluster.values.serialization import COSTLY_S, ENVELOPE, cost_flags
+from tiercluster.values.encodings import COSTLY_S, ENVELOPE, cost_flags
 
 from .pinned_values import A_MANIFEST, TOO_MANY
 

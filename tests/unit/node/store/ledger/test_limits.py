@@ -30,8 +30,8 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.shard.events import Requested
 from tiercluster.node.store.ledger import ledger_table, pace, writer
 from tiercluster.tiermap import NodeStopping, Tier
+from tiercluster.values.encodings import PERSISTENT, cost_flags
 from tiercluster.values.keys import Space
-from tiercluster.values.serialization import PERSISTENT, cost_flags
 
 from .world import Node, store
 

@@ -19,16 +19,10 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store.ledger import orphans
 from tiercluster.operations.operations import Attachment, PeekOp
 from tiercluster.operations.parts import ID_BYTES, Manifest
+from tiercluster.values.encodings import ENVELOPE, MANIFEST, PERSISTENT, RAW
+from tiercluster.values.envelopes import Metadata, in_envelope
 from tiercluster.values.keys import CATALOG, Space
 from tiercluster.values.limits import CLAIM_S
-from tiercluster.values.serialization import (
-    ENVELOPE,
-    MANIFEST,
-    PERSISTENT,
-    RAW,
-    Metadata,
-    in_envelope,
-)
 
 from .world import Node
 

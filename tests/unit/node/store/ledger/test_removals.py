@@ -20,8 +20,8 @@ from tiercluster.node.store.ledger.pace import BYTES_PER_ROW, TARGET_S, RemovalP
 from tiercluster.node.store.ledger.suspended import Baseline
 from tiercluster.node.usage import quotas
 from tiercluster.tiermap import LimitNamespace, Tier
+from tiercluster.values.encodings import PERSISTENT
 from tiercluster.values.keys import namespaced_key
-from tiercluster.values.serialization import PERSISTENT
 
 from .world import Node
 

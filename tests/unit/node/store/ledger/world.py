@@ -37,7 +37,7 @@ from tiercluster.tiermap import (
     UseLedgers,
     apply,
 )
-from tiercluster.values.serialization import PERSISTENT
+from tiercluster.values.encodings import PERSISTENT
 
 
 class Node(CoreWorld):

@@ -22,8 +22,8 @@ from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.parts.collector import Collector
 from tiercluster.node.store.parts.room import MAX_COLLECTION_WAIT_S, MAX_LOADING_WAIT_S
 from tiercluster.tiermap import Tier
+from tiercluster.values.envelopes import Metadata
 from tiercluster.values.limits import MAX_COST_S
-from tiercluster.values.serialization import Metadata
 
 SIZE = 10 * PIECE  # ten of them fill a MiB
 
