@@ -17,6 +17,8 @@ NATIVE_TESTS: dict[object, str] = {
     if type(test := getattr(os.path, name)) is BuiltinFunctionType
 }
 
+IS_WINDOWS = sys.platform == "win32"
+
 if sys.platform == "win32":
     from . import windows_paths
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -61,8 +62,9 @@ def test_a_child_imports_this_tiercluster_although_it_is_not_installed(
 
 
 def test_no_other_module_starts_python_by_itself() -> None:
-    words = "sys.executable", "import multiprocessing", "from multiprocessing", "ProcessPool"
-    files = [file for file in PACKAGE.rglob("*.py") if any(map(file.read_text().count, words))]
+    # A quoted name starts nothing: cached functions wrap the methods of the user's own pools.
+    starts = re.compile(r'sys\.executable|(import|from) multiprocessing|(?<!["`])ProcessPool')
+    files = [file for file in PACKAGE.rglob("*.py") if starts.search(file.read_text())]
     assert files == [PACKAGE / "common/interpreter.py"]
 
 

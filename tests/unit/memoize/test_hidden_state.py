@@ -174,7 +174,7 @@ def test_a_result_keeps_its_type_arguments(project: Project, count: int) -> None
 def test_windows_has_results_of_its_own(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     runs = []
     for is_windows in (False, True, True):
-        monkeypatch.setattr(code_hashes, "IS_WINDOWS", is_windows, raising=False)
+        monkeypatch.setattr(code_hashes, "IS_WINDOWS", is_windows)
         app = project.load(READERS, LIBRARY, value="1", read="x", change="pass")
         app.of_global()
         runs.append(len(app.RUNS))

@@ -31,6 +31,7 @@ from tiercluster.memoize.reach.uses import static_attribute
 from tiercluster.memoize.reach.variable_hasher import VariableHasher
 from tiercluster.memoize.reach.variables import MISSING, closure_of
 from tiercluster.memoize.symbols import Symbol, SymbolKind
+from tiercluster.platforms.paths import IS_WINDOWS
 
 from .call import Call
 from .errors import (
@@ -43,7 +44,6 @@ from .errors import (
 )
 from .key_settings import KeySettings
 
-IS_WINDOWS: Final = sys.platform == "win32"
 MAX_REACHES: Final = 64  # reaches of the code in arguments and plugins that one function caches
 
 

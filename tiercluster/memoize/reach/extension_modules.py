@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from collections.abc import Iterable
 from functools import lru_cache
 from pathlib import Path
 
+from tiercluster.common.clock import IMPORTED_AT_NS
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_installed
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import slashed
-
-_IMPORTED_AT = time.time()
+from tiercluster.platforms.portable import system
 
 
 def hash_extension_modules(dotted_names: Iterable[str]) -> dict[Symbol, bytes]:
@@ -34,7 +33,7 @@ def _hash_loaded_file(path: str) -> bytes:
     """Hash a module's file. If that may not be what was loaded, return a hash for this process."""
     try:
         content = Path(path).read_bytes()
-        is_as_loaded = os.stat(path).st_mtime < _IMPORTED_AT
+        is_as_loaded = system.stat(path).st_mtime_ns < IMPORTED_AT_NS
     except OSError:
         return os.urandom(16)
     return digest_of(content) if is_as_loaded else os.urandom(16)

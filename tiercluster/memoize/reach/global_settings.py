@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from tiercluster.memoize.code.libraries import may_use
 from tiercluster.memoize.hashing.models import torch_mode
+from tiercluster.platforms.paths import os_path
 
 Settings = Mapping[str, Any]  # by the name that ``untracked`` takes
 Reader = Callable[[Any], Settings]  # takes the module that has the settings
@@ -244,13 +245,13 @@ def _has_matplotlibrc() -> bool:
     """Return whether there is a settings file in one of the places where Matplotlib looks."""
     if "MATPLOTLIBRC" in os.environ:
         return True
-    config_home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    config_home = os.environ.get("XDG_CONFIG_HOME") or os_path.expanduser("~/.config")
     folders = (
         os.curdir,
-        os.environ.get("MPLCONFIGDIR") or os.path.join(config_home, "matplotlib"),
-        os.path.expanduser("~/.matplotlib"),
+        os.environ.get("MPLCONFIGDIR") or os_path.join(config_home, "matplotlib"),
+        os_path.expanduser("~/.matplotlib"),
     )
-    return any(os.path.isfile(os.path.join(folder, "matplotlibrc")) for folder in folders)
+    return any(os_path.isfile(os_path.join(folder, "matplotlibrc")) for folder in folders)
 
 
 def _read_matplotlib_colors(matplotlib: Any) -> Settings:

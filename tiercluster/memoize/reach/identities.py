@@ -7,6 +7,7 @@ does the key say which objects are the same, so that other calls keep sharing th
 
 from __future__ import annotations
 
+import builtins
 import gc
 from collections.abc import Iterator, Sequence
 from enum import Enum
@@ -154,8 +155,7 @@ def _asks_for_identity(function: FunctionType) -> bool:
             return True
 
         name, *path = operand
-        namespace = function.__globals__ if name in function.__globals__ else function.__builtins__
-        start = namespace.get(name, MISSING)
+        start = function.__globals__.get(name, vars(builtins).get(name, MISSING))
         is_from_library = type(start) is ModuleType and not is_user_code(start)  # as ``pandas.NA``
         is_enum_member = issubclass(type(start), type) and issubclass(start, Enum)
         if is_from_library or is_enum_member:
