@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from tiercluster.cluster.large.placement import slot_of_part
 from tiercluster.cluster.large.tickets import NUMBER_BYTES, ChannelTicket
 from tiercluster.cluster.protocol.messages import (
     DropValues,
@@ -298,15 +299,30 @@ class PartService(Job):
         if not wants_new_copy:
             value.note_evicted_elsewhere()
 
-        should_drop = drop.is_final or self._store.budget.should_also_evict(
-            value.band, their_limit=drop.limit_bytes, is_short=drop.is_short
-        )
-        if should_drop:
+        if drop.is_final or self._should_also_evict(value, drop):
             self._table.mark_dead(value_id)
         elif wants_new_copy:
             self._table.mark_unverified(value.parts)
         else:
             self.replicator.recheck(value)
+
+    def _should_also_evict(self, value: LargeValue, drop: DropValues) -> bool:
+        """Return whether a peer's eviction should end the value, which all nodes then remove.
+
+        A larger disk that has the value must make that decision. Otherwise:
+
+        1. While a slot moves between two small disks, both have the value, and so has a large one.
+        2. One small disk evicts it. The large disk keeps it, but the other small one ends it.
+        3. The large disk learns that the value has ended, and removes the last copy.
+        """
+        budget = self._store.budget
+        is_peer_larger = drop.limit_bytes > budget.limit + 2 * budget.min_reserve_bytes
+        slots = {slot_of_part(held_part.part) for held_part in value.parts}
+        if not is_peer_larger and any(map(self._copy_rules.has_larger_holder, slots)):
+            return False
+        return budget.should_also_evict(
+            value.band, their_limit=drop.limit_bytes, is_short=drop.is_short
+        )
 
     def _handle_find(
         self, args: FindParts, parts: list[Part], origin: Origin, now: float

@@ -9,6 +9,7 @@ from math import inf, nan
 import pytest
 
 from tests.harness.memory_parts import PIECE, SOON_S, Make, Nodes, value
+from tiercluster.cluster.protocol.messages import DropValues
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import NO_REQUEST_ID, ColdFailed, ColdSpace
 from tiercluster.node.common.failures import Failure, FailureKind
@@ -353,3 +354,21 @@ def test_an_eviction_waits_some_time_for_the_manifests_to_be_read_back(
     one.before = lambda operation: one.now > until and unloaded.clear()
     fill(one, "new", 1)
     assert one.count("large_values_evicted") == evicted
+
+
+# --- the evictions of other nodes -----------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("first_weight", "is_kept"), [(1.0, False), (8.0, True)])
+def test_a_disk_repeats_the_eviction_of_a_similar_one_unless_a_larger_disk_has_the_value(
+    make: Make, first_weight: float, is_kept: bool
+) -> None:
+    nodes = make(first_weight=first_weight)
+    key = nodes.cluster.key_of("n3")
+    assert nodes.set(key, value(0, SIZE), cost=3600)
+    value_id = nodes.sent_parts()[0].id
+    assert value_id in nodes.table("n3").values
+
+    nodes.cluster["n3"].ask(DropValues((value_id,), is_final=False, limit_bytes=64 * MiB))
+    nodes.wait(5.0)
+    assert (nodes.get(key) is not None) is is_kept
