@@ -455,7 +455,7 @@ def made(name: str, **held: Any) -> Any:
 def test_a_native_object_is_found_in_the_private_parts_of_a_client() -> None:
     native = threading.local()
     client = made("Client", _part=made("Part", _inner=made("Part", _all=[native])))
-    assert clients.Settings(client).foreign_objects == [native]
+    assert clients.Settings(client).external_objects == [native]
 
 
 def test_headers_are_found_only_to_a_limited_depth() -> None:

@@ -490,7 +490,7 @@ class BatchedCalls(CachedCalls):
     def _repeat_batch_imports(self, shared_call: Call, item_calls: list[Call]) -> Procedure[bool]:
         """Import what an earlier run of this batch has imported; True if that changes the keys."""
         scheme = self._keys.scheme
-        if not (shared_call.awaited_modules and isinstance(scheme, DefaultKeys)):
+        if not (shared_call.modules_to_import and isinstance(scheme, DefaultKeys)):
             return False
         modules = yield from self._catalog.read_imports(scheme.imports_id(item_calls))
         return scheme.with_imports(shared_call, modules).version != shared_call.version

@@ -439,7 +439,7 @@ class CachedCalls:
             heir.add_hidden_input(HiddenInput(reason, remedy, f"depends_on:{name}"))
 
         tags = (self._keys.tags(call.args, call.kwargs) for call in calls)
-        call_ids = [call.group or call.key for call in calls]
+        call_ids = [call.group_prefix or call.key for call in calls]
         return heir.read_tokens(self.source, tags, call_ids if all(call_ids) else None)
 
     def _get_or_compute(self, call: Call, started_at: float) -> Procedure[Any]:
@@ -451,7 +451,7 @@ class CachedCalls:
         # request as the read. But it is too early to claim the key if another caller may win
         # the lock, or if the key may still change because the function imports more modules.
         claim = Claim(api, call.key)
-        fetch: Fetch = api.fetch if self._lock or call.awaited_modules else claim.fetch
+        fetch: Fetch = api.fetch if self._lock or call.modules_to_import else claim.fetch
 
         read: Procedure[Any]
         if self._stale_s:
@@ -619,7 +619,7 @@ class CachedCalls:
         """
         # The read that missed has also tried to claim the key, except with a lock or while the
         # key may still change. The store refuses that claim if the call has a variant.
-        has_tried_to_claim = not (self._lock or call.awaited_modules)
+        has_tried_to_claim = not (self._lock or call.modules_to_import)
         was_claim_refused = has_tried_to_claim and not claim.has_failed
 
         if not has_tried_to_claim:
@@ -769,7 +769,7 @@ class CachedCalls:
 
         # Stop the earlier runs that began under another key, and may end under ours.
         may_key_change = can_key_change(call)
-        common_key_prefix = call.group
+        common_key_prefix = call.group_prefix
         if delete_other_versions or may_key_change:
             yield from self._delete_all_versions(common_key_prefix, except_key=call.key)
         yield from self._invalidate_under_former_names(call.args, call.kwargs)
@@ -806,7 +806,9 @@ class CachedCalls:
         # The results that were computed from these calls are invalidated, too. Skip that inside
         # another cached function, since it would invalidate the result that is being computed.
         is_inside_cached_function = current_heir() is not None
-        call_ids = [] if is_inside_cached_function else [call.group or call.key for call in calls]
+        call_ids = (
+            [] if is_inside_cached_function else [call.group_prefix or call.key for call in calls]
+        )
 
         if unreplaced_keys:
             # Some calls are left without a result, so record this as an invalidation.
@@ -850,7 +852,7 @@ class CachedCalls:
     def _delete_all_versions(
         self, key_prefix: str, except_key: Key = "", *, reach_callers: bool = False
     ) -> Procedure[bool]:
-        """Delete the results of all code versions for some arguments, given their `Call.group`."""
+        """Delete the results of all code versions for the given `Call.group_prefix`."""
         delete = scans.delete_group(self._api, key_prefix, except_key)
         if reach_callers:
             delete = self._call_tags.invalidate_after(self._api, delete, [key_prefix])

@@ -246,12 +246,12 @@ class CallLoader:
 
 def has_default_key(call: Call) -> bool:
     """Return whether a call's key was derived from its inputs, rather than given by ``key=``."""
-    return bool(call.group)
+    return bool(call.group_prefix)
 
 
 def can_key_change(call: Call) -> bool:
     """Return whether a call's key depends on files, or on modules that a run may import."""
-    return bool(call.has_external_inputs or call.awaited_modules)
+    return bool(call.has_external_inputs or call.modules_to_import)
 
 
 def reason_not_to_store(decorated: Decorated, value: Any) -> str | None:

@@ -75,7 +75,7 @@ class CallLog:
 
         An example is ``STARTED = time.time()``, which gives each run of the program other keys.
         """
-        has_default_key = bool(call.group)  # a custom key does not depend on globals
+        has_default_key = bool(call.group_prefix)  # a custom key does not depend on globals
         if self._has_missed or not has_default_key:
             return
         self._has_missed = True

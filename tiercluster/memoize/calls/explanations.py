@@ -381,8 +381,8 @@ class Explainer:
         Most results of a batch have no records, so this looks at the stored results themselves.
         Return None if the item has no results, with any code or inputs.
         """
-        # All results for the same arguments have keys that begin with ``call.group``.
-        row_keys = yield from scans.all_keys(self._api, call.group, MAX_COMPARED)
+        # All results for the same arguments have keys that begin with ``call.group_prefix``.
+        row_keys = yield from scans.all_keys(self._api, call.group_prefix, MAX_COMPARED)
         rows = yield from peek_stored_results(self._api, row_keys)
 
         current_key = without_variant(self._api.space.encode_key(call.key))
@@ -426,7 +426,7 @@ class Explainer:
     def _explain_new_arguments(self, call: Call) -> Procedure[Explanation]:
         """Explain a call that was never computed, and say how the most similar call differs."""
         # Compare with the results that this process has stored, or else with some from the catalog.
-        has_default_key = bool(call.group)  # a key from ``key=`` has no group
+        has_default_key = bool(call.group_prefix)  # a key from ``key=`` has no group
         if has_default_key and not self._recent_records:
             self._recent_records += yield from self.catalog.read_records(MAX_COMPARED)
             if not self._recent_records:

@@ -159,7 +159,7 @@ class Heir:
         Args:
             source: The function that is called.
             tags: The user's tags of each call.
-            calls: The custom key or `Call.group` of each call; None if they have none.
+            calls: The custom key or `Call.group_prefix` of each call; None if they have none.
         """
         self._called.add(source.name)
         record_cached_call(sys._getframe())

@@ -219,7 +219,7 @@ def _record_plugin(frame: FrameType, plugin: Plugin) -> None:
 
 def _find_requesting_frame(frame: FrameType) -> FrameType:
     """Return the nearest frame outside the import system and the standard library."""
-    intermediaries = (CodeRole.MACHINERY, CodeRole.STANDARD_LIBRARY)
+    intermediaries = (CodeRole.IMPORT_SYSTEM, CodeRole.STANDARD_LIBRARY)
     while frame.f_back is not None and role_of(frame.f_code.co_filename) in intermediaries:
         frame = frame.f_back
     return frame
@@ -495,7 +495,7 @@ def _may_bring_new_code(plugins: Iterable[Plugin], strings: CallStrings) -> bool
     Often they cannot. `torch.compile` imports the module of each function that it compiles, and
     `importlib.resources` a package whose data it reads, but the key already covers those.
     """
-    covered_files = {slashed(code.co_filename) for code in strings.codes}
+    covered_files = {slashed(code.co_filename) for code in strings.code_objects}
     for directory in strings.package_directories:
         covered_files.add(f"{slashed(directory)}/__init__.py")
 

@@ -56,7 +56,7 @@ def preview_arguments(call: Call, hidden_types: tuple[type, ...]) -> str:
         call: The call. If it has a custom key, only that key is shown.
         hidden_types: The classes in ``hash_by=``, whose instances are shown only by class name.
     """
-    has_custom_key = not call.group  # only a default key has a group
+    has_custom_key = not call.group_prefix  # only a default key has a group
     if has_custom_key:
         text = decode_text(encode_key(call.key))
     else:

@@ -173,7 +173,7 @@ class DefaultKeyRun:
         self._hidden_inputs = list(check_memos(scheme.settings, call, guessed={}, seen={}))
 
         # Copying `sys.modules` is slow, and needed only if the function may import more modules.
-        self._modules_before = sys.modules.copy() if call.awaited_modules else None
+        self._modules_before = sys.modules.copy() if call.modules_to_import else None
 
         # Prepare to observe what the function reads, also in the threads that it starts.
         self._exclusions = Exclusions(scheme.input_checker, scheme.arguments.excluded_paths(call))
@@ -281,7 +281,7 @@ class DefaultKeyRun:
                 new_modules.append(name)
 
         # The run may also have loaded attributes of modules that have a ``__getattr__``.
-        unloaded_before_run = self._call.awaited_modules.difference(new_modules)
+        unloaded_before_run = self._call.modules_to_import.difference(new_modules)
         new_modules += sorted(filter(is_loaded, unloaded_before_run))
 
         if new_modules:
@@ -644,7 +644,7 @@ def repeat_earlier_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> 
 
     That run stored its result under a key that covers those modules.
     """
-    if not (call.awaited_modules and isinstance(keys.scheme, DefaultKeys)):
+    if not (call.modules_to_import and isinstance(keys.scheme, DefaultKeys)):
         return call
 
     modules = yield from catalog.read_imports(keys.scheme.imports_id([call]))

@@ -55,7 +55,7 @@ class CallTags(NamedTuple):
         return self.stem + b"any....."
 
     def of(self, arguments: Key) -> bytes:
-        """Return the id for one call, given its custom key or its `Call.group`."""
+        """Return the id for one call, given its custom key or its `Call.group_prefix`."""
         return self.stem + xxh3_64_digest(encode_key(arguments))
 
     def invalidate_after(

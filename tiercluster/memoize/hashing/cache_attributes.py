@@ -142,7 +142,7 @@ def refine_role(cls: type, name: str, guess: AttributeRole, value: Any) -> Attri
             # Unlike a loaded model, plain data in a public attribute is often a result that the
             # caller goes on to read.
             is_public = not name.startswith("_")
-            if is_public and value is not None and _is_plain_data(value_type):
+            if is_public and value is not None and _is_stdlib_table_or_dataclass(value_type):
                 return AttributeRole.STATE
             if value is False:  # a flag such as ``_is_loaded``, which loading will overwrite
                 return AttributeRole.METADATA
@@ -162,7 +162,7 @@ def refine_role(cls: type, name: str, guess: AttributeRole, value: Any) -> Attri
     return guess
 
 
-def _is_plain_data(cls: type) -> bool:
+def _is_stdlib_table_or_dataclass(cls: type) -> bool:
     """Return whether a class is from the standard library, an array or table, or a dataclass."""
     is_standard = package_of(cls) in sys.stdlib_module_names
     return is_standard or bool(library_name(cls)) or is_dataclass(cls)

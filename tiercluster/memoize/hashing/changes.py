@@ -86,9 +86,9 @@ class Fingerprint(NamedTuple):
         digest_without_caches: The hash without internal caches, shared parts, positions of streams,
             the order within sparse matrices, and the environment. It changes only if the value is
             mutated.
-        entries: The entries of its internal caches. Each is identified by a hash of
+        cache_entries: The entries of its internal caches. Each is identified by a hash of
             ``digest_without_caches`` and of where the entry is.
-        positions: The positions of its in-memory streams.
+        stream_positions: The positions of its in-memory streams.
         hashing_error: The reason why ``digest`` must not be used, if there is one.
         secrets: The credentials that ``digest`` leaves out, by name.
         objects: Its instances of the user's classes, to name a changed attribute in a warning.
@@ -97,8 +97,8 @@ class Fingerprint(NamedTuple):
 
     digest: bytes
     digest_without_caches: bytes
-    entries: Mapping[bytes, CacheEntry] = MappingProxyType({})
-    positions: Sequence[StreamPosition] = ()
+    cache_entries: Mapping[bytes, CacheEntry] = MappingProxyType({})
+    stream_positions: Sequence[StreamPosition] = ()
     hashing_error: str | None = None
     secrets: Mapping[str, str] = MappingProxyType({})
     objects: Sequence[ObjectSnapshot] = ()
@@ -117,14 +117,16 @@ def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str
         return True
 
     # Moving a stream is a change. A hit repeats only a move to its end; see `repeat_stream_reads`.
-    for old_position, new_position in zip(before.positions, after.positions, strict=False):
+    for old_position, new_position in zip(
+        before.stream_positions, after.stream_positions, strict=False
+    ):
         if new_position.offset != old_position.offset and not new_position.is_at_end:
             return True
 
     for entry_id, entry in _new_or_changed_entries(before, after).items():
         # A cache only ever gains entries. So overwriting one is a real change, unless the entry is
         # only a library's metadata, such as a timestamp.
-        old_entry = before.entries.get(entry_id)
+        old_entry = before.cache_entries.get(entry_id)
         if old_entry is not None and old_entry.role is not AttributeRole.METADATA:
             return True
         # The function has assigned to a cached property instead of reading it.
@@ -150,8 +152,8 @@ def remember_fills(before: Fingerprint, after: Fingerprint) -> None:
         # Lazy loading may have overwritten a placeholder, such as ``_is_loaded = False``. Keep the
         # placeholder's hash, which keys must go on using.
         replaced_digest = None
-        if entry.role is AttributeRole.LAZY_VALUE and entry_id in before.entries:
-            replaced_digest = before.entries[entry_id].digest
+        if entry.role is AttributeRole.LAZY_VALUE and entry_id in before.cache_entries:
+            replaced_digest = before.cache_entries[entry_id].digest
         _fills.put(entry_id, Fill(entry.name, entry.digest, replaced_digest))
 
 
@@ -176,7 +178,7 @@ def find_fill(entry_id: bytes, entry: CacheEntry) -> Fill | None:
 def lazy_loads_in(fingerprint: Fingerprint) -> list[Fill]:
     """Return the attributes in a value that cached functions have loaded on first use."""
     loads = []
-    for entry_id, entry in fingerprint.entries.items():
+    for entry_id, entry in fingerprint.cache_entries.items():
         if entry.role in (AttributeRole.LAZY_VALUE, AttributeRole.CACHED_PROPERTY):
             fill = find_fill(entry_id, entry)
             if fill is not None:
@@ -187,8 +189,8 @@ def lazy_loads_in(fingerprint: Fingerprint) -> list[Fill]:
 def _new_or_changed_entries(before: Fingerprint, after: Fingerprint) -> dict[bytes, CacheEntry]:
     return {
         entry_id: entry
-        for entry_id, entry in after.entries.items()
-        if before.entries.get(entry_id) != entry
+        for entry_id, entry in after.cache_entries.items()
+        if before.cache_entries.get(entry_id) != entry
     }
 
 

@@ -142,7 +142,7 @@ class Settings:
 
     Attributes:
         digest: The hash of the settings.
-        foreign_objects: The objects in the client that are not its components, such as hooks. They
+        external_objects: The objects in the client that are not its components, such as hooks. They
             are not part of ``digest``, so the caller must hash them.
         secrets: The credentials that ``digest`` leaves out, by name.
         has_credentials_provider: An object in the client renews its credentials, so the account is
@@ -159,11 +159,11 @@ class Settings:
         self._credential_variables = secrets.credential_variables()
         self._component_numbers: dict[int, int] = {}  # of the components so far, by id
 
-        self.foreign_objects: list[Any] = []
+        self.external_objects: list[Any] = []
         self.secrets: dict[str, str] = {}
         self.has_credentials_provider = False
         description = self._describe_component(client)  # this fills in the attributes above
-        self.digest = digest_of([description, len(self.foreign_objects)])
+        self.digest = digest_of([description, len(self.external_objects)])
 
     def is_current(self) -> bool:
         """Return whether the client still has these settings."""
@@ -172,13 +172,13 @@ class Settings:
             return False
 
         # The hash leaves out objects such as hooks, so check that they are still the same ones.
-        return all(map(is_, current.foreign_objects, self.foreign_objects))
+        return all(map(is_, current.external_objects, self.external_objects))
 
     def _describe_component(self, component: Any) -> list[Any]:
         """Convert the settings of the client, or of an object in it, to nested lists to hash.
 
         Attributes that are not settings are left out. If they hold the user's code or a mock, that
-        is added to ``foreign_objects``, which the caller hashes separately.
+        is added to ``external_objects``, which the caller hashes separately.
         """
         # The parts of a client often refer back to each other, so describe each only once.
         if id(component) in self._component_numbers:
@@ -201,7 +201,9 @@ class Settings:
                     description.append([name, setting])
             elif role in (AttributeRole.STATE, AttributeRole.CACHED_PROPERTY):
                 # Internal state is left out, but it may hold a mock or the user's own code.
-                self.foreign_objects += _find_foreign_objects(value, self._client_class, MAX_DEPTH)
+                self.external_objects += _find_user_and_native_objects(
+                    value, self._client_class, MAX_DEPTH
+                )
         return description
 
     def _is_setting(self, owner: type, name: str, role: AttributeRole, value: Any) -> bool:
@@ -297,7 +299,7 @@ class Settings:
             return ["function", value.__module__, value.__qualname__]
 
         # Anything else, such as the user's hook, is hashed by the caller. Leave a placeholder.
-        self.foreign_objects.append(value)
+        self.external_objects.append(value)
         return ["other"]
 
     def _describe_mapping(self, mapping: Any) -> list[Any]:
@@ -353,7 +355,7 @@ def _is_plain_mapping(cls: type) -> bool:
     return has_typical_name and has_known_origin and issubclass(cls, Mapping)
 
 
-def _find_foreign_objects(value: Any, client_class: type, max_depth: int) -> list[Any]:
+def _find_user_and_native_objects(value: Any, client_class: type, max_depth: int) -> list[Any]:
     """Search an API client's internal state for the user's code, mocks and native objects.
 
     These may affect results, although the state around them is left out of the key.
@@ -368,7 +370,7 @@ def _find_foreign_objects(value: Any, client_class: type, max_depth: int) -> lis
     elif cls in (list, tuple):
         children = list(value[:MAX_OPTIONS])
     elif not _is_component(value, client_class):  # not from the client's or an HTTP library
-        return [value] if _is_foreign(value) else []
+        return [value] if _is_user_mock_or_native(value) else []
     elif may_be_client(cls):
         return []  # a reference back to a client
     else:
@@ -377,14 +379,14 @@ def _find_foreign_objects(value: Any, client_class: type, max_depth: int) -> lis
     if max_depth <= 0:
         return []
 
-    foreign_objects = []
+    external_objects = []
     for child in children:
         if type(child) not in PRIMITIVES:
-            foreign_objects += _find_foreign_objects(child, client_class, max_depth - 1)
-    return foreign_objects
+            external_objects += _find_user_and_native_objects(child, client_class, max_depth - 1)
+    return external_objects
 
 
-def _is_foreign(value: Any) -> bool:
+def _is_user_mock_or_native(value: Any) -> bool:
     """Return whether an object is the user's own, a mock, or implemented by a C extension."""
     cls: Any = type(value)
     definition = value if cls is FunctionType else cls

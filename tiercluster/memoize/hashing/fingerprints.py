@@ -151,19 +151,19 @@ class _Context(NamedTuple):
 
     Attributes:
         owned_by: The kind of object that contains the value.
-        possible_handle: The outermost enclosing library object that is compared by identity, if
+        possible_connection: The outermost enclosing library object that is compared by identity, if
             any. If it contains something unhashable, such as a socket, it is a *handle*, and is
             not hashed by its state.
     """
 
     owned_by: OwnedBy = OwnedBy.USER
-    possible_handle: Any = None
+    possible_connection: Any = None
 
 
 _IN_USER_DATA = _Context()
 
 
-class _Handle(NamedTuple):
+class _Connection(NamedTuple):
     """A library object, such as a connection, and the error that hashing a part of it raised."""
 
     value: Any
@@ -210,7 +210,7 @@ class _Graph:
         self.class_descriptions: dict[int, list[Any]] = {}  # by the id of the class
         self.kept_alive: list[Any] = []  # so that no other object can reuse one of those ids
         self.in_progress: set[int] = set()  # the ids of the objects on the current path
-        self.objects = 0  # how many objects with attributes have been visited
+        self.object_count = 0  # how many objects with attributes have been visited
 
         # Objects that are represented by a number, which is their index in this list.
         self.numbered: list[Any] = []
@@ -223,7 +223,7 @@ class _Graph:
         self.plain_strings: set[str] = set()  # known to name no file or environment variable
 
         # The internal caches of objects, such as cached properties, are hashed after the walk.
-        self.deferred_entries: list[_DeferredEntry] = []
+        self.deferred_cache_entries: list[_DeferredEntry] = []
         # Where in the walk each object with such a cache first occurred, by its id. And for each
         # time that one occurred again, that position and the first.
         self.cache_owner_indexes: dict[int, int] = {}
@@ -320,7 +320,7 @@ class Hasher:
         # References to the numbered objects of earlier values, by id, and those objects.
         self._earlier_references: dict[int, list[Any]] = {}
         self._earlier_objects: list[Any] = []
-        self._handles: dict[int, _Handle] = {}  # by id
+        self._connections: dict[int, _Connection] = {}  # by id
 
     @property
     def modules(self) -> set[str]:
@@ -403,10 +403,10 @@ class Hasher:
         """
         definitions_before = dict(self.definitions)
         path_count_before = len(self.paths)
-        handle_count_before = len(self._handles)
+        handle_count_before = len(self._connections)
 
         digest = self._walk(value)
-        if len(self._handles) == handle_count_before:
+        if len(self._connections) == handle_count_before:
             return digest
 
         self.definitions = definitions_before
@@ -428,7 +428,7 @@ class Hasher:
             while graph.queue:
                 graph.dequeued, self._context = graph.queue.popleft()
                 # The contents of a handle, such as a database connection, are not hashed.
-                is_inside_handle = id(self._context.possible_handle) in self._handles
+                is_inside_handle = id(self._context.possible_connection) in self._connections
                 if not is_inside_handle:
                     description = self._describe_or_skip(graph.dequeued, MAX_DEPTH)
                     descriptions.append(digest_of(description))
@@ -486,8 +486,8 @@ class Hasher:
             return graph.enqueue(value, self._context)
 
         # Note how far the walk has come, to tell afterwards whether the contents include caches.
-        object_index = graph.objects
-        cache_entry_count = len(graph.deferred_entries)
+        object_index = graph.object_count
+        cache_entry_count = len(graph.deferred_cache_entries)
         graph.in_progress.add(value_id)
         try:
             description = self._describe_or_skip(value, max_depth)
@@ -496,7 +496,7 @@ class Hasher:
 
         # A description leaves out caches such as cached properties. If the object has any, note its
         # position, so that a second occurrence can be told from a copy with different caches.
-        contains_caches = len(graph.deferred_entries) > cache_entry_count
+        contains_caches = len(graph.deferred_cache_entries) > cache_entry_count
         if contains_caches:
             graph.cache_owner_indexes[value_id] = object_index
 
@@ -517,7 +517,7 @@ class Hasher:
             # Descriptions omit internal caches, so a copy with other caches would look the same.
             # Record that this is the very same object again.
             first_index = graph.cache_owner_indexes[value_id]
-            graph.cache_owner_repeats.append((graph.objects, first_index))
+            graph.cache_owner_repeats.append((graph.object_count, first_index))
 
         if value_id in graph.descriptions:
             return graph.descriptions[value_id]
@@ -543,9 +543,9 @@ class Hasher:
 
             # If the unhashable value, such as a socket, is inside a library's object, then that
             # object is a connection or a similar handle. Record it, to leave out all of its state.
-            handle = self._context.possible_handle
+            handle = self._context.possible_connection
             if handle is not None:
-                self._handles.setdefault(id(handle), _Handle(handle, error))
+                self._connections.setdefault(id(handle), _Connection(handle, error))
 
             # The tag "unseen" marks the place of a value whose contents are not in the hash.
             return ["unseen", self.describe_any_class(type(value))]
@@ -966,7 +966,7 @@ class Hasher:
         The caches are queued, to be hashed separately after the object.
         """
         cls: type = type(value)
-        self._graph.objects += 1  # queued caches identify their owner by this count
+        self._graph.object_count += 1  # queued caches identify their owner by this count
         guessed_roles = cache_roles(cls, tuple(attrs))
         if not guessed_roles:
             return attrs
@@ -1001,8 +1001,8 @@ class Hasher:
 
         graph = self._graph
         for key, item in entries:
-            entry = _DeferredEntry(graph.objects, name, key, role, item, self._context)
-            graph.deferred_entries.append(entry)
+            entry = _DeferredEntry(graph.object_count, name, key, role, item, self._context)
+            graph.deferred_cache_entries.append(entry)
 
     def _complete_fingerprint(self, digest_without_caches: bytes) -> Fingerprint:
         """Build the fingerprint of the value that was just walked.
@@ -1012,14 +1012,14 @@ class Hasher:
         """
         graph = self._graph
         caches = _HashedCaches()
-        for deferred in graph.deferred_entries:
+        for deferred in graph.deferred_cache_entries:
             self._add_cache_entry(deferred, digest_without_caches, caches)
 
         return Fingerprint(
-            digest=self._add_details(digest_without_caches, caches.entries_in_key),
+            digest=self._hash_with_read_state(digest_without_caches, caches.entries_in_key),
             digest_without_caches=digest_without_caches,
-            entries=caches.all_entries,
-            positions=graph.stream_positions,
+            cache_entries=caches.all_entries,
+            stream_positions=graph.stream_positions,
             hashing_error=caches.first_error,
             secrets=self.secrets,
             objects=graph.user_objects,
@@ -1046,7 +1046,7 @@ class Hasher:
         )
         entry = CacheEntry(deferred.attribute, deferred.role, fingerprint.digest_without_caches)
         caches.all_entries[entry_id] = entry
-        caches.all_entries.update(fingerprint.entries)  # the value may have caches of its own
+        caches.all_entries.update(fingerprint.cache_entries)  # the value may have caches of its own
 
         added_by_function = find_fill(entry_id, entry)
         if added_by_function is None:
@@ -1058,7 +1058,9 @@ class Hasher:
             # The function has overwritten a value like ``_is_loaded = False``. Keep hashing that.
             caches.entries_in_key.append([entry_id, added_by_function.replaced_digest])
 
-    def _add_details(self, digest_without_caches: bytes, cache_entries: list[list[bytes]]) -> bytes:
+    def _hash_with_read_state(
+        self, digest_without_caches: bytes, cache_entries: list[list[bytes]]
+    ) -> bytes:
         """Extend a value's hash with details such as its caches and the positions of its streams.
 
         These details belong in a cache key, but merely reading the value may change them. So they
@@ -1208,7 +1210,9 @@ class Hasher:
         if cls is FunctionType:
             # Inside an object such as a web request, a library's closure may refer to the whole
             # application, which is too much to hash.
-            if self._context.possible_handle is not None and callables.is_library_closure(value):
+            if self._context.possible_connection is not None and callables.is_library_closure(
+                value
+            ):
                 raise TypeError(f"it holds the callback {value.__qualname__}")
             return ["function", self._add_definition(value, callables.function_symbol(value))]
 
@@ -1361,13 +1365,17 @@ class Hasher:
             TypeError: The object is already known to contain something unhashable.
         """
         cls: type = type(value)
-        if id(value) in self._handles:
-            raise self._handles[id(value)].error
+        if id(value) in self._connections:
+            raise self._connections[id(value)].error
 
         # A logger or a lock does not affect results, so it is skipped. Inside a library's object,
         # though, a lock must raise an error: it shows that the object is a connection or the like.
-        is_inside_possible_handle = self._context.possible_handle is not None
-        if not is_inside_possible_handle and only_logs_or_schedules(cls) and not is_user_code(cls):
+        is_inside_possible_connection = self._context.possible_connection is not None
+        if (
+            not is_inside_possible_connection
+            and only_logs_or_schedules(cls)
+            and not is_user_code(cls)
+        ):
             return ["inert"]
 
         # Within a library's object, that library's own global objects are identified by name.
@@ -1398,7 +1406,7 @@ class Hasher:
             type_hint = self.describe(type_structure(generic_alias), max_depth)
 
         # Attributes that were read directly say nothing about the class, so it must be importable.
-        if state.is_direct or is_user_code(cls):
+        if state.is_read_directly or is_user_code(cls):
             return ["object", self._describe_class(cls), contents, type_hint]
 
         # The state came from ``__reduce__``, which also names the object's constructor. That
@@ -1434,7 +1442,7 @@ class Hasher:
         self.secrets |= settings.secrets
 
         # Objects that the client merely holds, such as hooks, are hashed like any other object.
-        state = State(attrs={}, extras=tuple(settings.foreign_objects))
+        state = State(attrs={}, extras=tuple(settings.external_objects))
         foreign = self._describe_state(client, state, self._context_inside(client), max_depth)
         return ["client", self.describe_any_class(cls), settings.digest, foreign]
 
@@ -1450,7 +1458,7 @@ class Hasher:
             return self._read_stream_state(value)
 
         state = model_state(value) or state_of(value)
-        is_empty = state.is_direct and not state.attrs
+        is_empty = state.is_read_directly and not state.attrs
         if is_empty and is_sentinel_class(type(value)):
             return self._sentinel_state(value)
         return state
@@ -1494,7 +1502,7 @@ class Hasher:
         if is_user_code(cls):
             return _IN_USER_DATA
 
-        owned_by, possible_handle = self._context
+        owned_by, possible_connection = self._context
         if owned_by is OwnedBy.USER and not is_stdlib_class(cls):
             owned_by = OwnedBy.LIBRARY
 
@@ -1502,9 +1510,9 @@ class Hasher:
         # left out. Callables and models also lack ``__eq__``, but their state must be hashed.
         may_be_connection = is_compared_by_identity(cls) or may_be_client(cls)
         may_be_handle = may_be_connection and not (callable(value) or is_model(cls))
-        if may_be_handle and possible_handle is None:  # keep the outermost one
-            possible_handle = value
-        return _Context(owned_by, possible_handle)
+        if may_be_handle and possible_connection is None:  # keep the outermost one
+            possible_connection = value
+        return _Context(owned_by, possible_connection)
 
     def _describe_state(
         self, value: Any, state: State, context: _Context, max_depth: int

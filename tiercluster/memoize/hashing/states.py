@@ -68,7 +68,7 @@ class State(NamedTuple):
     Attributes:
         attrs: The attributes, by name.
         extras: The other components, such as items or constructor arguments.
-        is_direct: The state was read from the object itself, not computed by a method such as
+        is_read_directly: The state comes from the object itself, not from a method such as
             ``__reduce__``. So it cannot change unless the object's attributes or items do.
         paths: The paths that the object holds in another form than as strings.
         names_not_in_pickle: The names in ``attrs`` that the object's pickle leaves out.
@@ -76,7 +76,7 @@ class State(NamedTuple):
 
     attrs: dict[str, Any]
     extras: tuple[Any, ...] = ()
-    is_direct: bool = False
+    is_read_directly: bool = False
     paths: tuple[str, ...] = ()
     names_not_in_pickle: Collection[str] = ()
 
@@ -92,7 +92,7 @@ def state_of(value: Any) -> State:
     if base in _CONTENT_READERS:  # a subclass of list, dict, str or the like
         attrs = _attributes(value)
         contents = _CONTENT_READERS[base](value)
-        return State(attrs, extras=(contents,), is_direct=True)
+        return State(attrs, extras=(contents,), is_read_directly=True)
     if hasattr(base, "__next__"):
         raise TypeError(f"a {cls.__qualname__} cannot be read without consuming it")
 
@@ -160,7 +160,7 @@ def _state_from_attributes(value: Any) -> State:
     attrs = _attributes(value)
     if not attrs and is_proxy(type(value)):
         raise TypeError(f"a {type(value).__qualname__} has state that cannot be inspected")
-    return State(attrs, is_direct=True)
+    return State(attrs, is_read_directly=True)
 
 
 def _state_of_immutable(value: Any) -> State:
@@ -176,7 +176,7 @@ def _state_of_immutable(value: Any) -> State:
         for name, attribute in attributes(value).items()
         if not name.startswith("_") or name in instance_dict
     }
-    return State(attrs, extras=(_new_arguments(cls, value),), is_direct=True)
+    return State(attrs, extras=(_new_arguments(cls, value),), is_read_directly=True)
 
 
 def _new_arguments(cls: type, value: Any) -> Any:
@@ -347,7 +347,7 @@ def _state_from_pickle_protocol(value: Any) -> State:
     # use the object's attributes instead.
     parts = [*(reduction.arguments or ()), reduction.state]
     if _has_no_native_data(base) and any(_is_pickle_data(part) for part in parts):
-        return State(_attributes(value), is_direct=True)
+        return State(_attributes(value), is_read_directly=True)
 
     has_no_items = reduction.list_items is None and reduction.dict_items is None
     if reduction.state is None and has_no_items:
@@ -544,11 +544,11 @@ def _omitted_data(value: Any, reduction: _Reduction, hashed: Mapping[str, Any]) 
         if name not in excluded
         and id(attrs[name]) not in pickled_ids
         and not _PROCESS_SPECIFIC_NAME.search(name)
-        and _is_plain_data(attrs[name], MAX_DATA_DEPTH)
+        and _holds_only_data(attrs[name], MAX_DATA_DEPTH)
     }
 
 
-def _is_plain_data(value: Any, max_depth: int) -> bool:
+def _holds_only_data(value: Any, max_depth: int) -> bool:
     """Return whether a value holds only data such as numbers and arrays: no handle or code."""
     cls: Any = type(value)
     if cls in PRIMITIVES or cls in SCALARS or library_name(cls) or issubclass(cls, Enum | PurePath):
@@ -566,7 +566,7 @@ def _is_plain_data(value: Any, max_depth: int) -> bool:
 
     if PRIMITIVES.issuperset(map(type, members)):  # hot path: a vocabulary has many strings
         return True
-    return max_depth > 0 and all(_is_plain_data(member, max_depth - 1) for member in members)
+    return max_depth > 0 and all(_holds_only_data(member, max_depth - 1) for member in members)
 
 
 # How to read each built-in type. These call the base's methods, as an override could hide state.

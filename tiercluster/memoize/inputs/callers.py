@@ -33,9 +33,9 @@ class CodeRole(Enum):
 
     TIERCLUSTER = auto()
     EVENT_LOOP = auto()
-    MACHINERY = auto()  # the import system and the like
+    IMPORT_SYSTEM = auto()  # and the other code in `_MACHINERY_FILES`
     STANDARD_LIBRARY = auto()
-    APPLICATION = auto()  # the user's code or a third-party library
+    USER_OR_LIBRARY = auto()  # the code of the user or of a third-party library
 
 
 @lru_cache(MAX_MODULES)
@@ -49,10 +49,10 @@ def role_of(source_file: str) -> CodeRole:
     if source_file.endswith(_EVENT_LOOP_FILE):
         return CodeRole.EVENT_LOOP
     if any(part in source_file for part in _MACHINERY_FILES):
-        return CodeRole.MACHINERY
+        return CodeRole.IMPORT_SYSTEM
     if _is_in_standard_library(source_file):
         return CodeRole.STANDARD_LIBRARY
-    return CodeRole.APPLICATION
+    return CodeRole.USER_OR_LIBRARY
 
 
 def _is_in_standard_library(source_file: str) -> bool:
@@ -75,7 +75,7 @@ def find_caller(frame: FrameType | None, *, ignore_libraries: bool = False) -> C
     # In a thread pool, stop at `run_job`: the frames above it belong to the pool, not to the job.
     while frame is not None and frame.f_code is not run_job.__code__:
         role = role_of(frame.f_code.co_filename)
-        if role is CodeRole.APPLICATION and caller is None:
+        if role is CodeRole.USER_OR_LIBRARY and caller is None:
             caller = Caller.USER if is_user_frame(frame) else Caller.LIBRARY
             if ignore_libraries and caller is Caller.LIBRARY:
                 return None
@@ -83,7 +83,7 @@ def find_caller(frame: FrameType | None, *, ignore_libraries: bool = False) -> C
             return caller  # This is still None if tiercluster itself has made the access.
         elif role is CodeRole.EVENT_LOOP:
             break  # The frames further up are unrelated to the current task.
-        elif role is CodeRole.MACHINERY:
+        elif role is CodeRole.IMPORT_SYSTEM:
             # What a module reads during its import matters only if it is the user's module.
             return caller if caller is Caller.USER else None
         frame = frame.f_back

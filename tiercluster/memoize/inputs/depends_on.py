@@ -177,7 +177,7 @@ class DependsOn:
                 matches = glob.glob(path, recursive=True) or [path]
                 yield from sorted(slashed(match) for match in matches)
 
-    def validators(self) -> Iterator[tuple[Symbol, str]]:
+    def url_versions(self) -> Iterator[tuple[Symbol, str]]:
         """Yield the symbol of each URL with the version of its content. This blocks.
 
         Raises:

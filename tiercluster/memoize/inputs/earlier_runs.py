@@ -46,7 +46,7 @@ class InputsByCaller(Generic[T]):
         # Walk up to the user's code. The last library on the way is the one that it has called.
         library = None
         while frame is not None and not is_user_frame(frame):
-            if role_of(frame.f_code.co_filename) is CodeRole.APPLICATION:
+            if role_of(frame.f_code.co_filename) is CodeRole.USER_OR_LIBRARY:
                 module = str(frame.f_globals.get("__name__"))
                 library = module.partition(".")[0]
             frame = frame.f_back

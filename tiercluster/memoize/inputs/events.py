@@ -309,7 +309,7 @@ def _path_of_descriptor(descriptor: int) -> str | None:
 # --- paths that native code may get --------------------------------------------------------------
 
 
-def on_path_text(text: object) -> None:
+def on_stringified_path(text: object) -> None:
     """Record a path that has become a plain string, since native code could now open it.
 
     This is called for ``str(path)``, and for the results of `os.path.join` and ``expanduser``.
@@ -319,7 +319,7 @@ def on_path_text(text: object) -> None:
         return
 
     try:
-        _record_path_text(calling_frame, text)
+        _record_stringified_path(calling_frame, text)
     except _BAD_PATH_ERRORS:
         pass
     except Exception as error:
@@ -339,7 +339,7 @@ def _is_inside_reader(frame: FrameType) -> bool:
     return bool(READER().fullmatch(called_function))
 
 
-def _record_path_text(frame: FrameType | None, text: str) -> None:
+def _record_stringified_path(frame: FrameType | None, text: str) -> None:
     """Record that a path has been turned into a string, which native code could open unseen.
 
     It becomes a possible input of the running cached functions, unless other events cover it.
@@ -358,7 +358,7 @@ def _record_path_text(frame: FrameType | None, text: str) -> None:
     if watches:
         running_code = _user_code_on_stack(frame)
         for watch in watches:
-            watch.record_path_text(text, caller, running_code)
+            watch.record_stringified_path(text, caller, running_code)
 
         # Inside a function such as `read_parquet`, the file is about to be read.
         if caller is Caller.LIBRARY and _is_inside_reader(frame):
@@ -367,7 +367,7 @@ def _record_path_text(frame: FrameType | None, text: str) -> None:
     else:
         # This thread was started earlier. It may be working for any of the running functions.
         for watch in list(watching.RUNNING):
-            watch.record_path_text_of_other_thread(text)
+            watch.record_stringified_path_of_other_thread(text)
 
 
 # --- programs, servers and threads ----------------------------------------------------------------
@@ -496,7 +496,7 @@ def on_variable_read(get_item: Callable[[Any, str], str], environ: Any, name: st
 
     # Programs may read a variable in a hot loop, so skip the reads that would add nothing new.
     # After a read by the user's code, no read does. After one by a library, only the user's does.
-    earlier_caller = watch.fully_recorded.get(name)
+    earlier_caller = watch.skippable_callers.get(name)
     if earlier_caller is Caller.USER:
         return
 
@@ -510,7 +510,7 @@ def on_variable_read(get_item: Callable[[Any, str], str], environ: Any, name: st
             value = None
             with suppress(KeyError):
                 value = get_item(environ, name)
-            watch.fully_recorded[name] = _record_variable(calling_frame, name, value, caller)
+            watch.skippable_callers[name] = _record_variable(calling_frame, name, value, caller)
     except Exception as error:
         if not is_bug(error):
             raise

@@ -60,7 +60,7 @@ class FileChoices:
         self._listings = listings
         self._files_in_key = files_in_key
         self._named = named
-        self._passed = passed
+        self._passed_paths = passed
 
     def chosen_in(self, folder_path: str) -> Mapping[str, list[str]]:
         """Return the files that the run chose in or below a folder, by type, opened ones first."""
@@ -73,7 +73,7 @@ class FileChoices:
         """
         # The best evidence is that the run has opened, written or passed on some of the matches.
         used_files = [*self._opened_choices, *self._written_names]
-        used_files += [name for name in self._passed if self._is_existing_choice(name)]
+        used_files += [name for name in self._passed_paths if self._is_existing_choice(name)]
         used_matches = self._without_hard_coded(template.matches_among(used_files))
         if used_matches:
             return used_matches

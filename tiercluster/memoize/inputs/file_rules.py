@@ -127,7 +127,7 @@ class FileRules:
 
     def apply(self, result: Any) -> None:
         """Fill in the attributes. ``result`` is what the function returned."""
-        self._passed = PassedPaths(self._watch, self._strings, result)
+        self._passed_paths = PassedPaths(self._watch, self._strings, result)
         self._add_opened_files()
         self._add_named_files()
         self._add_listed_files()
@@ -197,7 +197,7 @@ class FileRules:
             listings=self._seen_listings,
             files_in_key=self._files_in_key.values(),
             named=self.named,
-            passed=self._passed.choices,
+            passed=self._passed_paths.choices,
         )
 
     # --- rule 1: what the run opens or looks for ------------------------------------------------
@@ -449,7 +449,9 @@ class FileRules:
     def _add_named_folders(self, command_words: Iterable[str]) -> None:
         """Add the folders that the call names or passes to a program, or that inner calls use."""
         folders = self._strings.find_folders()
-        folders = [name for name in folders if not self._passed.can_replace(name)]
+        folders = [
+            name for name in folders if not self._passed_paths.can_replace_whole_folder(name)
+        ]
 
         for word in command_words:
             if os_path.isdir(word) and is_specific_path(word):
@@ -463,7 +465,10 @@ class FileRules:
     def _add_passed_paths(self) -> None:
         """Add the files, folders and globs that the run has passed to code which may read them."""
         # A path below a folder that the call names always matters. Any other must look like data.
-        names = [*self._passed.in_named_folders, *filter(self._may_be_data, self._passed.elsewhere)]
+        names = [
+            *self._passed_paths.in_named_folders,
+            *filter(self._may_be_data, self._passed_paths.elsewhere),
+        ]
         self._add_possibly_read_files(list(filter(os_path.isfile, names)))
 
         missing = []
@@ -525,7 +530,7 @@ class FileRules:
         strings = self._strings
         if NATIVE_READERS.isdisjoint(strings.packages) and not self._watch.has_workers:
             return False
-        return may_read_computed_name(strings.codes, strings.arguments)
+        return may_read_computed_name(strings.code_objects, strings.arguments)
 
     def _may_read_all_of(self, collection: Any, sample: Sequence[str]) -> bool:
         """Judge from a sample whether the run may have read all files in a collection."""

@@ -88,7 +88,7 @@ class CallStrings:
     """The strings of one call, and the files and folders that they name.
 
     Attributes:
-        codes: The user's code that the call may run.
+        code_objects: The user's code that the call may run.
         identifiers: The names of the attributes and globals that this code uses.
         libraries: The names that it uses, with libraries under their own names.
         packages: The top-level packages that its code, variables and arguments come from.
@@ -111,7 +111,7 @@ class CallStrings:
         paths: The ``argument_paths``, ``variable_paths`` and ``package_directories``, sorted.
     """
 
-    codes: Sequence[CodeType]
+    code_objects: Sequence[CodeType]
     identifiers: Collection[str]
     libraries: Collection[str]
     packages: Collection[str]
@@ -209,7 +209,7 @@ class CallStrings:
         With ``.replace("images", "masks")``, for example, ``images/a.png`` gives ``masks/a.png``.
         Each replacement is tried both alone and after those that precede it in the same function.
         """
-        for code in self.codes:
+        for code in self.code_objects:
             replacements = replacements_in(code)
             if not replacements:
                 continue
@@ -337,7 +337,7 @@ class CallStrings:
 
     @lazy_property
     def _reader_operands(self) -> dict[Operand, bool]:
-        return find_reader_operands(self.codes)
+        return find_reader_operands(self.code_objects)
 
     @lazy_property
     def _literals_by_base_name(self) -> dict[str, list[str]]:
@@ -613,7 +613,7 @@ class CallStrings:
         ``read(f"{folder}/a.csv")`` it is only PARTIAL, and does not make the folder an input.
         """
         path_parameters = frozenset(self._parameters_naming_entries())
-        roles = find_roles(self.codes, self.function_code, path_parameters)
+        roles = find_roles(self.code_objects, self.function_code, path_parameters)
 
         uses = defaultdict[str, set[_StringUse]](set)
         for directory in self.package_directories:
@@ -634,7 +634,7 @@ class CallStrings:
     def _strings_with_sources(self) -> set[tuple[StringLiteral | str | None, str, bool]]:
         """Return each `VariableString` of the call, and a tuple like that for each literal."""
         strings: set[tuple[StringLiteral | str | None, str, bool]] = set()
-        for code in self.codes:
+        for code in self.code_objects:
             strings.update((StringLiteral(text), text, False) for text in analyze(code).strings)
         strings.update(self.variable_strings, self._strings_in_arguments)
         return strings

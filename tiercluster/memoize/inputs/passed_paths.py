@@ -57,7 +57,7 @@ class PassedPaths:
         self._strings = strings
         self._result = result
 
-    def can_replace(self, folder: str) -> bool:
+    def can_replace_whole_folder(self, folder: str) -> bool:
         """Return whether the passed paths in a folder can be the inputs, instead of all of it.
 
         For ``read_parquet(DATA / "a.parquet")``, only that file matters, and not the rest of
@@ -103,14 +103,18 @@ class PassedPaths:
     @property
     def choices(self) -> list[str]:
         """The passed paths in the named folders, if the run can have used no others there."""
-        return self.in_named_folders if self._watch.path_texts and self._has_seen_all_paths else []
+        return (
+            self.in_named_folders
+            if self._watch.stringified_paths and self._has_seen_all_paths
+            else []
+        )
 
     @property
     def elsewhere(self) -> list[str]:
         """The passed paths outside the named folders, as the run spelled them."""
-        if not self._watch.path_texts:
+        if not self._watch.stringified_paths:
             return []
-        names = set(self._names_by_path.values()).intersection(self._watch.path_texts)
+        names = set(self._names_by_path.values()).intersection(self._watch.stringified_paths)
         return sorted(names.difference(self.in_named_folders))
 
     @lazy_property
@@ -130,7 +134,7 @@ class PassedPaths:
             or watch.command_words
             or not REMOTE_EXECUTORS.isdisjoint(self._strings.packages)
         )
-        if uses_other_processes or not watch.has_all_path_texts:
+        if uses_other_processes or not watch.has_all_stringified_paths:
             return False
 
         # With a function such as `dirname`, code gets a folder from a path that we have seen.
@@ -157,7 +161,7 @@ class PassedPaths:
     @lazy_property
     def _names_by_path(self) -> dict[str, str]:
         """The passed paths as the run spelled them, by their absolute names."""
-        callers_by_name = dict(self._watch.path_texts)
+        callers_by_name = dict(self._watch.stringified_paths)
 
         # Without a native reader, a path that the user's code has built is opened through Python,
         # if at all. It matters here only if a library has got it, or the function has returned it.
@@ -169,14 +173,14 @@ class PassedPaths:
                 if caller is Caller.LIBRARY or name in returned
             }
 
-        names = [*list(self._watch.path_texts_of_other_threads), *callers_by_name]
+        names = [*list(self._watch.stringified_paths_of_other_threads), *callers_by_name]
         return {self._watch.absolute(name): name for name in names}
 
     @lazy_property
     def _used_paths(self) -> set[str]:
         """The absolute names of all paths that the run was seen to use in any way."""
         watch = self._watch
-        names = [*watch.path_texts, *watch.missing, *watch.tested, *watch.examined]
+        names = [*watch.stringified_paths, *watch.missing, *watch.tested, *watch.examined]
         names += [file.name for file in list(watch.read.values())]
         names += [file.name for file in list(watch.written.values())]
         names += [name for name, _file_types in list(watch.folders)]

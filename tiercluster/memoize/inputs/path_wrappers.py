@@ -23,7 +23,7 @@ def wrap_conversion(convert: Callable[[Any], Any]) -> Callable[..., Any]:
     def converted(path: Any) -> Any:
         text = convert(path)
         if not is_finalizing():
-            events.on_path_text(text)
+            events.on_stringified_path(text)
         return text
 
     return converted
@@ -36,10 +36,10 @@ def wrap_join(join_parts: Callable[..., Any]) -> Callable[..., Any]:
     def join(*parts: Any) -> Any:
         text = join_parts(*parts)
         frame = None if is_finalizing() else sys._getframe().f_back
-        if frame is None or role_of(frame.f_code.co_filename) is not CodeRole.APPLICATION:
+        if frame is None or role_of(frame.f_code.co_filename) is not CodeRole.USER_OR_LIBRARY:
             return text
         if is_user_frame(frame):
-            events.on_path_text(text)
+            events.on_stringified_path(text)
         return text
 
     return join
@@ -54,7 +54,7 @@ def wrap_import(import_module: Callable[..., Any]) -> Callable[..., Any]:
         # does not mention `__import__`.
         frame = None if is_finalizing() else sys._getframe().f_back
         if frame is not None and "__import__" in frame.f_code.co_names:
-            is_user_or_library = role_of(frame.f_code.co_filename) is CodeRole.APPLICATION
+            is_user_or_library = role_of(frame.f_code.co_filename) is CodeRole.USER_OR_LIBRARY
             is_library = is_user_or_library and not is_user_frame(frame)
             if is_library and name in sys.modules:
                 events.on_audit_event("import", (name,))

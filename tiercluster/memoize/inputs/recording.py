@@ -606,7 +606,7 @@ class Recording:
             return True
 
         has_url = any("://" in text for text in self._strings.all_strings)
-        constants = [constant for code in self._strings.codes for constant in code.co_consts]
+        constants = [constant for code in self._strings.code_objects for constant in code.co_consts]
         values = [*self._strings.argument_values, *self._strings.variable_values, *constants]
         has_bytes = any(issubclass(type(value), bytes | IOBase) for value in values)
         return has_url or has_bytes or not _BUFFER_NAMES.isdisjoint(self._strings.identifiers)

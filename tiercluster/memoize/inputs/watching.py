@@ -128,19 +128,19 @@ class Watch:
         tested: The existing names that the user's code tested for, as with `os.path.exists`.
         resolved_links: The names of the symbolic links that the user's code resolved.
         examined: The names of the files whose status was requested for any other purpose.
-        path_texts: The paths that were turned into text or joined, with `Caller.LIBRARY` for those
+        stringified_paths: The paths turned into text or joined, with `Caller.LIBRARY` for those
             that a library has got; see `passed_paths`.
-        path_texts_by_code: Those that arose during each function of the user's.
-        path_texts_of_other_threads: Those that arose in a thread which may not work for this run.
+        stringified_paths_by_code: Those that arose during each function of the user's.
+        stringified_paths_of_other_threads: Those from a thread which may not work for this run.
         native_reads: The status of each file when a reader such as ``read_csv`` got it, by path.
-        has_all_path_texts: False if there were too many to record.
+        has_all_stringified_paths: False if there were too many to record.
         folders: The name of each folder that an inner cached call depends on, with the file types
             in it that matter.
         folders_before_run: The folders that were passed as a `Path`, as they were before the run.
         created_directories: The paths of the directories that the run created.
         listings: The directory listings and globs, with their results.
         variables: The value of each environment variable when it was first read.
-        fully_recorded: For each variable, the `Caller` whose reads this watch and all outer ones
+        skippable_callers: For each variable, the `Caller` whose reads this watch and all outer ones
             have recorded already. Further reads by that caller are skipped, for speed.
         original_values: The value of each environment variable before the run first set it.
         has_iterated_environment: Whether the run iterated over `os.environ`, as a copy does.
@@ -182,11 +182,11 @@ class Watch:
         self.tested: set[str] = set()
         self.resolved_links: set[str] = set()
         self.examined: set[str] = set()
-        self.path_texts: dict[str, Caller] = {}
-        self.path_texts_by_code: dict[CodeType, set[str]] = {}
-        self.path_texts_of_other_threads: set[str] = set()
+        self.stringified_paths: dict[str, Caller] = {}
+        self.stringified_paths_by_code: dict[CodeType, set[str]] = {}
+        self.stringified_paths_of_other_threads: set[str] = set()
         self.native_reads: dict[str, os.stat_result] = {}
-        self.has_all_path_texts = True
+        self.has_all_stringified_paths = True
 
         self.folders: set[tuple[str, tuple[str, ...]]] = set()
         self.folders_before_run: list[Folder] = []
@@ -194,7 +194,7 @@ class Watch:
         self.listings: dict[Listing, ListingResult] = {}
 
         self.variables: dict[str, VariableRead] = {}
-        self.fully_recorded: dict[str, Caller | None] = {}
+        self.skippable_callers: dict[str, Caller | None] = {}
         self.original_values: dict[str, str | None] = {}
         self.has_iterated_environment = False
         self._iterating_caller = Caller.LIBRARY
@@ -295,22 +295,24 @@ class Watch:
     def record_examined_file(self, name: str) -> None:
         self._add_name(self.examined, name)
 
-    def record_path_text(self, text: str, caller: Caller, codes: Iterable[CodeType] = ()) -> None:
+    def record_stringified_path(
+        self, text: str, caller: Caller, codes: Iterable[CodeType] = ()
+    ) -> None:
         """Record a path that native code could now use, and which functions were running."""
-        if len(self.path_texts) >= MAX_WATCHED:
-            self.has_all_path_texts = False
+        if len(self.stringified_paths) >= MAX_WATCHED:
+            self.has_all_stringified_paths = False
             return
 
         name = self._normalize(text)
-        self.path_texts[name] = min(caller, self.path_texts.get(name, caller))
+        self.stringified_paths[name] = min(caller, self.stringified_paths.get(name, caller))
         for code in codes:
-            self.path_texts_by_code.setdefault(code, set()).add(self.absolute(name))
+            self.stringified_paths_by_code.setdefault(code, set()).add(self.absolute(name))
 
-    def record_path_text_of_other_thread(self, text: str) -> None:
-        if len(self.path_texts_of_other_threads) < MAX_WATCHED:
-            self.path_texts_of_other_threads.add(self._normalize(text))
+    def record_stringified_path_of_other_thread(self, text: str) -> None:
+        if len(self.stringified_paths_of_other_threads) < MAX_WATCHED:
+            self.stringified_paths_of_other_threads.add(self._normalize(text))
         else:
-            self.has_all_path_texts = False
+            self.has_all_stringified_paths = False
 
     def record_native_read(self, name: str) -> None:
         """Record the status of a file that a library is about to read, perhaps in native code."""

@@ -1,6 +1,6 @@
 """Hashes the arguments of a call for its cache key, and checks that its run leaves them alone.
 
-A key begins with a *prefix* (``call.group``), which depends only on the function's name and
+A key begins with a *prefix* (``call.group_prefix``), which depends only on the function's name and
 arguments.
 """
 
@@ -107,7 +107,7 @@ class ArgumentHasher:
             if argument.default is Parameter.empty or not self._is_default(argument, fingerprint):
                 prefix_parts.append((argument.slot, fingerprint.digest_without_caches))
 
-        call.group = self.key_prefix(prefix_parts)
+        call.group_prefix = self.key_prefix(prefix_parts)
         call.hashed_arguments = [mutable_arguments]  # to detect later if the function mutates them
 
         # Pass on what the hasher has found inside the arguments.
@@ -260,7 +260,9 @@ class ArgumentHasher:
             remember_fills(argument.before, argument.after)
 
         # Attributes that were loaded on first use are checked later for outdated contents.
-        call.loads = [load for argument in arguments for load in lazy_loads_in(argument.after)]
+        call.lazily_loaded_attributes = [
+            load for argument in arguments for load in lazy_loads_in(argument.after)
+        ]
 
     def _rehash(self, call: Call, hashed: HashedArguments) -> Iterator[_RehashedArgument]:
         """Yield each argument's name with its hashes from before and after the run.
@@ -315,7 +317,7 @@ def repeat_stream_reads(call: Call, numbers: Collection[int]) -> None:
 def _streams_in(call: Call) -> Iterator[tuple[Argument, StreamPosition]]:
     for hashed_together in call.hashed_arguments:
         for argument, fingerprint in hashed_together:
-            yield from ((argument, position) for position in fingerprint.positions)
+            yield from ((argument, position) for position in fingerprint.stream_positions)
 
 
 def _is_default_string(argument: Argument) -> bool:

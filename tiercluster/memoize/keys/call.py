@@ -29,7 +29,7 @@ class Call:
 
     Attributes:
         key: Empty until `DefaultKeys.complete` has read the files and URLs, if there are any.
-        group: The start of the key, which depends only on the function's name and arguments.
+        group_prefix: The start of the key, which depends only on the function's name and arguments.
         version: The part of the key that stands for the function's code and globals.
         variant: The key's last digit. It lets a call keep several results, computed from different
             files or environment variables (`calls/variants.py`).
@@ -49,7 +49,7 @@ class Call:
         is_watched: Whether a run records the files and environment variables that it uses.
         reachable_code_after: The function's code and variables, if the run changed them.
         modules: The modules that define the objects in the arguments.
-        loads: What the run has loaded on first use into the arguments.
+        lazily_loaded_attributes: What the run has loaded on first use into the arguments.
         run_times: If the function has run, the ``cost_s`` and ``busy_s`` for its record.
         check_s: The processor time spent on deriving the key and checking the recorded inputs.
         files_s: The part of ``check_s`` that was spent on files.
@@ -57,7 +57,7 @@ class Call:
     """
 
     # The defaults are class attributes, so that creating a call costs a hit as little as possible.
-    group = ""
+    group_prefix = ""
     version = ""
     variant = 0
     inputs: Mapping[Symbol, bytes] = MappingProxyType({})
@@ -77,7 +77,7 @@ class Call:
 
     reachable_code_after: Sequence[Reach] = ()
     modules: AbstractSet[str] = frozenset()
-    loads: Sequence[Fill] = ()
+    lazily_loaded_attributes: Sequence[Fill] = ()
     run_times: tuple[float, float | None] | None = None
 
     check_s = 0.0
@@ -111,7 +111,7 @@ class Call:
         return secrets
 
     @property
-    def awaited_modules(self) -> set[str]:
+    def modules_to_import(self) -> set[str]:
         """The user's modules that the call may import, and that are not loaded yet.
 
         The set is empty if importing them before the function runs would be unsafe.

@@ -38,7 +38,7 @@ def collect_call_strings(
     return CallStrings(
         # From the code:
         function_code=getattr(innermost(function), "__code__", None),
-        codes=[each.__code__ for code in all_code for each in code.definitions.functions],
+        code_objects=[each.__code__ for code in all_code for each in code.definitions.functions],
         libraries={name for code in all_code for name in code.names.identifiers},
         packages=call.library_packages,
         has_unknown_objects=any(

@@ -299,12 +299,12 @@ class DefaultKeys:
         """Return the key prefix that the results for these arguments share in all versions."""
         call = Call(args, kwargs)
         self.arguments.hash_arguments(call, function_code=None)
-        return call.group
+        return call.group_prefix
 
     def is_unchanged(self, call: Call) -> bool:
         """Return whether the arguments are still as they were when the key was derived."""
         try:
-            return self.group(call.args, call.kwargs) == call.group
+            return self.group(call.args, call.kwargs) == call.group_prefix
         except SerializationError:
             return False
 
@@ -365,7 +365,7 @@ class DefaultKeys:
 
         # Hot path: a batch may have thousands of items, so prepare what they have in common.
         argument_hasher = self.arguments
-        key_suffix = str(shared.key).removeprefix(shared.group)
+        key_suffix = str(shared.key).removeprefix(shared.group_prefix)
         other_arguments = [argument for argument in shared.arguments if argument.name != name]
         item_symbol = argument_symbol(name)
         code_cache: dict[int, Reach] = {}
@@ -383,10 +383,10 @@ class DefaultKeys:
                 raise argument_hasher.no_key_error(argument, fingerprint.hashing_error)
 
             # The item's key is the shared key, with a prefix (group) that also depends on the item.
-            call.group = argument_hasher.key_prefix(
-                [shared.group, fingerprint.digest_without_caches]
+            call.group_prefix = argument_hasher.key_prefix(
+                [shared.group_prefix, fingerprint.digest_without_caches]
             )
-            call.key = call.group + key_suffix
+            call.key = call.group_prefix + key_suffix
 
             call.version = shared.version
             call.reachable_code = shared.reachable_code
@@ -434,11 +434,11 @@ class DefaultKeys:
         fingerprint = self.arguments.new_hasher().fingerprint_argument
         digests = [fingerprint(item).digest_without_caches for item in items]
         plain_items = PlainItems(shared, name, items, digests, arguments_of)
-        key_suffix = str(shared.key).removeprefix(shared.group)
+        key_suffix = str(shared.key).removeprefix(shared.group_prefix)
 
         calls: list[Call] = []
         for index, digest in enumerate(digests):
-            group = self.arguments.key_prefix([shared.group, digest])
+            group = self.arguments.key_prefix([shared.group_prefix, digest])
             calls.append(PlainItemCall(plain_items, index, group, group + key_suffix))
 
         # Register the calls as being in progress, until they are garbage-collected.
@@ -472,7 +472,7 @@ class DefaultKeys:
             code_cache: The code that earlier items have already hashed.
             torch_state: The caller's gradient and autocast settings, from `torch_mode`.
         """
-        shared_key_suffix = str(call.key).removeprefix(call.group)
+        shared_key_suffix = str(call.key).removeprefix(call.group_prefix)
         shared_code = call.reachable_code
         all_code, code_digests = self.code.hash_definitions(
             contents.definitions, shared_code, code_cache
@@ -523,7 +523,7 @@ class DefaultKeys:
         remaining = list(dict.fromkeys(recorded_modules))  # without duplicates
         while True:
             # Each import may reveal code that names further modules.
-            named_modules = call.awaited_modules
+            named_modules = call.modules_to_import
             allowed = [module for module in remaining if module in named_modules]
             if not allowed:
                 return call
@@ -603,7 +603,7 @@ class DefaultKeys:
 
 def _format_key(call: Call, inputs_digest: bytes) -> str:
     # The variant takes the place of the last of the 32 digits.
-    return f"{call.group}:{call.version}:{inputs_digest.hex():.31}{call.variant}"
+    return f"{call.group_prefix}:{call.version}:{inputs_digest.hex():.31}{call.variant}"
 
 
 def _cpu_time_of(action: Callable[[], object]) -> float:

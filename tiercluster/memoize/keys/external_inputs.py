@@ -100,7 +100,7 @@ class ExternalInputs:
 
         labels = Labels()  # numbers the inputs that have the same name
         for option in _depends_on_options(call):
-            for symbol, version in option.validators():  # such as the ETag of each URL
+            for symbol, version in option.url_versions():  # such as the ETag of each URL
                 inputs[_make_unique(symbol, labels)] = digest_of(version)
 
         file_digests: dict[str, bytes] = {}

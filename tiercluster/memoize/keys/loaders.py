@@ -55,14 +55,14 @@ class _History:
 
     Attributes:
         files: The files that it has read, and whose code opened each.
-        path_texts: The paths that it has turned into text, and so may have passed to native code.
+        stringified_paths: The paths that it has turned into text, perhaps for native code.
         inherited_by_function: The expiry and tags of the cached results that it has used.
         seen_misses: For a memoized function, how often it had run when the last cached call ended.
         has_unseen_values: Whether a memoized function has also run outside of cached calls.
     """
 
     files: dict[str, Caller] = field(default_factory=dict)
-    path_texts: set[str] = field(default_factory=set)
+    stringified_paths: set[str] = field(default_factory=set)
     inherited_by_function: InheritedByFunction = field(default_factory=dict)
     seen_misses: int = 0
     has_unseen_values: bool = False
@@ -185,7 +185,7 @@ class Loaders:
             hidden_inputs += self._record_values(memoized, values, history)
             # A value may name a folder, which the run may have passed on to native code.
             for folder in filter(os_path.isdir, values.plain_strings()):
-                self._watch.record_path_text(folder, Caller.USER)
+                self._watch.record_stringified_path(folder, Caller.USER)
 
         self._remember_inputs(history, [innermost(memoized)], arguments)
         history.seen_misses = info.misses
@@ -201,8 +201,8 @@ class Loaders:
         opened_files: dict[str, Caller] = {}
         for code in codes:
             opened_files |= watch.reads_by_code.get(code, {})
-            if len(history.path_texts) <= MAX_WATCHED:
-                history.path_texts |= watch.path_texts_by_code.get(code, set())
+            if len(history.stringified_paths) <= MAX_WATCHED:
+                history.stringified_paths |= watch.stringified_paths_by_code.get(code, set())
 
         has_called_cached_function = not watch.cached_callers.isdisjoint(codes)
         if has_called_cached_function and self._heir is not None:
@@ -226,8 +226,8 @@ class Loaders:
         """Make this run depend on everything that went into a value which was loaded earlier."""
         for name, caller in list(history.files.items()):
             self._watch.record_earlier_read(name, caller)
-        for name in list(history.path_texts):
-            self._watch.record_path_text(name, Caller.LIBRARY)
+        for name in list(history.stringified_paths):
+            self._watch.record_stringified_path(name, Caller.LIBRARY)
         if self._heir is not None:
             self._heir.inherit(history.inherited_by_function)
 
@@ -295,5 +295,5 @@ def _lazy_loads_of(call: Call) -> Iterator[tuple[Any, Iterable[FunctionType]]]:
     functions = [
         function for code in call.reachable_code for function in code.definitions.functions
     ]
-    for attribute in call.loads:
+    for attribute in call.lazily_loaded_attributes:
         yield attribute, [each for each in functions if may_load_attribute(each, attribute.name)]

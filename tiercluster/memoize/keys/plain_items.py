@@ -40,7 +40,7 @@ class PlainItemCall(Call):
     def __init__(self, items: PlainItems, index: int, group: str, key: str) -> None:
         self._items = items
         self._index = index
-        self.group = group
+        self.group_prefix = group
         self.key = key
 
         shared = items.shared

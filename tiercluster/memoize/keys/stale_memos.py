@@ -99,7 +99,7 @@ def _memos_of(call: Call) -> Iterator[tuple[Any, bytes | None]]:
 
     # The attributes of arguments that are loaded on first use, by methods of their classes.
     argument_classes = [code for code in call.reachable_code if code.origin.is_argument]
-    lazy_attributes = call.loads
+    lazy_attributes = call.lazily_loaded_attributes
     for attribute in lazy_attributes:
         method_digests: set[bytes] = set()
         for class_code in argument_classes:

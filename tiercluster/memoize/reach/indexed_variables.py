@@ -313,7 +313,7 @@ class _CachedLookup:
 
         Return None if that is not safe, so that the whole variable has to be hashed.
         """
-        if selection.has_only_small_primitives or self._is_plain_data(selection):
+        if selection.has_only_small_primitives or self._is_separable_from_container(selection):
             hashed_value: Reach | None = self._reach.hash_selected_part(self._variable, keys)
         else:
             hashed_value = self._hash_if_changed_by_function(selection, keys)
@@ -342,7 +342,7 @@ class _CachedLookup:
             return None  # it was some other code that made the change
         return hashed_value
 
-    def _is_plain_data(self, selection: Selection) -> bool:
+    def _is_separable_from_container(self, selection: Selection) -> bool:
         """Return whether selected values can be hashed apart from the rest of their container.
 
         They must hold nothing that is callable or compared by identity. They must also be small,

@@ -78,7 +78,7 @@ def _data_used_by_methods(instance: Any, method_names: list[str]) -> list[Use] |
 
         for use in uses_of_self:
             member_name = first_member_of(use)
-            if _is_plain_data(static_attribute(instance, (member_name,))):
+            if _is_builtin_data_or_logger(static_attribute(instance, (member_name,))):
                 data_uses.append(use)
             elif member_name not in seen_methods:
                 # Whatever is not data is taken for a method, and must pass the same test.
@@ -99,7 +99,7 @@ def _is_ordinary_user_class(cls: type) -> bool:
     return is_pure_python and is_user_code(cls) and not hasattr(cls, "__cache_key__")
 
 
-def _is_plain_data(value: Any) -> bool:
+def _is_builtin_data_or_logger(value: Any) -> bool:
     cls: type = type(value)
     return cls in PRIMITIVES or cls in CONTAINERS or only_logs_or_schedules(cls)
 
@@ -145,7 +145,7 @@ def _is_harmless_global(value: Any, use: Use) -> bool:
     if value is MISSING:
         return use.name in _HARMLESS_BUILTINS
     cls: type = type(value)
-    if _is_plain_data(value):
+    if _is_builtin_data_or_logger(value):
         return only_logs_or_schedules(cls) or not may_change(value, use)
     module = value.__name__ if cls is ModuleType else peek_attribute(value, "__module__")
     return module in _HARMLESS_MODULES

@@ -136,7 +136,7 @@ class VariableHasher(Hasher):
         if reason and not self._tolerate_error(TypeError(reason), value):
             raise TypeError(reason)
 
-        if fingerprint.entries:
+        if fingerprint.cache_entries:
             # Guards cannot see into the internal caches of objects, such as cached properties.
             self.needs_rehashing = True
         return fingerprint._replace(hashing_error="")
@@ -163,8 +163,8 @@ class VariableHasher(Hasher):
             return True
 
         # If the value is inside a connection or the like, report that object instead.
-        handle = self._context.possible_handle
-        unhashable = value if handle is None else handle
+        connection = self._context.possible_connection
+        unhashable = value if connection is None else connection
         first_line = str(error).partition("\n")[0]
         self.omissions.setdefault(type(unhashable), first_line or type(error).__name__)
         return not self._is_strict
@@ -177,7 +177,7 @@ class VariableHasher(Hasher):
         """
         if not self.omissions or not self._is_library_callable:
             return
-        if self._graph.objects > MAX_PARTLY_SEEN and not self.has_tensors:
+        if self._graph.object_count > MAX_PARTLY_SEEN and not self.has_tensors:
             raise TooLarge(next(iter(self.omissions.values())))
 
     # --- credentials ----------------------------------------------------------------------------
@@ -290,8 +290,8 @@ class VariableHasher(Hasher):
             return True
 
         # A lock inside another object may show that this object is a connection, so it matters.
-        is_inside_possible_handle = self._context.possible_handle is not None
-        return not is_inside_possible_handle and _cannot_affect_result(value)
+        is_inside_possible_connection = self._context.possible_connection is not None
+        return not is_inside_possible_connection and _cannot_affect_result(value)
 
     def _try_to_watch_object(self, value: Any) -> bool:
         """Add guards for an object if it can change. Return False if no guard would notice that."""
@@ -315,7 +315,7 @@ class VariableHasher(Hasher):
         if self._is_strict and type(value) is object:
             return super()._sentinel_state(value)
         symbol = self._labels.label_for(value, Symbol(SymbolKind.OTHER, type(value).__name__))
-        return State({}, (str(symbol),), is_direct=True)
+        return State({}, (str(symbol),), is_read_directly=True)
 
     def _keeps_caches_inline(self) -> bool:
         """Return whether to hash an object's caches like its other attributes.
@@ -346,7 +346,7 @@ class VariableHasher(Hasher):
     def _read_state(self, value: Any) -> State:
         self._check_size()
         state = super()._read_state(value)
-        if not state.is_direct:
+        if not state.is_read_directly:
             self._handle_unwatchable_part()
         return state
 
