@@ -38,4 +38,4 @@ def test_a_lost_host_is_voted_out_in_a_few_maps_and_its_keys_are_served_in_time(
     with small_ring(seed):
         seconds, maps = lose_domain(world)
     print(f"{len(plan.victims)} of {plan.nodes} members: {seconds:.2f} s, {maps} maps")
-    assert maps <= 2 * len(world.consensus.state.map.grantors)
+    assert maps <= 2 * len(world.consensus.state.map.lease_grantors)

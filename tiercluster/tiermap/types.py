@@ -1087,7 +1087,7 @@ class TierMap:
         return tuple(sorted(addresses.items()))
 
     @_CachedProperty
-    def grantors(self) -> tuple[str, ...]:
+    def lease_grantors(self) -> tuple[str, ...]:
         """Return the ids of the nodes, UP or not, that grant leases and report silent members.
 
         These are the Raft voters, or on etcd a few chosen members. If the map names neither, all

@@ -191,8 +191,8 @@ class Durability:
 
     def _has_majority(self, nodes: list[SimNode]) -> bool:
         """Return whether the map's grantor processes are enough to grant a lease."""
-        running = [n for n in nodes if n.is_stable_process and n.name in self._map.grantors]
-        return 2 * len(running) > len(self._map.grantors)
+        running = [n for n in nodes if n.is_stable_process and n.name in self._map.lease_grantors]
+        return 2 * len(running) > len(self._map.lease_grantors)
 
     def committed(self, command: Command, new: TierMap) -> None:
         old, self._map = self._map, new

@@ -193,7 +193,10 @@ class Checkers:
             return
         if now.reason_code is ReasonCode.STOPPED:  # a stop of all had waited for this vote
             return
-        knows = core.view.incarnation == was.incarnation and core.view.grantors == old.grantors
+        knows = (
+            core.view.incarnation == was.incarnation
+            and core.view.lease_grantors == old.lease_grantors
+        )
         if knows and node.clock() < core._lease.held_until:
             raise Violation(NO_LEASE, f"{node.name} is {now.state}: {now.reason}")
 

@@ -216,7 +216,7 @@ class ShardSeat:
     def link_peers(self, tier_map: TierMap) -> None:
         self._founded = tier_map.cluster_id
         wanted = {m.id: m.address for m in tier_map.members if m.id != self._node.name}
-        quick = {*tier_map.grantors, *list(wanted)[:MAX_SMALL_CLUSTER_PEERS]}
+        quick = {*tier_map.lease_grantors, *list(wanted)[:MAX_SMALL_CLUSTER_PEERS]}
         self._link(self._links, wanted, PEER_TIMEOUT_S)
         self._link(self._ping_links, {n: wanted[n] for n in wanted if n in quick}, PING_TIMEOUT_S)
 

@@ -332,7 +332,7 @@ class ConsensusOfGroups(Consensus):
             return
         part.on_disk = group
         part.answered = set()
-        part.has_vote = new.may_begin
+        part.has_vote = new.may_vote_at_once
         self._loop.note(name, f"is among the voters of {group}, has a vote: {part.has_vote}")
         if part.has_vote:
             self.set_subscribed(name, is_subscribed=False)

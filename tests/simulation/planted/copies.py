@@ -172,7 +172,7 @@ COPY_BUGS: dict[str, Bug] = {
         wrapped(ReplicaState, "_update_local_copies", _knows_of_no_gap), 15
     ),
     "no map says that it displaces": Bug(
-        set_to(machine.dispatch, "_may_displace", lambda before, after: False),
+        set_to(machine.dispatch, "_may_take_slot_from_holder", lambda before, after: False),
         0,
         only(GAPS_ARE_KNOWN),
         ("crash", "kill"),

@@ -28,7 +28,7 @@ GRANTOR_BUGS: dict[str, Bug] = {
         every_s=2.0,
     ),
     "a guard that counts the members of one domain": Bug(
-        set_to(machine.guard, "is_one_fault", lambda tier_map, members: False),
+        set_to(machine.guard, "share_dispensable_domain", lambda tier_map, members: False),
         2,
         only(OUTLIVED),
         has_domains=True,

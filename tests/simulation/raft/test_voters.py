@@ -82,7 +82,7 @@ def _goes_on(application: Application[Any], since: int) -> Application[Any]:
 
 
 BUGS: dict[str, tuple[object, str, Callable[..., object], int]] = {
-    "two changes at once": (Application, "until_succeeded", _goes_on, 3),
+    "two changes at once": (Application, "until_voters_change", _goes_on, 3),
 }
 
 

@@ -116,7 +116,7 @@ class VotersWorld(RaftWorld):
 
     def _open(self, name: str, group: int, peers: Peers) -> None:
         self.groups[name] = group
-        self.open(self._settings(name, group, peers), self.application.until_succeeded(group))
+        self.open(self._settings(name, group, peers), self.application.until_voters_change(group))
 
     def take_up(self, name: str, state: State) -> None:
         """Switch a node to the new group of voters that it has learned of."""
@@ -130,7 +130,7 @@ class VotersWorld(RaftWorld):
             return
         peers = tuple((voter, ADDRESS) for voter in state.voters if voter != name)
         was_there = state.voters[name] == self.processes[name]
-        has_vote = groups.may_begin(state.since, len(state.commands), had_vote, was_there)
+        has_vote = groups.may_vote_at_once(state.since, len(state.commands), had_vote, was_there)
         self.counts["began"] += has_vote
         settings = self._settings(name, state.since, peers)
         groups.enter(settings, self.application.encode(state), has_vote)

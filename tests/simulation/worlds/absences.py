@@ -97,7 +97,7 @@ class Absences(Crashes):
 
     def _dispensable(self, count: int) -> list[SimNode]:
         """Choose so many nodes, without which the others have a majority."""
-        grantors = self._excuses.map.grantors
+        grantors = self._excuses.map.lease_grantors
         voters = [node for node in self._nodes if node.name in grantors]
         others = [node for node in self._nodes if node.name not in grantors]
         return self._random.sample(others + voters[: (len(voters) - 1) // 2], count)

@@ -259,7 +259,7 @@ class Crashes:
 
     def _majority(self, node: SimNode) -> Work:
         """Crash so many nodes that the rest have no lease, and perhaps all after the restart."""
-        grantors = set(self._excuses.map.grantors)
+        grantors = set(self._excuses.map.lease_grantors)
         nodes = self._nodes
         running = set(grantors)
         while 2 * len(running) > len(grantors) and nodes:

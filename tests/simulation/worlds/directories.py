@@ -312,7 +312,7 @@ class Directories:
         for node in self._world.nodes:
             core: Any = node.core
             is_able = node.is_running and node.is_stable_process and core._lease.has_quorum
-            is_told = is_able and node.name in tier_map.grantors and core.view.map is tier_map
+            is_told = is_able and node.name in tier_map.lease_grantors and core.view.map is tier_map
             if is_told and not network.is_disturbed:
                 return True
         return False

@@ -472,7 +472,7 @@ class ClusterWorld:
         for source, target in names, names[::-1]:
             self.network.cut(source, target)
         self.loop.note("-", f"{names} do not reach each other")
-        if set(names).isdisjoint(self.consensus.state.map.grantors):
+        if set(names).isdisjoint(self.consensus.state.map.lease_grantors):
             self._try_all((0,))  # these two notice it only when one writes to the other
         cores: list[Any] = [node.core for node in self._taking_part()]
         timeout_multiplier = max(core._lease.timeout_multiplier for core in cores)

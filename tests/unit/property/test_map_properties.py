@@ -203,7 +203,7 @@ def check_state(state: MapState) -> None:
     check_copies(state.map)
     up = {m.id for m in state.map.members if m.state is NodeState.UP}
     present = [m for m in state.map.members if m.state is not NodeState.LEFT]
-    allowed_out, grantors = Guard.of(state.map).allowed_out(len(present)), state.map.grantors
+    allowed_out, grantors = Guard.of(state.map).allowed_out(len(present)), state.map.lease_grantors
     assert [m.id for m in state.map.members] == sorted({m.id for m in state.map.members})
     for member in state.map.members:
         reporters = set(member.unreachable_by)

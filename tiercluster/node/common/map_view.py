@@ -40,7 +40,7 @@ class MapView:
         # What it says about the other nodes.
         self.members: dict[str, Member] = {}
         self.others_up: list[str] = []
-        self.grantors: tuple[str, ...] = ()
+        self.lease_grantors: tuple[str, ...] = ()
         self.has_new_grantors = False  # the lease grantors differ from those in the previous map
 
         self._encoded: bytes | None = None
@@ -65,9 +65,9 @@ class MapView:
             if member.state is NodeState.UP and member is not self.me
         ]
 
-        grantors = new_map.grantors
-        self.has_new_grantors = grantors != self.grantors
-        self.grantors = grantors
+        grantors = new_map.lease_grantors
+        self.has_new_grantors = grantors != self.lease_grantors
+        self.lease_grantors = grantors
 
         self._encoded = None
         self._encoded_in_full = None

@@ -327,7 +327,7 @@ class Coordinator:
             case ColdAwaited(until):
                 self._lifecycle.joining.wait_for_disk_until = until
             case ColdReady():
-                self._lifecycle.joining.cold = event
+                self._lifecycle.joining.disk_report = event
                 self._identity.values_map = event.values_map
             case MissedChangesFound():
                 self._lifecycle.joining.missed_changes = event
@@ -822,7 +822,7 @@ class Coordinator:
         timeout_multiplier = self._detector.timeout_multiplier
 
         # Which incarnation has saved this node's disk is unknown until the disk is open.
-        has_disk_reported = lifecycle.joining.cold is not None  # "cold" is the disk tier.
+        has_disk_reported = lifecycle.joining.disk_report is not None
         saved_incarnation = lifecycle.joining.saved_incarnation if has_disk_reported else None
         proposals = self._resumption.detect_unrecorded_stop(
             tier_map, lifecycle.joining.incarnation, saved_incarnation, timeout_multiplier, now

@@ -241,7 +241,7 @@ class FailureDetector:
             self._peers = {}
 
         self._monitored = []
-        if self._node in tier_map.grantors:
+        if self._node in tier_map.lease_grantors:
             self._monitored = [
                 member
                 for member in tier_map.members
@@ -266,7 +266,7 @@ class FailureDetector:
         if not tier_map.has_ledgers or tier_map.is_stopped:
             return False
 
-        grantors = tier_map.grantors
+        grantors = tier_map.lease_grantors
         other_live_grantors = [
             member
             for member in self._monitored

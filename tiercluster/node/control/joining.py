@@ -66,7 +66,7 @@ class Joining:
         weight: The weight to join with. `RoomCheck` may reset it to the member's old weight.
         joined_at: When the current incarnation joined; None unless the stage is JOINED.
         is_offering_disk: Whether a join that offers a saved disk is in flight.
-        cold: The cold store's report from startup; None until it arrives.
+        disk_report: The cold store's report from startup; None until it arrives.
         missed_changes: Takes the place of that report, for a ledger whose disk has not opened.
         wait_for_disk_until: How long the join waits for a cold process that is starting or opening.
         shard_report: The shard's last periodic report.
@@ -94,7 +94,7 @@ class Joining:
         self._last_failure: Event | None = None  # for which the backoff was set
 
         # Waiting for the disk. The timeouts count from when this node caught up with the map.
-        self.cold: ColdReady | None = None
+        self.disk_report: ColdReady | None = None
         self.missed_changes: MissedChangesFound | None = None
         self.wait_for_disk_until = now
         self._caught_up_at = now
@@ -205,7 +205,7 @@ class Joining:
         if self._has_run_through_stop and not has_shard_seen_stop:
             return False
 
-        has_disk_reported = self.cold is not None
+        has_disk_reported = self.disk_report is not None
         return has_disk_reported or self._has_disk_timed_out(now)
 
     def _has_disk_timed_out(self, now: float) -> bool:
@@ -249,7 +249,7 @@ class Joining:
         2. The nodes join without their disks, and the cluster resumes.
         3. The disks open. Any key may have changed by now, so all their entries are discarded.
         """
-        has_disk_failed = self.cold is not None and self.cold.failure is not None
+        has_disk_failed = self.disk_report is not None and self.disk_report.failure is not None
         if not has_disk_failed or self._has_run_through_stop:
             return False
 
@@ -288,7 +288,7 @@ class Joining:
 
     def _log_missing_disk(self, now: float) -> list[Action]:
         """Log once that this node joins without its disk, which did not open in time."""
-        has_waited_without_success = self.cold is None and self._disk_wait_s > 0
+        has_waited_without_success = self.disk_report is None and self._disk_wait_s > 0
         if not has_waited_without_success or self._has_logged_missing_disk:
             return []
         self._has_logged_missing_disk = True
@@ -380,7 +380,7 @@ class Joining:
             return me.saved_incarnation
 
         # The disk must have been closed cleanly, and not have been reset in the tier map since.
-        disk = self.cold
+        disk = self.disk_report
         if disk is None or not disk.keepable:
             return ""
         was_reset = disk.generation != me.tier(Tier.COLD).generation
@@ -397,8 +397,8 @@ class Joining:
             return ""
 
         # If the disk has not opened, the record of the changes that it missed describes it instead.
-        has_disk_opened = self.cold is not None and not self.cold.failure
-        disk = self.cold if has_disk_opened else self.missed_changes
+        has_disk_opened = self.disk_report is not None and not self.disk_report.failure
+        disk = self.disk_report if has_disk_opened else self.missed_changes
         if disk is None or disk.ledger_map is None:
             return ""
 

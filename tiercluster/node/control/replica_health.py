@@ -276,7 +276,7 @@ class ReplicaHealth:
             return False
 
         # Count only the grantors: other members may be on this node's host, and answer anyway.
-        grantor_ids = set(tier_map.grantors) - {self._node}
+        grantor_ids = set(tier_map.lease_grantors) - {self._node}
         grantors = [
             member
             for member in tier_map.members

@@ -229,7 +229,7 @@ class Resumption:
 
         # Only the lease grantors get enough pings to decide.
         me = tier_map.member(self._settings.id)
-        is_grantor = self._settings.id in tier_map.grantors
+        is_grantor = self._settings.id in tier_map.lease_grantors
         if _lists_earlier_process(me, incarnation):
             return StopVerdict.SUSPECTED if is_grantor else StopVerdict.CANNOT_TELL
 
@@ -254,7 +254,7 @@ class Resumption:
 
         # A voter has stopped, and the other serving members are too few for a quorum.
         has_any_voter_stopped = any(voter.has_stopped_cleanly for voter in tier_map.voters)
-        if node in tier_map.grantors and has_any_voter_stopped:
+        if node in tier_map.lease_grantors and has_any_voter_stopped:
             self._has_seen_stopped_voter = True
         others = _others_serving(tier_map, node)
         if self._has_seen_stopped_voter and others and not _form_quorum(others, tier_map):
@@ -314,7 +314,7 @@ class Resumption:
 
         # One ping is enough if there are no persistent values to lose. It is also enough for a node
         # that suspects a stop but is not a grantor, because few members ping such a node.
-        grantors = tier_map.grantors
+        grantors = tier_map.lease_grantors
         has_persistent_values = tier_map.has_ledgers
         is_suspicious_non_grantor = self._suspects_stop and node not in grantors
         if not has_persistent_values or is_suspicious_non_grantor:

@@ -101,7 +101,7 @@ from tiercluster.node.store.slot_sizes import bytes_in_slots
 from tiercluster.node.store.slow_disk import SlowDisk
 from tiercluster.node.store.tiers.cold import WholeDisk
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
-from tiercluster.node.usage.census import Census, Demand
+from tiercluster.node.usage.census import Census, Requested
 from tiercluster.node.usage.quotas import Quotas
 from tiercluster.tiermap import Tier
 
@@ -700,7 +700,7 @@ class ShardEngine:
         """Return the last counted usage, and begin a new count if the query asks for one."""
         wants_top_keys = isinstance(query, TopKeysQuery)
         if query.recount:
-            self._census.recount(Demand.KEYS if wants_top_keys else Demand.FIGURES)
+            self._census.recount(Requested.LARGEST_VALUES if wants_top_keys else Requested.TOTALS)
 
         usage = self.usage(now)
         if wants_top_keys:

@@ -1,8 +1,8 @@
 """Counts this node's entries and bytes by namespace, in small steps, for the usage report.
 
 The indexes of the entries outside the hot tier have only hashes of keys and approximate sizes. They
-are sorted by hash, and divided into *leaves*. A count's *demand* says what a waiting caller needs
-from it.
+are sorted by hash, and divided into *leaves*. `Requested` says what a waiting caller needs
+from a count.
 
 - In the hot tier, it looks at every key.
 - In a packed index, it sums all sizes. If the index is large, it checks only a sample of the
@@ -64,15 +64,15 @@ WAITING_FOR_DISK = inf
 Steps = Generator[float, None, None]  # yields the microseconds of each step, or WAITING_FOR_DISK
 
 
-class Demand(IntEnum):
+class Requested(IntEnum):
     """What a count of stored entries should find: nothing, totals, or also the largest values.
 
     The totals are the entries and bytes of each namespace.
     """
 
     NOTHING = 0
-    FIGURES = 1
-    KEYS = 2
+    TOTALS = 1
+    LARGEST_VALUES = 2
 
 
 class _StoreState(NamedTuple):
@@ -91,7 +91,7 @@ class Census(Job):
 
     Attributes:
         largest_values: The keys and sizes of the largest values, from the last count with
-            `Demand.KEYS`.
+            `Requested.LARGEST_VALUES`.
     """
 
     def __init__(self, store: EntryStore, reads: BlockReads) -> None:
@@ -99,7 +99,7 @@ class Census(Job):
         self._reads = reads
         self._owned_slots = b""  # the owned slots, for which `_count` and `_result` are valid
         self._count: _Count | None = None  # under way
-        self._demand = Demand.NOTHING  # for the next count
+        self._requested = Requested.NOTHING  # for the next count
         self._step_at = 0.0  # the earliest time for the next step of `_count`
         self._routine_count_at = 0.0  # the earliest time for the next routine count
         self._names: dict[int, bytes] = {}  # namespaces by hash, kept to save disk reads
@@ -111,9 +111,9 @@ class Census(Job):
     @property
     def is_busy(self) -> bool:
         """Whether a caller is waiting for a count, which is either queued or in progress."""
-        if self._demand:
+        if self._requested:
             return True
-        return self._count is not None and self._count.demand is not Demand.NOTHING
+        return self._count is not None and self._count.requested is not Requested.NOTHING
 
     @property
     def _store_state(self) -> _StoreState:
@@ -131,14 +131,14 @@ class Census(Job):
             tier_liveness=tuple(store.tier_health.live),
         )
 
-    def recount(self, demand: Demand) -> None:
+    def recount(self, requested: Requested) -> None:
         """Have the node's entries counted by namespace again, as soon as possible.
 
         A count in progress may have missed the caller's latest writes, so it is abandoned, unless
         another caller waits for it.
         """
-        self._demand = max(self._demand, demand)
-        if self._count is not None and self._count.demand is Demand.NOTHING:
+        self._requested = max(self._requested, requested)
+        if self._count is not None and self._count.requested is Requested.NOTHING:
             self._count = None
 
     def report(self, now: float) -> NodeUsage:
@@ -162,7 +162,7 @@ class Census(Job):
         self._routine_count_at = now + STABLE_AFTER_S
         if self._count is not None:
             # If a caller was waiting for that count, it gets a new one.
-            self._demand = max(self._demand, self._count.demand)
+            self._requested = max(self._requested, self._count.requested)
 
         self._count = None
         self._result = None
@@ -178,7 +178,7 @@ class Census(Job):
         if count is None or now < self._step_at:
             return
 
-        is_caller_waiting = count.demand is not Demand.NOTHING
+        is_caller_waiting = count.requested is not Requested.NOTHING
         pause_s = HURRIED_PAUSE_S if is_caller_waiting else PAUSE_S
         self._step_at = now + pause_s
 
@@ -190,7 +190,7 @@ class Census(Job):
         """Return whether a caller has asked for a count, or the last one is old and outdated."""
         if self._store.is_loading:
             return False
-        if self._demand is not Demand.NOTHING:
+        if self._requested is not Requested.NOTHING:
             return True
         return now >= self._routine_count_at and self._is_outdated
 
@@ -200,11 +200,11 @@ class Census(Job):
             store=self._store,
             reads=self._reads,
             names=self._names,
-            demand=self._demand,
+            requested=self._requested,
             state=self._store_state,
             now=now,
         )
-        self._demand = Demand.NOTHING
+        self._requested = Requested.NOTHING
         self._step_at = min(self._step_at, now + HURRIED_PAUSE_S)
 
     @property
@@ -218,7 +218,7 @@ class Census(Job):
         self._names = count.names
         self._counted_at = count.began
         self._counted_state = count.state
-        if count.demand is Demand.KEYS:
+        if count.requested is Requested.LARGEST_VALUES:
             self.largest_values = count.largest_values
 
         # The more work a count takes, the less often it is repeated.
@@ -275,7 +275,7 @@ class _Count:
 
     Attributes:
         names: The names of namespaces, by their hash in the index.
-        demand: What the caller wants from this count.
+        requested: What the caller wants from this count.
         state: `Census._store_state` when the count began; None if the count must be repeated.
         work_us: The work done so far, in estimated microseconds.
         largest_values: The keys and sizes of the largest values, once the count has finished.
@@ -286,7 +286,7 @@ class _Count:
         store: EntryStore,
         reads: BlockReads,
         names: dict[int, bytes],
-        demand: Demand,
+        requested: Requested,
         state: _StoreState,
         now: float,
     ) -> None:
@@ -294,7 +294,7 @@ class _Count:
         self._packed = store.packed
         self._reads = reads
         self.names = names
-        self.demand = demand
+        self.requested = requested
         self.state: _StoreState | None = state
         self.began = now
         self._now = now
@@ -315,7 +315,7 @@ class _Count:
 
         # The largest values so far, as a heap, and the size that a new one has to exceed.
         self._candidates: list[_Candidate] = []
-        self._min_candidate_bytes = -1.0 if demand is Demand.KEYS else inf
+        self._min_candidate_bytes = -1.0 if requested is Requested.LARGEST_VALUES else inf
         self.largest_values: tuple[tuple[bytes, int], ...] = ()
 
         self._steps = self._all_steps()
@@ -350,7 +350,7 @@ class _Count:
             yield from self._count_parts(value)
 
         yield from self._read_namespace_names()
-        if self.demand is Demand.KEYS:
+        if self.requested is Requested.LARGEST_VALUES:
             yield from self._read_largest_keys()
 
     # --- sums -------------------------------------------------------------------------------------
@@ -483,7 +483,7 @@ class _Count:
                 self._count_range(index, slot, leaf, start, end)
 
             examined_count = 0
-            if self.demand is Demand.KEYS:
+            if self.requested is Requested.LARGEST_VALUES:
                 examined_count = self._find_candidates(index, slot, leaf)
 
             sampling_us = ENTRY_COST_US * (1 + len(ranges))

@@ -138,7 +138,7 @@ class PeerLinks:
         new_nodes = [node for node in addresses if node not in self._links]
         candidates = connected_nodes + new_nodes
 
-        chosen_nodes = {*self._map.grantors, *candidates[:MAX_SMALL_CLUSTER_PEERS]}
+        chosen_nodes = {*self._map.lease_grantors, *candidates[:MAX_SMALL_CLUSTER_PEERS]}
         return {node: address for node, address in addresses.items() if node in chosen_nodes}
 
     def use_keys(self, keys: NodeKeys | None) -> None:

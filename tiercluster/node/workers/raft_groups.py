@@ -246,7 +246,7 @@ class RaftWorkers:
         """
         wait_for_old_threads = self._retire_threads()
         previous = self._participation
-        # The node's new role: whether it is a voter, and whether it may vote at once (`may_begin`).
+        # The node's new role: whether it is a voter, and whether it may vote at once.
         participation = previous.after(state.map, self._process_id, had_vote)
         self._participation = participation
 
@@ -259,12 +259,12 @@ class RaftWorkers:
             wait_for_old_threads()
             # Drop the outcomes, which differ on non-voters; a waiting proposer proposes again.
             initial_state = encode_state(replace(state, outcomes=()))
-            groups.enter(settings, initial_state, participation.may_begin)
+            groups.enter(settings, initial_state, participation.may_vote_at_once)
             groups.forget_earlier(self._settings.data, settings.group)
 
         if participation.is_voter:
             return self._make_worker(
-                settings, has_vote=participation.may_begin, prepare=switch_group_on_disk
+                settings, has_vote=participation.may_vote_at_once, prepare=switch_group_on_disk
             )
 
         # This node has lost its vote, so there is no Raft worker to remove the old log.
@@ -289,7 +289,7 @@ class RaftWorkers:
 
         worker = RaftWorker(
             settings,
-            application=TIER_MAP.until_succeeded(settings.group),
+            application=TIER_MAP.until_voters_change(settings.group),
             deliver=deliver_if_current,
             no_vote_yet="" if has_vote else NO_VOTE_YET,
             prepare=prepare,

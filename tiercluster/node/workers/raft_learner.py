@@ -133,7 +133,7 @@ class Learner:
         # A learner has no log, so it reports an empty one, and ignores the voters' progress.
         links.status = lambda: OwnStatus(term=0, last_index=0, applied=0, digest="")
         links.on_hello = lambda peer, hello: None
-        links.on_successor = lambda peer: None
+        links.on_newer_voters = lambda peer: None
         links.on_new_session = lambda: None
 
         wire.deliver = links.receive

@@ -247,7 +247,7 @@ def _record_slot_movements(before: TierMap, after: TierMap, version: int) -> Tie
     - ``slot_returned_after``: a slot that was taken up to this version may have been given back.
     """
     may_lose_slot, may_gain_slot = _moves_of_slots(before, after)
-    may_displace = _may_displace(before, after)
+    may_displace = _may_take_slot_from_holder(before, after)
 
     holders_version = before.holders_version
     previous_holders_version = before.previous_holders_version
@@ -331,7 +331,7 @@ def _moves_of_slots(before: TierMap, after: TierMap) -> _SlotMoves:
     )
 
 
-def _may_displace(before: TierMap, after: TierMap) -> bool:
+def _may_take_slot_from_holder(before: TierMap, after: TierMap) -> bool:
     """Return whether this map change may take a slot from a member that keeps serving.
 
     A node that has missed such a change cannot trust its entries (`TierMap.displaced_version`).

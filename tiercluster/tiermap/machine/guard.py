@@ -41,7 +41,8 @@ class Guard:
        by default), however unequal the nodes are.
     3. Planned work, which can wait, leaves at least one usable tier in the cluster.
 
-    The first two do not apply while all of those tiers are in one host or zone: `is_one_fault`.
+    The first two do not apply while all of those tiers are in one host or zone:
+    `share_dispensable_domain`.
 
     For planned work, they ignore failed disks whose data other members already store:
     `_failed_disks_with_stand_ins`.
@@ -105,7 +106,7 @@ class Guard:
             out_after -= _failed_disks_with_stand_ins(after)
         members = after.present
         affected = [member for member in members if member.id in out_after]
-        if is_one_fault(after, affected):
+        if share_dispensable_domain(after, affected):
             return None
 
         allowed = self.allowed_out(len(members))
@@ -155,7 +156,7 @@ def refusal_of_exclusion(tier_map: TierMap, node: str) -> str | None:
     """
     members = tier_map.present
     without_disk = [m for m in members if m.id == node or not _is_working_replica(m)]
-    if 2 * len(without_disk) <= len(members) or is_one_fault(tier_map, without_disk):
+    if 2 * len(without_disk) <= len(members) or share_dispensable_domain(tier_map, without_disk):
         return None
 
     working_count = len(members) - len(without_disk)
@@ -166,13 +167,13 @@ def _is_healthy(record: TierRecord) -> bool:
     return record.health is Health.UP and not (record.suspect or record.is_read_only)
 
 
-def is_one_fault(tier_map: TierMap, members: Sequence[Member]) -> bool:
+def share_dispensable_domain(tier_map: TierMap, members: Sequence[Member]) -> bool:
     """Return whether losing all these members counts as a single fault, however many they are.
 
     That is so if they share a host or zone that the cluster can do without, because it has fewer
     than half of the lease grantors.
     """
-    grantor_ids = tier_map.grantors
+    grantor_ids = tier_map.lease_grantors
     grantors = [member for member in tier_map.members if member.id in grantor_ids]
 
     # Try grouping by host first, and then by zone.
@@ -198,7 +199,7 @@ def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str | None:
     slow_member = tier_map.member(ref.node)
     if slow_member is not None:
         same_host = [m for m in tier_map.present if m.machine == slow_member.machine]
-        if is_one_fault(tier_map, same_host):
+        if share_dispensable_domain(tier_map, same_host):
             ignored = {member.id for member in same_host}
 
     others = [member for member in tier_map.present if member.id not in ignored]

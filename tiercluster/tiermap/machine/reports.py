@@ -69,7 +69,7 @@ def _check_reporter(tier_map: TierMap, command: ReportUnreachable) -> Verdict | 
         return stale(f"{command.by or 'nobody'} is not another member that is UP")
     if command.by_incarnation and command.by_incarnation != reporter.incarnation:
         return stale(f"{reporter.id} has joined as {reporter.incarnation} meanwhile")
-    if reporter.id not in tier_map.grantors:
+    if reporter.id not in tier_map.lease_grantors:
         return stale(f"{reporter.id} is not one of the nodes that detect failures")
     return None
 
@@ -190,7 +190,7 @@ def normalize_reports(tier_map: TierMap) -> TierMap:
     Only reports by grantors that are UP count. Members therefore go DOWN one at a time, in the
     order of their ids, and each one's own reports are removed before the next is considered.
     """
-    grantors = tier_map.grantors
+    grantors = tier_map.lease_grantors
     while True:
         invalid_reporters = {
             m.id for m in tier_map.members if m.state is not NodeState.UP or m.id not in grantors
@@ -230,7 +230,9 @@ def _can_do_without(member: Member, tier_map: TierMap) -> bool:
     out_of_service = [other for other in members if other is member or not other.serves]
 
     allowed = Guard.of(tier_map).allowed_out(len(members))
-    return len(out_of_service) <= allowed or guard.is_one_fault(tier_map, out_of_service)
+    return len(out_of_service) <= allowed or guard.share_dispensable_domain(
+        tier_map, out_of_service
+    )
 
 
 def _mark_unreachable(member: Member, grantors: tuple[str, ...]) -> Member:

@@ -240,11 +240,11 @@ def _have_replicas_survived(tier_map: TierMap, members: tuple[Member, ...]) -> b
         m for m in ring_members if m.has_crashed or m.backfilling or not m.saved_incarnation
     ]
 
-    # This check comes first, because `is_one_fault` only counts votes. While a single server grows
+    # This check comes first, because the next one only counts votes. While a single server grows
     # into a cluster, the new members have votes before they have copies.
     if not _are_in_one_domain(incomplete, ring_members):
         return False
-    if guard.is_one_fault(tier_map, incomplete):
+    if guard.share_dispensable_domain(tier_map, incomplete):
         return True
     return _have_others_saved(tier_map, ring_members, incomplete)
 

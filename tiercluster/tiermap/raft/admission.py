@@ -129,7 +129,7 @@ class VoterAdmission:
         if earlier_answer is None or earlier_answer.last_index < self._initial_index:
             self._answers[peer] = LogPosition(term, last_index)
 
-    def on_successor(self, peer: str) -> None:
+    def on_newer_voters(self, peer: str) -> None:
         """Record that a peer already belongs to a later set of voters than ours.
 
         That proves that our set has had a leader, so this member is not needed for a first

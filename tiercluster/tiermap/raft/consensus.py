@@ -110,7 +110,7 @@ class Application(Generic[S]):
     voters_since: Callable[[S], int] = lambda state: 0
     cluster_id: Callable[[S], str] = lambda state: ""
 
-    def until_succeeded(self, since: int) -> Application[S]:
+    def until_voters_change(self, since: int) -> Application[S]:
         """Return a state machine that ignores all commands after the next change of voters.
 
         Each set of voters has its own log. The next log must start from exactly the state in which
@@ -226,7 +226,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         self._links.status = self._status
         self._links.on_hello = self._on_hello
         self._links.on_new_session = self._admission.forget_answers
-        self._links.on_successor = self._admission.on_successor
+        self._links.on_newer_voters = self._admission.on_newer_voters
 
         if not peers:
             self._SyncObj__raftElectionDeadline = 0.0  # A sole voter elects itself at once.

@@ -7,12 +7,12 @@ voters that the cluster was founded with.
 
 Within a group the voters never change, so all guarantees of fixed-membership Raft hold. A group
 ends with the entry that names the next voters: later entries have no effect
-(`Application.until_succeeded`). A log is totally ordered, so there is one successor, whose log
+(`Application.until_voters_change`). A log is totally ordered, so there is one successor, whose log
 begins with the state at that entry ("Stoppable Paxos", Lamport, Malkhi and Zhou, 2008).
 
 A member that enters a group with that state may vote at once, provided it has never been in the
-group before and so cannot have forgotten a promise (`may_begin`). All others are admitted as if
-they had lost their disk (admission.py).
+group before and so cannot have forgotten a promise (`may_vote_at_once`). All others are admitted
+as if they had lost their disk (admission.py).
 """
 
 from __future__ import annotations
@@ -59,15 +59,14 @@ class Participation:
         group: The map version that named the group's voters; 0 for the configured voters.
         peers: The group's other voters.
         is_voter: Whether the node is one of the group's voters.
-        may_begin: Whether the node may vote at once, without first catching up with the other
-            voters.
+        may_vote_at_once: Whether the node may vote without first catching up with the others.
     """
 
     node: str
     group: int
     peers: Voters = ()
     is_voter: bool = False
-    may_begin: bool = False
+    may_vote_at_once: bool = False
 
     def fits(self, tier_map: TierMap) -> bool:
         """Return whether the node can keep its current Raft role under this tier map."""
@@ -99,14 +98,18 @@ class Participation:
 
         # A voter may skip the usual checks before its first vote only on entering a new group, and
         # only if it cannot have forgotten an earlier vote in that group.
-        may_vote_at_once = False
+        votes_at_once = False
         if is_voter and group > self.group:
             member = tier_map.member(self.node)
             is_same_process = member is not None and member.process == process
-            may_vote_at_once = may_begin(group, tier_map.version, had_vote, is_same_process)
+            votes_at_once = may_vote_at_once(group, tier_map.version, had_vote, is_same_process)
 
         return Participation(
-            node=self.node, group=group, peers=peers, is_voter=is_voter, may_begin=may_vote_at_once
+            node=self.node,
+            group=group,
+            peers=peers,
+            is_voter=is_voter,
+            may_vote_at_once=votes_at_once,
         )
 
     def is_given_up_by(self, tier_map: TierMap) -> bool:
@@ -118,7 +121,7 @@ class Participation:
         return self.is_voter and tier_map.recovery_version > self.group
 
 
-def may_begin(group: int, version: int, had_vote: bool, has_run_since_change: bool) -> bool:
+def may_vote_at_once(group: int, version: int, had_vote: bool, has_run_since_change: bool) -> bool:
     """Return whether a member may start the Raft log of a new set of voters, and vote at once.
 
     Args:

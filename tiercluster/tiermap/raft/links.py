@@ -89,7 +89,7 @@ class Links(Transport):  # type: ignore[misc]
     status: Callable[[], OwnStatus]
     on_hello: Callable[[str, PeerHello], None]
     on_new_session: Callable[[], None]
-    on_successor: Callable[[str], None]
+    on_newer_voters: Callable[[str], None]
 
     def __init__(
         self,
@@ -284,7 +284,7 @@ class Links(Transport):  # type: ignore[misc]
             self._send_hello(peer)  # From our hello, the peer learns that it is behind.
             return
 
-        self.on_successor(peer.node.id)
+        self.on_newer_voters(peer.node.id)
         if not peer.is_mismatch_logged:
             peer.is_mismatch_logged = True
             log.warning(

@@ -44,7 +44,7 @@ class Replicated:
 
     def join(self, node: str) -> None:
         lifecycle = Lifecycle(self.settings[node], f"token-{node}", Counter(), 0.0)
-        lifecycle.joining.cold = ColdReady(False, "", 0, None)
+        lifecycle.joining.disk_report = ColdReady(False, "", 0, None)
         (proposal,), _ = lifecycle.proposals(self.states[node], True, 0.0, 0.0)
         self.commit(replace(proposal.command, id=f"join-{node}"))
 

@@ -117,14 +117,14 @@ def test_on_etcd_a_few_members_observe_and_no_host_has_half_if_that_can_be_avoid
     hosts: str, seats: list[int]
 ) -> None:
     tier_map = on_etcd(hosts).map
-    by_host = Counter(m.host for m in tier_map.members if m.id in tier_map.grantors)
+    by_host = Counter(m.host for m in tier_map.members if m.id in tier_map.lease_grantors)
     assert sorted(by_host.values()) == seats
 
 
 def test_on_etcd_a_grantor_keeps_its_seat_until_it_is_removed() -> None:
     state = on_etcd("abcde")
-    grantors = state.map.grantors
+    grantors = state.map.lease_grantors
     state = on_etcd("fg", state, prefix="a")
-    assert state.map.grantors == grantors
+    assert state.map.lease_grantors == grantors
     state = apply(state, RemoveNode(id="x", by="op", node="n000", force=True))
-    assert state.map.grantors == ("a000", *grantors[1:])
+    assert state.map.lease_grantors == ("a000", *grantors[1:])

@@ -67,7 +67,7 @@ def test_in_a_later_group_a_member_votes_at_once_if_the_first_election_needs_it(
     member = VoterAdmission(PEERS, admitted=False, now=0.0, timeout_s=3.0, least=11)
     member.on_answer("b", 1, 11)
     if answer is None:
-        member.on_successor("c")
+        member.on_newer_voters("c")
     else:
         member.on_answer("c", *answer)
     while member.decide(1, 0.1):

@@ -240,7 +240,7 @@ def test_a_peer_that_missed_that_the_voters_changed_is_told_and_gets_no_link(
     a: End, b: End
 ) -> None:
     later = End("b", "a", group=7)
-    a.links.on_successor = lambda peer: a.log.append(f"{peer} has moved on")
+    a.links.on_newer_voters = lambda peer: a.log.append(f"{peer} has moved on")
     for end in (a, later):
         end.links.tick()
     talk(a, later)

@@ -662,7 +662,7 @@ def check_voter_spread(tier_map: TierMap) -> Iterator[Finding]:
         return
 
     if tier_map.is_on_etcd:
-        share = f"{len(shared.voters)} of {len(tier_map.grantors)} nodes that detect failures"
+        share = f"{len(shared.voters)} of {len(tier_map.lease_grantors)} nodes that detect failures"
         advice = "run nodes in at least three zones, or on three hosts"
     else:
         all_voters = tier_map.raft_voters or tier_map.voters
@@ -868,7 +868,7 @@ def _advice_on_silence(view: View, member: Member) -> str:
     advice = "check its process, its log and the network path to it"
 
     # Marking a member DOWN takes reports from enough of the members that grant leases.
-    grantors = view.map.grantors
+    grantors = view.map.lease_grantors
     responding_grantors = [node for node in grantors if node in view.statuses]
     are_too_few_left = len(responding_grantors) < len(grantors) / 2
 

@@ -92,7 +92,7 @@ class Grants:
         if self._incarnation is not None:
             self._note_removed_members(now)
 
-        self.is_grantor = bool(view.incarnation) and view.node in view.grantors
+        self.is_grantor = bool(view.incarnation) and view.node in view.lease_grantors
         if not self.is_grantor:
             self.confirms = False
             self._awaited.clear()
@@ -218,7 +218,7 @@ class Grants:
             # Only our previous process counts, and only if other nodes could grant it a lease.
             process_id = member.process or None  # A restored member has none.
             is_our_previous_process = process_id == view.predecessor
-            has_other_grantors = len(view.grantors) > 1
+            has_other_grantors = len(view.lease_grantors) > 1
             if not is_our_previous_process or not has_other_grantors:
                 return False
 

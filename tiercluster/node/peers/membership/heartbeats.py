@@ -205,7 +205,7 @@ class Heartbeats:
         """Recompute from the current tier map the lists of members that this node contacts."""
         view = self._view
         own_id = self._settings.id
-        self._grantors = [node for node in view.others_up if node in view.grantors]
+        self._grantors = [node for node in view.others_up if node in view.lease_grantors]
         self._out_of_sync = [
             node for node in view.others_up if own_id in view.members[node].out_of_sync
         ]
@@ -236,7 +236,7 @@ class Heartbeats:
 
     def _count_grants_needed(self) -> int:
         """Return how many other nodes must grant this node's lease before it may serve."""
-        grantors = self._view.grantors
+        grantors = self._view.lease_grantors
         if self._settings.joins_through and not self._view.map.voters:
             # None of the voters has joined yet, so require more grants than there can be.
             return len(grantors) + 1
@@ -438,7 +438,7 @@ class Heartbeats:
             missing.extend(self._absent_members + silent_members)
         if self._lease.is_missing_grantors(now):
             # No grantor may be left to do this, so we contact the grantors ourselves.
-            missing.extend(node for node in self._view.grantors if node != self._settings.id)
+            missing.extend(node for node in self._view.lease_grantors if node != self._settings.id)
 
         if len(missing) > MAX_MISSING_PER_BEAT:
             # Contact only some now, and continue with the next ones at the next heartbeat.

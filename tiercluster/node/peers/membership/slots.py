@@ -205,7 +205,7 @@ class SlotOwnership:
         If the set has changed, slots that this node is still taking over need the new set to
         confirm this map.
         """
-        grantors = new.grantors
+        grantors = new.lease_grantors
         if grantors != self._grantors and not self.is_handoff_complete:
             self._handoff_version = new.version
 
