@@ -587,7 +587,7 @@ def test_the_client_of_a_cached_function_in_a_wrapper_does_not_count(
             return g()
     """
     app = project.load(program, FRAMEWORKS, decorator=decorator)
-    symbols = reach_of(app.f, Tracking(), "").symbols
+    symbols = reach_of(app.f, Tracking(), "").digests_by_symbol
     assert "function app.g" in symbols
     assert [label for label in symbols if "_run" in label or "tiercluster" in label] == []
 

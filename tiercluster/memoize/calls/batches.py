@@ -1127,7 +1127,7 @@ def _global_names(function: Any) -> set[str]:
     if type(function) is not FunctionType:
         return set()
     uses = analyze(function.__code__).uses
-    return {name for use in uses if use.is_global for name in (use.name, *use.path)}
+    return {name for use in uses if use.is_global for name in (use.name, *use.attribute_path)}
 
 
 def _build_item_traces(

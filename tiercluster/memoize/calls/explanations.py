@@ -518,7 +518,10 @@ class Explainer:
 
 def list_inputs(call: Call, packed_trace: bytes) -> tuple[str, ...]:
     """Name what is in a call's key, and then what the run of a stored result has used."""
-    symbols = [*call.inputs, *(symbol for code in call.reachable_code for symbol in code.symbols)]
+    symbols = [
+        *call.inputs,
+        *(symbol for code in call.reachable_code for symbol in code.digests_by_symbol),
+    ]
     labels = [readable_paths(symbol) for symbol in symbols if symbol.kind is not SymbolKind.OTHER]
 
     trace = unpack_trace(packed_trace) if packed_trace else None

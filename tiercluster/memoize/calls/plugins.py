@@ -428,7 +428,7 @@ class PluginInputs:
             may_have_changed = any(
                 variable.name in code.writes.altered_globals for code in all_code
             )
-            is_in_key = any(variable.symbol in code.symbols for code in code_in_key)
+            is_in_key = any(variable.symbol in code.digests_by_symbol for code in code_in_key)
 
             module, _ = split_at_loaded_module(variable.qualified_name)
             module_file = ModuleFile(file_of(globals_in(module)) or "")

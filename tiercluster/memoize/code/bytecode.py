@@ -41,7 +41,7 @@ class Import(NamedTuple):
         module: The module's name as written.
         level: The number of leading dots.
         is_from: Whether the statement is ``from ... import``.
-        path: The attributes that lead to the imported value: from the module if ``is_from``,
+        attribute_path: The way to the imported value: from the module if ``is_from``,
             otherwise from its top-level package.
         variable: The name that is assigned.
     """
@@ -49,7 +49,7 @@ class Import(NamedTuple):
     module: str
     level: int
     is_from: bool
-    path: tuple[str, ...]
+    attribute_path: tuple[str, ...]
     variable: str
 
 
@@ -104,7 +104,7 @@ class Statement(NamedTuple):
     def names_read(self) -> set[str]:
         """The variables and attributes that it reads."""
         reads = (use for use in self.uses if use.access is not Access.WRITE)
-        return {name for use in reads for name in (use.name, *use.path)}
+        return {name for use in reads for name in (use.name, *use.attribute_path)}
 
 
 @lru_cache(MAX_CODES)

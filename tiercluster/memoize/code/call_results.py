@@ -49,7 +49,7 @@ def _find_call(instructions: Sequence[Instruction], load_index: int) -> int | No
     """Return the index of the instruction that calls the function which is loaded at an index."""
     depth = 1 if instructions[load_index].name == "LOAD_ATTR" else 0  # the attribute's owner
     for index in range(load_index, len(instructions)):
-        depth += instructions[index].effect or 0
+        depth += instructions[index].stack_effect or 0
         if depth <= 1 and instructions[index].name in _CALLS:
             return index
     return None
@@ -57,5 +57,5 @@ def _find_call(instructions: Sequence[Instruction], load_index: int) -> int | No
 
 def _is_change(use: Use) -> bool:
     if use.access is Access.WRITE:
-        return bool(use.full_path)
-    return len(use.path) == 1 and bool(_CHANGING_METHOD.fullmatch(use.path[0]))
+        return bool(use.full_attribute_path)
+    return len(use.attribute_path) == 1 and bool(_CHANGING_METHOD.fullmatch(use.attribute_path[0]))

@@ -167,7 +167,7 @@ def _is_harmless(statement: _Statement, later_statements: Sequence[_Statement]) 
 
     if last.name == "STORE_FAST":  # ``a = value``
         # With ``a = b = value`` or ``f(a := value)``, a copy remains on the stack.
-        values_left = sum(instruction.effect or 0 for instruction in statement.instructions)
+        values_left = sum(instruction.stack_effect or 0 for instruction in statement.instructions)
         return values_left == 0
 
     if last.name == "POP_TOP":  # a call whose result is discarded
@@ -182,7 +182,7 @@ def _is_harmless(statement: _Statement, later_statements: Sequence[_Statement]) 
 def _is_message_or_pause(call: _Statement) -> bool:
     """Return whether a call is like ``print(x)``, ``logger.info(x)`` or ``time.sleep(x)``."""
     callee = call.uses[0]
-    *owners, function = (callee.name, *callee.path)
+    *owners, function = (callee.name, *callee.attribute_path)
     if function == "print":
         return _prints_to_console(call)
 
@@ -195,4 +195,4 @@ def _prints_to_console(call: _Statement) -> bool:
     keyword_tuples = [op.argument for op in call.instructions if type(op.argument) is tuple]
     if not any("file" in keywords for keywords in keyword_tuples):
         return True
-    return any(name in ("stderr", "stdout") for use in call.uses for name in use.path)
+    return any(name in ("stderr", "stdout") for use in call.uses for name in use.attribute_path)

@@ -307,9 +307,11 @@ def _with_plain_calls(instructions: Iterator[Instruction]) -> Iterator[Instructi
     dropped_effect = 0
     for instruction in instructions:
         if instruction.name in ("PRECALL", "KW_NAMES"):
-            dropped_effect += instruction.effect or 0
+            dropped_effect += instruction.stack_effect or 0
         elif instruction.name == "CALL":
-            yield instruction._replace(effect=(instruction.effect or 0) + dropped_effect)
+            yield instruction._replace(
+                stack_effect=(instruction.stack_effect or 0) + dropped_effect
+            )
             dropped_effect = 0
         else:
             yield instruction

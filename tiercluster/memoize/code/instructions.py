@@ -30,18 +30,18 @@ class Instruction(NamedTuple):
     Attributes:
         name: The name of the operation, such as "LOAD_FAST".
         argument: The name, constant, operator or jump target that it refers to.
-        effect: The change of the stack's depth; None for a jump.
+        stack_effect: The change of the stack's depth; None for a jump.
         offset: Its position in the original bytecode.
     """
 
     name: str
     argument: Any
-    effect: int | None
+    stack_effect: int | None
     offset: int
 
     @property
     def is_jump(self) -> bool:
-        return self.effect is None
+        return self.stack_effect is None
 
     def matches(self, name: str, argument: Any) -> bool:
         return self.name == name and bool(self.argument == argument)
@@ -96,7 +96,7 @@ def _normalize_instruction(
         yield Instruction("LOAD_CONST", raw.argval, effect, raw.offset)
     elif raw.opcode in _JUMP_OPCODES:
         # The effect on the stack is unknown, since it depends on whether the jump is taken.
-        yield Instruction(name, raw.argval, effect=None, offset=raw.offset)
+        yield Instruction(name, raw.argval, stack_effect=None, offset=raw.offset)
     elif name in ("BINARY_OP", "BINARY_SUBSCR"):
         # Treat ``x[key]`` as an operator like ``+``, as Python itself does since 3.14.
         operator = raw.argrepr or SUBSCRIPT
@@ -150,7 +150,7 @@ def operand_spans(instructions: Sequence[Instruction], index: int, count: int) -
         values_added = 0
         while values_added < 1 and start > 0:
             start -= 1
-            values_added += instructions[start].effect or 0
+            values_added += instructions[start].stack_effect or 0
         yield Span(start, end)
 
 

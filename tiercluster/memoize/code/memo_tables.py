@@ -83,7 +83,7 @@ def _classify_use(instructions: Sequence[Instruction], load_index: int) -> _Dict
     # Skip the instructions that compute the key. They must leave one value on the stack.
     values_added = 0
     while instructions[index].name in _KEY_PARTS:
-        values_added += instructions[index].effect or 0
+        values_added += instructions[index].stack_effect or 0
         index += 1
 
     if values_added == 1 and instructions[index].matches("BINARY_OP", SUBSCRIPT):

@@ -344,7 +344,7 @@ def _arguments_of_joins(instructions: Sequence[Instruction]) -> Iterator[range]:
         # The arguments end when the stack is back at the depth that it had before them.
         stack_depth = 0
         for end in range(start + 1, len(instructions)):
-            stack_depth += instructions[end].effect or 0
+            stack_depth += instructions[end].stack_effect or 0
             is_closing_call = stack_depth == 0 and instructions[end].name == "CALL"
             if is_closing_call or stack_depth < 0:
                 yield range(start + 1, end)

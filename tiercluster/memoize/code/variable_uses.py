@@ -59,9 +59,9 @@ class Use(NamedTuple):
     """One use of a variable, such as ``config.DATA / "sales.csv"``.
 
     Attributes:
-        path: The attributes and subscripts (`SUBSCRIPT`) that follow the name.
+        attribute_path: The attributes and subscripts (`SUBSCRIPT`) that follow the name.
         joined_segments: The literal strings that are then appended with ``/``.
-        target: For a write, the attribute or `SUBSCRIPT` that is assigned, which follows the path.
+        assigned_part: For a write, the attribute or `SUBSCRIPT` that is assigned, after the path.
         lookup_chain: The start of the path, with its keys, as far as those are known before the
             code runs.
         context_methods: The methods that a ``with`` statement calls on the variable itself.
@@ -69,17 +69,21 @@ class Use(NamedTuple):
 
     name: str
     is_global: bool
-    path: tuple[str, ...] = ()
+    attribute_path: tuple[str, ...] = ()
     access: Access = Access.READ
     joined_segments: tuple[str, ...] = ()
-    target: str = ""
+    assigned_part: str = ""
     lookup_chain: LookupChain = ()
     context_methods: tuple[str, ...] = ()
 
     @property
-    def full_path(self) -> tuple[str, ...]:
-        """The ``path`` and the ``target``: ``("a", "b")`` for both ``x.a.b`` and ``x.a.b = 1``."""
-        return (*self.path, self.target) if self.target else self.path
+    def full_attribute_path(self) -> tuple[str, ...]:
+        """The whole path: ``("a", "b")`` for both ``x.a.b`` and ``x.a.b = 1``."""
+        return (
+            (*self.attribute_path, self.assigned_part)
+            if self.assigned_part
+            else self.attribute_path
+        )
 
     def with_known_keys(self, variables: Collection[str]) -> Use:
         """Return a copy whose chain of lookups ends before the first key with an unknown value.
@@ -97,13 +101,18 @@ class Use(NamedTuple):
             self.lookup_chain and self.lookup_chain[0].lookup is Lookup.ATTRIBUTE
         )
         lookup_chain = self.lookup_chain[1:] if starts_with_attribute else ()
-        return self._replace(name=self.path[0], path=self.path[1:], lookup_chain=lookup_chain)
+        return self._replace(
+            name=self.attribute_path[0],
+            attribute_path=self.attribute_path[1:],
+            lookup_chain=lookup_chain,
+        )
 
     def with_prefix(self, attributes: tuple[str, ...]) -> Use:
         """Return a copy with these attributes after the variable: ``x.y`` becomes ``x.a.y``."""
         selectors = tuple(Selector(Lookup.ATTRIBUTE, name) for name in attributes)
         return self._replace(
-            path=attributes + self.path, lookup_chain=selectors + self.lookup_chain
+            attribute_path=attributes + self.attribute_path,
+            lookup_chain=selectors + self.lookup_chain,
         )
 
 
@@ -121,10 +130,10 @@ def trace_use(instructions: Sequence[Instruction], load_index: int) -> Use:
     return Use(
         name=load.argument,
         is_global=load.name in GLOBAL_LOADS,
-        path=tuple(tracer.path),
+        attribute_path=tuple(tracer.attribute_path),
         access=tracer.access,
         joined_segments=tuple(tracer.joined_segments),
-        target=tracer.target,
+        assigned_part=tracer.assigned_part,
         lookup_chain=tuple(_parse_selectors(instructions, load_index + 1)),
         context_methods=_context_methods(instructions[load_index + 1 : load_index + 3]),
     )
@@ -140,10 +149,10 @@ class _ValueTracer:
         self._instructions = instructions
         self._load_index = load_index
         self._values_above = 0  # how many values lie above the traced one on the stack
-        self.path: list[str] = []
+        self.attribute_path: list[str] = []
         self.joined_segments: list[str] = []  # "a" and "b" for ``value / "a" / "b"``
         self.access = Access.READ
-        self.target = ""
+        self.assigned_part = ""
 
     def step(self, index: int) -> bool:
         """Simulate one instruction, and return whether the value can be followed any further.
@@ -159,10 +168,10 @@ class _ValueTracer:
             self.access = Access.APPEND_TO_FILE
             return False
 
-        target = self._find_write_target(current, following)
-        if target is not None:
+        assigned_part = self._find_assigned_part(current, following)
+        if assigned_part is not None:
             self.access = Access.WRITE
-            self.target = target
+            self.assigned_part = assigned_part
             return False
 
         if self._is_put_into_container(current):
@@ -175,7 +184,8 @@ class _ValueTracer:
         """Return whether an instruction builds a container of the value, as in ``[value, x]``."""
         if instruction.name not in _CONTAINER_BUILDERS:
             return False
-        item_count = 1 - (instruction.effect or 0)  # it pops the items, and pushes one container
+        # The instruction pops the items, and pushes one container.
+        item_count = 1 - (instruction.stack_effect or 0)
         return self._values_above < item_count
 
     def _follow_lookup(self, previous: Instruction, current: Instruction) -> bool:
@@ -189,7 +199,7 @@ class _ValueTracer:
         if is_on_top_of_stack and current.name == "LOAD_ATTR":
             # An attribute of ``(value / "a")`` is not one of the value.
             if not self.joined_segments:
-                self.path.append(current.argument)
+                self.attribute_path.append(current.argument)
             return True
 
         is_left_operand = self._values_above == 1 and current.name == "BINARY_OP"
@@ -199,7 +209,7 @@ class _ValueTracer:
         operator = current.argument
         right_operand_is_text = previous.name == "LOAD_CONST" and type(previous.argument) is str
         if operator == SUBSCRIPT:  # ``value[key]``
-            self.path.append(SUBSCRIPT)
+            self.attribute_path.append(SUBSCRIPT)
         elif operator == "/" and right_operand_is_text:
             self.joined_segments.append(previous.argument)
         else:
@@ -220,7 +230,7 @@ class _ValueTracer:
         is_operand = following.name == "BINARY_OP"  # as in ``open(x / "a")``
         return is_append_mode and calls_open and not is_operand
 
-    def _find_write_target(self, current: Instruction, following: Instruction) -> str | None:
+    def _find_assigned_part(self, current: Instruction, following: Instruction) -> str | None:
         """Return which part of the value ``current`` writes to, or None if it is not a write.
 
         The result is "name" for ``value.name = 1``, `SUBSCRIPT` for ``value[key] = 1``, and "" for
@@ -252,7 +262,7 @@ class _ValueTracer:
 
         Return False if the instruction consumes or moves the value, which ends the tracing.
         """
-        if instruction.effect is None or instruction.name in ("COPY", "SWAP"):
+        if instruction.stack_effect is None or instruction.name in ("COPY", "SWAP"):
             return False  # after a jump or a rearrangement, the value's position is unknown
 
         only_pushes = instruction.name == "LOAD_CONST" or instruction.name in LOADS
@@ -260,7 +270,7 @@ class _ValueTracer:
             return False  # the value is on top of the stack, so the instruction works on it
 
         # If no other value remains above it, the instruction's result has replaced the value.
-        self._values_above += instruction.effect
+        self._values_above += instruction.stack_effect
         return self._values_above >= 1
 
 

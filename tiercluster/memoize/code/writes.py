@@ -52,7 +52,7 @@ def checks_before_writing(code: CodeType, writer: CodeType) -> bool:
     not_yet_written: set[str | None] = {write.name for write in writes_in(writer)}
     for statement in statements_of(code):
         for use in statement.uses:
-            dotted_names = (use.name, *use.path)  # ("self", "model") for ``self.model``
+            dotted_names = (use.name, *use.attribute_path)  # ("self", "model") for ``self.model``
             if writer_is_other_function and dotted_names[-1] == writer.co_name:
                 return False  # the writer is called before any check
 
@@ -137,9 +137,9 @@ def _written_name(use: Use) -> str | None:
     For both ``self.items[key] = x`` and ``self.items.append(x)``, that is "items".
     """
     if use.access is Access.WRITE:
-        path = use.full_path
-    elif use.path and use.path[-1] in MUTATING_METHODS:
-        path = use.path[:-1]
+        path = use.full_attribute_path
+    elif use.attribute_path and use.attribute_path[-1] in MUTATING_METHODS:
+        path = use.attribute_path[:-1]
     else:
         return None
 

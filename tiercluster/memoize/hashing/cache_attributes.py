@@ -334,7 +334,7 @@ def _with_callers(callees: Sequence[CodeType], methods: Sequence[CodeType]) -> s
 
 def _uses_attribute(code: CodeType, name: str) -> bool:
     """Return whether code contains ``variable.name``, for any variable."""
-    return any(use.path and use.path[0] == name for use in analyze(code).uses)
+    return any(use.attribute_path and use.attribute_path[0] == name for use in analyze(code).uses)
 
 
 # --- the methods of a class -----------------------------------------------------------------------
@@ -401,7 +401,7 @@ def _classify_writes(method: CodeType, name: str, is_user_class: bool) -> Iterat
     self_name = method.co_varnames[0]
 
     for index, use in enumerate(uses):
-        path = use.full_path  # ("_model", "limit") for ``self._model.limit``
+        path = use.full_attribute_path  # ("_model", "limit") for ``self._model.limit``
         is_about_attribute = use.name == self_name and path[:1] == (name,)
         if not is_about_attribute:
             continue
@@ -468,12 +468,14 @@ def _stores_memo_item(uses: Sequence[Use], write_index: int) -> bool:
         uses: The method's uses of variables, in order.
         write_index: The position of the write among them.
     """
-    name, *subscripts = uses[write_index].full_path
+    name, *subscripts = uses[write_index].full_attribute_path
     if subscripts != [SUBSCRIPT]:
         return False  # a deeper write, such as ``self.table[key].count = 1``
 
     lookups = [(name, SUBSCRIPT), (name, "get")]  # ``self.table[key]`` and ``self.table.get(key)``
-    is_also_read = any(use.access is not Access.WRITE and use.path in lookups for use in uses)
+    is_also_read = any(
+        use.access is not Access.WRITE and use.attribute_path in lookups for use in uses
+    )
     return is_also_read and not _stores_length(uses, write_index)
 
 

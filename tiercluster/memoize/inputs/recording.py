@@ -651,8 +651,8 @@ class Recording:
 def _attributes_always_used_by(code: CodeType) -> Iterator[str]:
     """Yield the last part of each name such as ``cv2.imread`` that is outside of any branch."""
     for action, always_runs in analyze(code).events:
-        if always_runs and isinstance(action, Use) and action.path:
-            yield action.path[-1]
+        if always_runs and isinstance(action, Use) and action.attribute_path:
+            yield action.attribute_path[-1]
 
 
 def _always_matters(name: str, read: VariableRead) -> bool:

@@ -155,7 +155,7 @@ class Call:
     def has_source_of(self, package: str) -> bool:
         """Return whether the key covers all files of a package, as it does for a large one."""
         symbol = Symbol(SymbolKind.PACKAGE_SOURCE, package)
-        return any(symbol in code.symbols for code in self.reachable_code)
+        return any(symbol in code.digests_by_symbol for code in self.reachable_code)
 
     def add_file_time(self, seconds: float) -> None:
         self.check_s += seconds

@@ -194,7 +194,7 @@ class CodeHasher:
         cache_key = (id(definition), introspected, earlier_work)
         cached = self._other_reaches.get(cache_key)
         if cached is not None:
-            has_same_package_hashes = cached.origin.sibling is code_with_package_hashes
+            has_same_package_hashes = cached.origin.earlier_findings is code_with_package_hashes
             if has_same_package_hashes and cached.is_current():
                 return cached
 
@@ -229,7 +229,7 @@ class CodeHasher:
                 options,
                 settings.checkout,
                 is_argument=True,
-                sibling=known_packages,
+                earlier_findings=known_packages,
                 earlier_work=earlier_work,
             )
         except UnhashableVariable as error:
@@ -322,7 +322,7 @@ class CodeHasher:
             as_class = Symbol(SymbolKind.CLASS, f"{defining_module}.{name}")
             as_function = Symbol(SymbolKind.FUNCTION, full_name)
             is_in_key = any(
-                as_class in code.symbols or as_function in code.symbols
+                as_class in code.digests_by_symbol or as_function in code.digests_by_symbol
                 for code in call.reachable_code
             )
             if not is_in_key and not self._settings.tracking.is_untracked(name, full_name):
@@ -336,7 +336,7 @@ class CodeHasher:
 def _with_most_summaries(reaches: Sequence[Reach]) -> Reach | None:
     """Return the code that has the most hashes of large packages to share, if any uses one."""
     candidates = [code for code in reaches if code.origin.large_packages]
-    return max(candidates, key=lambda code: len(code.summarized), default=None)
+    return max(candidates, key=lambda code: len(code.summarized_globals), default=None)
 
 
 def _accept_harmless_changes(outdated_code: Sequence[Reach]) -> Changes:

@@ -292,7 +292,7 @@ class DefaultKeys:
     def symbols(self, call: Call) -> dict[str, bytes]:
         """Return the hash of each function, global and option in a call's version, by label."""
         digests = dict(self.settings.option_digests)
-        digests.update(call.reachable_code[0].symbols.items())
+        digests.update(call.reachable_code[0].digests_by_symbol.items())
         return digests
 
     def group(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:

@@ -67,7 +67,7 @@ def _values_around(function: FunctionType) -> Iterator[Any]:
     for use in analyze(function.__code__).uses:
         variables = function.__globals__ if use.is_global else closure
         if use.name in variables:
-            yield static_attribute(variables[use.name], use.path)
+            yield static_attribute(variables[use.name], use.attribute_path)
 
 
 def _describe_if_cached(value: Any) -> HiddenInput | None:

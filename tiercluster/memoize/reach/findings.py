@@ -152,12 +152,12 @@ class Extension(NamedTuple):
     """Further code and variables that the arguments of one call add to a function's reach.
 
     Attributes:
-        base_symbols: The hashes in the reach without the additions.
+        base_digests: The hashes in the reach without the additions.
         definitions: The code in the values that the arguments select.
         whole_variables: The variables that must be hashed whole after all.
     """
 
-    base_symbols: Mapping[Symbol, bytes]
+    base_digests: Mapping[Symbol, bytes]
     definitions: Sequence[SelectedDefinition]
     whole_variables: frozenset[Symbol]
 
@@ -182,24 +182,24 @@ class Origin(NamedTuple):
         root: The function, class or module at which the walk starts, or a list of them.
         checkout: The project's directory. Paths within it are hashed as relative paths.
         is_argument: Whether the root was passed to a cached function.
-        sibling: Another reach in the same key, whose work on large packages is not repeated.
+        earlier_findings: Another reach in the key, whose work on large packages is not repeated.
         large_packages: The packages that are known to be too large to analyze.
         earlier_work: The work that earlier walks have spent on the same key; see `Budget`.
-        index_parameters: The root's parameters that may serve as keys, as in ``rates[country]``.
+        known_parameters: The root's parameters that may serve as keys, as in ``rates[country]``.
         extension: What to add after everything that the root refers to.
-        lookup: If given, only the result of this lookup is hashed, instead of the root.
+        single_item: If given, only the result of this lookup is hashed, instead of the root.
     """
 
     root: Any
     tracking: Tracking
     checkout: str
     is_argument: bool
-    sibling: Findings | None
+    earlier_findings: Findings | None
     large_packages: frozenset[str]
     earlier_work: int
-    index_parameters: frozenset[str]
+    known_parameters: frozenset[str]
     extension: Extension | None = None
-    lookup: ArgumentLookup | None = None
+    single_item: ArgumentLookup | None = None
 
 
 # --- what a walk finds --------------------------------------------------------------------------
@@ -307,16 +307,16 @@ class Writes:
     """The variables that the code may change, and the changes that it was seen to make.
 
     Attributes:
-        writers: By a variable's name, the labels of the functions that may change it in any way.
-        assigners: By a variable's name, the labels of the functions that may assign it.
+        functions_changing: By variable name, the labels of those that may change it in any way.
+        functions_assigning: By variable name, the labels of those that may assign it.
         altered_globals: The names of the globals, and of their attributes, that the code assigns or
-            fills. Unlike ``writers``, this leaves out ``rate`` in ``self.rate = config.rate``.
+            fills. This leaves out ``rate`` in ``self.rate = config.rate``.
         changes: The changes by cached functions that are still in effect.
         loads: What the code has loaded on first use, and the key therefore leaves out.
     """
 
-    writers: defaultdict[str, set[str]] = field(default_factory=_sets_by_name)
-    assigners: defaultdict[str, set[str]] = field(default_factory=_sets_by_name)
+    functions_changing: defaultdict[str, set[str]] = field(default_factory=_sets_by_name)
+    functions_assigning: defaultdict[str, set[str]] = field(default_factory=_sets_by_name)
     altered_globals: set[str] = field(default_factory=set)
     changes: list[HarmlessChange] = field(default_factory=list)
     loads: list[LazyLoad] = field(default_factory=list)
@@ -344,11 +344,11 @@ class Findings:
     """Everything that one walk has found. It is not modified afterwards.
 
     Attributes:
-        symbols: The hash of each definition and variable. These go into the key.
+        digests_by_symbol: The hash of each definition and variable. These go into the key.
         variables: Further details of the variables among the symbols.
         variable_values: The means to read those of the variables that hold objects.
         indexed_variables: The variables of which each call's arguments select a part.
-        summarized: The variables of large packages, including those in the origin's ``sibling``.
+        summarized_globals: The globals of large packages, including those that were found earlier.
         dependencies: The ``depends_on`` options of the cached functions that were found.
         secrets: The credentials in the variables, by name. The hashes leave them out.
         has_tensors: Whether a variable holds a PyTorch tensor or module.
@@ -364,11 +364,11 @@ class Findings:
         self.labels = labels
 
         # The hashes that go into the key, and details of the variables, by their names in the key.
-        self.symbols: dict[Symbol, bytes] = {}
+        self.digests_by_symbol: dict[Symbol, bytes] = {}
         self.variables: dict[Symbol, HashedVariable] = {}
         self.variable_values: dict[Symbol, VariableValues] = {}
         self.indexed_variables: dict[Symbol, IndexedVariable] = {}  # as in ``rates[country]``
-        self.summarized: set[Symbol] = set()  # globals of large packages, hashed only roughly
+        self.summarized_globals: set[Symbol] = set()  # of large packages, hashed only roughly
         self.dependencies: list[DependsOn] = []
         self.secrets: dict[str, str] = {}  # the credentials that were left out of the hashes
         self.has_tensors = False

@@ -77,8 +77,8 @@ def first_unimported_module(name: str, statement: Import) -> str | None:
     # ``from package import x`` imports the submodule ``x``, unless the package has such a global.
     namespace = globals_in(sys.modules.get(name))
     is_package = "__path__" in namespace
-    if statement.is_from and is_package and statement.path[0] not in namespace:
-        submodule = f"{name}.{statement.path[0]}"
+    if statement.is_from and is_package and statement.attribute_path[0] not in namespace:
+        submodule = f"{name}.{statement.attribute_path[0]}"
         with suppress(ImportError, ValueError):
             if find_spec(submodule):
                 required.append(submodule)
@@ -200,7 +200,7 @@ def _guess_imported_value(statement: Import) -> Any:
     """Return the ``b`` of ``from a import b`` if it is loaded, or else a stand-in for a module."""
     bound_module = statement.module if statement.is_from else statement.module.partition(".")[0]
     namespace = globals_in(sys.modules.get(bound_module))
-    imported_name = "".join(statement.path)  # empty for a plain ``import module``
+    imported_name = "".join(statement.attribute_path)  # empty for a plain ``import module``
     return namespace.get(imported_name, _UNKNOWN_MODULE)
 
 
@@ -275,7 +275,7 @@ class _EarlyImporter:
 
         # A function that is only put into a list or a dict may never be called.
         is_called = always_happens and use.access is not Access.PUT_IN_CONTAINER
-        helper = _follow_attributes(value, use.path, load_lazy_modules=is_called)
+        helper = _follow_attributes(value, use.attribute_path, load_lazy_modules=is_called)
         self.search_callable(helper, remaining_depth=remaining_depth, is_always_called=is_called)
 
     def _resolve_import(
@@ -293,13 +293,13 @@ class _EarlyImporter:
             is_excluded = self._is_untracked(qualified_name, statement.variable)
             may_import = always_happens and not is_excluded
             if may_import and is_user_package(package):
-                __import__(name, fromlist=statement.path if statement.is_from else ())
+                __import__(name, fromlist=statement.attribute_path if statement.is_from else ())
         except Exception:  # noqa: BLE001 - the user's module may raise anything
             return None  # The function will get the same error when it runs.
 
         # ``import a.b`` binds the package ``a``, whereas ``from a.b import c`` starts at ``a.b``.
         module = sys.modules.get(name if statement.is_from else package)
-        return _follow_attributes(module, statement.path, load_lazy_modules=may_import)
+        return _follow_attributes(module, statement.attribute_path, load_lazy_modules=may_import)
 
 
 def _may_affect_imports(value: Any, use: Use) -> bool:
@@ -307,7 +307,7 @@ def _may_affect_imports(value: Any, use: Use) -> bool:
 
     Examples are ``os.environ["MODE"] = "test"``, ``sys.path.append(folder)`` and ``os.chdir(x)``.
     """
-    last_name = use.path[-1] if use.path else use.name
+    last_name = use.attribute_path[-1] if use.attribute_path else use.name
     is_assignment = use.access is Access.WRITE
 
     if value is os.environ:
@@ -315,7 +315,7 @@ def _may_affect_imports(value: Any, use: Use) -> bool:
 
     if issubclass(type(value), ModuleType):
         # ``sys.path.append`` changes a global of the module, but ``numpy.append`` does not.
-        mutates_global = len(use.path) > 1 and last_name in _MUTATING_METHODS
+        mutates_global = len(use.attribute_path) > 1 and last_name in _MUTATING_METHODS
         return is_assignment or mutates_global or last_name in _PROCESS_SETTERS
 
     return callable(value) and last_name in _PROCESS_SETTERS

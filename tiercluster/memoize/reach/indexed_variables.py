@@ -101,7 +101,7 @@ class IndexedVariables:
                 continue  # the hash of the whole variable covers this part
 
             all_reaches.append(part)
-            for symbol, digest in part.symbols.items():
+            for symbol, digest in part.digests_by_symbol.items():
                 if symbol in digests:  # two variables may have the same name
                     digests[symbol] = digest_of([digests[symbol], digest])
                 else:
@@ -273,7 +273,7 @@ class _CachedLookup:
         value_ids = None if is_cheap_to_keep else [id(value) for value in selection.values]
 
         # If only ``arrays[name]`` of ``arrays[name][row]`` was looked up, the row does not matter.
-        relevant_keys = cache_key[: selection.keys_used]
+        relevant_keys = cache_key[: selection.arguments_used]
         self._remember(relevant_keys, _Part(hashed_value, keys, value_ids))
         return hashed_value
 

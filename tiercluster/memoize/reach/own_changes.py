@@ -84,8 +84,8 @@ def accept_harmless_changes(before: Findings, after: Findings) -> Changes:
 def _changed_symbols(before: Findings, after: Findings) -> list[Symbol]:
     return [
         symbol
-        for symbol, old_digest in before.symbols.items()
-        if symbol in after.symbols and after.symbols[symbol] != old_digest
+        for symbol, old_digest in before.digests_by_symbol.items()
+        if symbol in after.digests_by_symbol and after.digests_by_symbol[symbol] != old_digest
     ]
 
 
@@ -93,8 +93,8 @@ def _possible_writers(findings: Findings, name: str, *, is_same_object: bool) ->
     """Return the functions in some code that can have changed the variable called ``name``."""
     # A method can mutate an object, but only an assignment can replace it.
     if is_same_object:
-        return frozenset(findings.writes.writers[name])
-    return frozenset(findings.writes.assigners[name])
+        return frozenset(findings.writes.functions_changing[name])
+    return frozenset(findings.writes.functions_assigning[name])
 
 
 def _remember_if_harmless(
@@ -167,7 +167,7 @@ def _earlier_change(reach: Findings, variable_id: VariableId) -> HarmlessChange 
 
 def _could_have_made(reach: Findings, change: HarmlessChange) -> bool:
     """Return whether the code in a reach contains all functions that may have made a change."""
-    writers = reach.writes.writers[change.before.id.name]
+    writers = reach.writes.functions_changing[change.before.id.name]
     if change.writers <= writers:
         return True
 

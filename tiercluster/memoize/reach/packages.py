@@ -179,9 +179,9 @@ class PackageSources:
 
     Attributes:
         digest: The hash of its Python files, which is the same in every checkout.
-        eager_modules: The modules that are loaded whichever functions have been called: those that
+        always_loaded_modules: Those that are loaded whichever functions were called: those that
             the package imports at once, those that other code imports, and modules of settings.
-        lazy_modules: The package's other modules, whether or not they are loaded.
+        on_demand_modules: The package's other modules, whether or not they are loaded.
         assigned_names: The names in the other code's assignments to things from this package.
         settings: The module and name of the variables that are assigned, or named like settings.
     """
@@ -191,7 +191,7 @@ class PackageSources:
         self._loaded_files: dict[str, _LoadedFile] = {}
         self._reload_guards = Guards()
         self._scanned_size: _ProgramSize | None = None
-        self.eager_modules = frozenset([package])
+        self.always_loaded_modules = frozenset([package])
         self._scan()
 
     def refresh(self) -> str:
@@ -230,7 +230,12 @@ class PackageSources:
 
     def _hash_state(self, global_count: int) -> str:
         """Hash the results of a scan. The string is interned, so callers can compare with `is`."""
-        state = (self.digest, sorted(self.eager_modules), sorted(self.assigned_names), global_count)
+        state = (
+            self.digest,
+            sorted(self.always_loaded_modules),
+            sorted(self.assigned_names),
+            global_count,
+        )
         return sys.intern(digest_of(state).hex())
 
     def _contains(self, module: str) -> bool:
@@ -270,10 +275,10 @@ class PackageSources:
         if self._package in loaded_modules:
             imported_by_package = loaded_modules[: loaded_modules.index(self._package)]
         settings_modules = [name for name in loaded_modules if _SETTINGS.search(name)]
-        self.eager_modules |= {*imported_by_package, *settings_modules}
+        self.always_loaded_modules |= {*imported_by_package, *settings_modules}
 
         all_modules = {self._module_name_of(file) for file in files}
-        self.lazy_modules = all_modules - self.eager_modules
+        self.on_demand_modules = all_modules - self.always_loaded_modules
 
     def _module_name_of(self, file: _SourceFile) -> str:
         """Return the name of a file's module, such as "sympy.core.add" for "/core/add.py"."""
@@ -287,7 +292,7 @@ class PackageSources:
         # Each statement is reduced to its words: ``import a.b as c`` to {"import", "a", "b", ...}.
         imports = [words for source in sources for words in _words_of_matches(_IMPORT, source)]
 
-        self.eager_modules |= _user_modules_named_by(imports, modules)
+        self.always_loaded_modules |= _user_modules_named_by(imports, modules)
         self.assigned_names = self._names_assigned_in(sources, imports)
 
     def _names_assigned_in(self, sources: list[str], imports: list[set[str]]) -> set[str]:
@@ -332,7 +337,7 @@ class PackageSources:
     def _find_settings(self, namespaces: Mapping[str, dict[str, Any]]) -> list[tuple[str, str]]:
         return [
             (module, name)
-            for module in sorted(namespaces.keys() & self.eager_modules)
+            for module in sorted(namespaces.keys() & self.always_loaded_modules)
             for name, value in list(namespaces[module].items())
             if self._is_setting(module, name, value)
         ]

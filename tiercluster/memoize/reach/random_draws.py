@@ -127,8 +127,8 @@ def _first_library_uses(function: Any, depth: int) -> Iterator[str | None]:
             continue
 
         global_value = function.__globals__.get(action.name) if action.is_global else None
-        callee = static_attribute(global_value, action.path)
-        may_be_method_of_local = bool(action.path) and not action.is_global
+        callee = static_attribute(global_value, action.attribute_path)
+        may_be_method_of_local = bool(action.attribute_path) and not action.is_global
         if always_runs and _is_user_function(callee):
             yield from _first_library_uses(innermost(callee), depth - 1)
         elif callable(callee) or may_be_method_of_local:
@@ -153,7 +153,7 @@ def _is_user_function(thing: Any) -> bool:
 def _named_library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
     """Yield each use of a library in a function, with a name such as "numpy.random.rand"."""
     for use, library_object in library_uses(function):
-        yield use, ".".join([library_object, *use.path])
+        yield use, ".".join([library_object, *use.attribute_path])
 
 
 def _generator_behind(function_name: str) -> str | None:
@@ -180,7 +180,7 @@ def _is_only_for_pauses(draw: Use, code: CodeType, functions: Sequence[FunctionT
         return use == draw
 
     def calls_this_code(use: Use) -> bool:
-        last_name = use.path[-1] if use.path else use.name
+        last_name = use.attribute_path[-1] if use.attribute_path else use.name
         return last_name == code.co_name
 
     if not _uses_in_own_body(code, is_the_draw):

@@ -63,7 +63,7 @@ def reach_of(
     checkout: str,
     *,
     is_argument: bool = False,
-    sibling: Reach | None = None,
+    earlier_findings: Reach | None = None,
     earlier_work: int = 0,
 ) -> Reach:
     """Find and hash all of the user's code and variables that ``root`` refers to: its *reach*.
@@ -74,7 +74,7 @@ def reach_of(
         checkout: The project's directory, or an empty string. Paths within it are hashed as
             relative paths.
         is_argument: Whether the root is in an argument.
-        sibling: The result of an earlier walk for the same cache key. The large packages that it
+        earlier_findings: The result of an earlier walk for the same key. The large packages that it
             has hashed are not hashed again.
         earlier_work: The effort that earlier walks have spent on that key; see `Budget`.
 
@@ -83,21 +83,21 @@ def reach_of(
     """
     # In ``rates[country]``, only the selected item needs to be hashed. That requires the value of
     # ``country``, which is known only for the parameters of the cached function itself.
-    is_cached_function = not is_argument and sibling is None
+    is_cached_function = not is_argument and earlier_findings is None
     if is_cached_function:
-        index_parameters = _declared_parameters(root) - tracking.ignored
+        known_parameters = _declared_parameters(root) - tracking.ignored
     else:
-        index_parameters = frozenset()
+        known_parameters = frozenset()
 
     origin = Origin(
         root=root,
         tracking=tracking,
         checkout=checkout,
         is_argument=is_argument,
-        sibling=sibling,
-        large_packages=sibling.origin.large_packages if sibling else frozenset(),
+        earlier_findings=earlier_findings,
+        large_packages=earlier_findings.origin.large_packages if earlier_findings else frozenset(),
         earlier_work=earlier_work,
-        index_parameters=index_parameters,
+        known_parameters=known_parameters,
     )
     return _build_ignoring_harmless_changes(origin)
 
@@ -207,13 +207,13 @@ class Reach(Findings):
     def hash_selected_part(self, variable: IndexedVariable, keys: Mapping[str, Any]) -> Reach:
         """Hash the part of a variable that arguments select, without following the code in it."""
         lookup = ArgumentLookup(function_reach=self, variable=variable, keys=keys)
-        return _build_ignoring_harmless_changes(self.origin._replace(lookup=lookup))
+        return _build_ignoring_harmless_changes(self.origin._replace(single_item=lookup))
 
     def extend(
         self, definitions: Sequence[SelectedDefinition], whole_variables: frozenset[Symbol]
     ) -> Reach:
         """Return a new reach that also covers these definitions, and all of these variables."""
-        extension = Extension(self.symbols, definitions, whole_variables)
+        extension = Extension(self.digests_by_symbol, definitions, whole_variables)
         return _build_ignoring_harmless_changes(self.origin._replace(extension=extension))
 
     def hash_globals_in_query(self, query: str) -> Iterator[tuple[Symbol, bytes]]:
@@ -261,7 +261,7 @@ class Reach(Findings):
         Returns:
             The other changes, because of which the run's result must not be stored.
         """
-        after_run = _build(self.origin, reverted=frozenset())
+        after_run = _build(self.origin, variables_to_revert=frozenset())
         if after_run.digest == self.digest:
             return Changes([], [])  # objects were at most replaced by equal ones
         return accept_harmless_changes(before=self, after=after_run)
@@ -301,7 +301,7 @@ class Reach(Findings):
 
         # Another thread may have assigned a setting in a module that was already loaded.
         is_old_setting = owner in old_modules and not variable.definitions
-        is_assigned_by_code = bool(self.writes.assigners.get(name))
+        is_assigned_by_code = bool(self.writes.functions_assigning.get(name))
         return variable.is_mutable or is_old_setting or is_assigned_by_code
 
     # --- values that the program keeps in memory, and that may be outdated ----------------------
@@ -333,7 +333,9 @@ class Reach(Findings):
             if work_spent >= MAX_MEMO_WORK:
                 break
             try:
-                inputs = reach_of(helper.__wrapped__, options, checkout_of(helper), sibling=self)
+                inputs = reach_of(
+                    helper.__wrapped__, options, checkout_of(helper), earlier_findings=self
+                )
             except UnhashableVariable:
                 continue  # there is already a warning about that variable
             digests[helper] = inputs.digest
@@ -369,7 +371,9 @@ class Reach(Findings):
                 hash_by=options.hash_by,
                 function_name=options.function_name,
             )
-            inputs = reach_of(function, loader_options, checkout_of(function), sibling=self)
+            inputs = reach_of(
+                function, loader_options, checkout_of(function), earlier_findings=self
+            )
             yield inputs.digest
 
 
@@ -378,56 +382,56 @@ class Reach(Findings):
 
 def _build_ignoring_harmless_changes(origin: Origin) -> Reach:
     """Build a reach, hashing the variables that its own code has changed as they were before."""
-    reach = _build(origin, reverted=frozenset())
+    reach = _build(origin, variables_to_revert=frozenset())
 
     # Only a complete walk shows whether the code that made a change belongs to this reach.
     changed_variables = variables_changed_by(reach)
     if changed_variables:
-        return _build(reach.origin, reverted=changed_variables)
+        return _build(reach.origin, variables_to_revert=changed_variables)
     return reach
 
 
-def _build(origin: Origin, reverted: frozenset[VariableId]) -> Reach:
+def _build(origin: Origin, variables_to_revert: frozenset[VariableId]) -> Reach:
     """Find and hash what ``origin`` asks for: all that a function refers to, or just one item.
 
     Args:
         origin: Where to start, and the options.
-        reverted: The variables to hash as they were before a cached function changed them.
+        variables_to_revert: These are hashed as they were before a cached function changed them.
     """
-    if origin.lookup is None:
-        return _search(origin, reverted, Labels())
+    if origin.single_item is None:
+        return _search(origin, variables_to_revert, Labels())
 
     # An item such as ``RATES[country]`` is often just a number, which needs no search.
-    primitive_result = _hash_primitive_lookup(origin, origin.lookup)
+    primitive_result = _hash_primitive_lookup(origin, origin.single_item)
     if primitive_result is not None:
         return primitive_result
 
     # Give any code in the item the same names that it has in the function's own hash.
-    function_labels = origin.lookup.function_reach.labels.copy()
-    return _search(origin, reverted, function_labels)
+    function_labels = origin.single_item.function_reach.labels.copy()
+    return _search(origin, variables_to_revert, function_labels)
 
 
-def _search(origin: Origin, reverted: frozenset[VariableId], labels: Labels) -> Reach:
+def _search(origin: Origin, variables_to_revert: frozenset[VariableId], labels: Labels) -> Reach:
     """Visit all code and variables that ``origin`` leads to, and combine their hashes.
 
     Args:
         origin: Where to start, and the options.
-        reverted: The variables to hash as they were before a cached function changed them.
+        variables_to_revert: These are hashed as they were before a cached function changed them.
         labels: Gives a unique name to each thing that is found.
     """
     result = Reach(origin, labels)
-    walk = Walk(result, reverted)
+    walk = Walk(result, variables_to_revert)
     try:
         walk.run()
     except PackageTooLarge as error:
         # Start again, and hash that package by its source files this time.
         retry = origin._replace(large_packages=error.large_packages, earlier_work=walk.work)
-        return _build(retry, reverted)
+        return _build(retry, variables_to_revert)
 
-    digests = {str(symbol): digest for symbol, digest in result.symbols.items()}
+    digests = {str(symbol): digest for symbol, digest in result.digests_by_symbol.items()}
     if walk.has_found_script_copies:
         # cloudpickle has duplicated some of the script's functions. Count each only once.
-        merged_digests = _merge_copies(origin, reverted)
+        merged_digests = _merge_copies(origin, variables_to_revert)
         if merged_digests:
             digests = merged_digests
 
@@ -443,8 +447,8 @@ def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | No
     Such values contain no code to follow. Return None if this shortcut does not apply.
     """
     variable = lookup.variable.ref
-    functions_that_change_it = lookup.function_reach.writes.writers.get(variable.name)
-    has_custom_hashing = bool(variable.context.tracking.own_rules)  # the ``hash_by`` option
+    functions_that_change_it = lookup.function_reach.writes.functions_changing.get(variable.name)
+    has_custom_hashing = bool(variable.context.tracking.decorator_hash_rules)
     if functions_that_change_it or has_custom_hashing:
         return None
 
@@ -460,7 +464,7 @@ def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | No
 
     result = Reach(origin, Labels())
     result.digest = digest_of(selection.value_to_hash())
-    result.symbols[variable.symbol] = result.digest
+    result.digests_by_symbol[variable.symbol] = result.digest
     result.guards = selection.guards  # these notice if the item changes later
     if texts:
         # The strings may name files that the function reads.
@@ -471,7 +475,9 @@ def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | No
     return result
 
 
-def _merge_copies(origin: Origin, reverted: frozenset[VariableId]) -> dict[str, bytes] | None:
+def _merge_copies(
+    origin: Origin, variables_to_revert: frozenset[VariableId]
+) -> dict[str, bytes] | None:
     """Return the hashes by name, with equal copies of a function or variable listed only once.
 
     Whenever cloudpickle loads an instance of a script's class, it replaces the methods by copies.
@@ -484,10 +490,11 @@ def _merge_copies(origin: Origin, reverted: frozenset[VariableId]) -> dict[str, 
     for _ in range(MAX_MERGING_WALKS):
         labels = MergingLabels(names_to_keep_apart)
         findings = Findings(origin, labels)
-        Walk(findings, reverted).run()
+        Walk(findings, variables_to_revert).run()
 
         digests = [
-            (labels.text_to_hash(symbol), digest) for symbol, digest in findings.symbols.items()
+            (labels.text_to_hash(symbol), digest)
+            for symbol, digest in findings.digests_by_symbol.items()
         ]
         conflicting_names = _labels_with_unequal_copies(digests)
         if not conflicting_names:

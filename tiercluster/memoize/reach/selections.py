@@ -53,12 +53,12 @@ class Selection:
 
     Attributes:
         values: The values at which the chains have ended.
-        holders: The attribute that holds each of those values; None for an item.
+        attribute_names: The attribute that holds each of those values; None for an item.
         argument_chains: The chains that need a call's arguments to continue.
         needs_whole_variable: Whether a chain could take no step, or ends at an object whose
             identity the code can test, as in ``models["a"] is default``.
         indexed_container: The value in which the first argument was looked up.
-        keys_used: How many arguments a chain has looked up.
+        arguments_used: How many arguments a chain has looked up.
         identity: Identifies the selected part. It is equal for all keys that lead to one object.
         repeat: Follows the chains once more, and returns a new selection.
         guards: Check that the chains lead to the same objects. They keep only those objects alive.
@@ -82,11 +82,11 @@ class Selection:
 
         # The results, which `_follow` fills in.
         self.values: list[Any] = []  # the value at the end of each chain
-        self.holders: list[str | None] = []  # the attribute that holds each value; None for an item
+        self.attribute_names: list[str | None] = []  # the attribute of each value; None for an item
         self.argument_chains: list[LookupChain] = []  # the chains that need a call's arguments
         self.needs_whole_variable = False  # whether hashing only these values would be unsafe
         self.indexed_container: Any = None  # the ``rates`` of ``rates[country]``
-        self.keys_used = 0  # how many arguments have served as keys
+        self.arguments_used = 0  # how many arguments have served as keys
         self.guards = Guards()
 
         # How each chain has ended: the number of lookups made, or the container types on the way
@@ -120,7 +120,7 @@ class Selection:
         """
         value = self._getter()
         steps: list[_Step] = []
-        self.keys_used = 0
+        self.arguments_used = 0
         self._key_path = ()
 
         for selector in lookup_chain:
@@ -158,9 +158,9 @@ class Selection:
         return type(value) not in (dict, list, tuple) and isinstance(value, self._hash_by_classes)
 
     def _record_argument_lookup(self, container: Any) -> None:
-        if self.keys_used == 0:
+        if self.arguments_used == 0:
             self.indexed_container = container
-        self.keys_used += 1
+        self.arguments_used += 1
 
     def _watch_for_property(self, cls: type, name: str) -> None:
         """Notice if the user later gives a class a property, which would hide this attribute."""
@@ -202,7 +202,7 @@ class Selection:
 
         # If the last step was ``.name``, remember the name of that attribute too.
         is_attribute = bool(steps) and lookup_chain[len(steps) - 1].lookup is Lookup.ATTRIBUTE
-        self.holders.append(steps[-1].key if is_attribute else None)
+        self.attribute_names.append(steps[-1].key if is_attribute else None)
 
         # The hash of an item does not show which object it is, as ``models["a"] is default`` asks.
         is_variable_itself = not steps

@@ -112,7 +112,7 @@ def _as_global_uses(dotted_names: Iterable[str]) -> list[Use]:
     uses = []
     for dotted_name in sorted(dotted_names):
         name, *attributes = dotted_name.split(".")
-        uses.append(Use(name, is_global=True, path=tuple(attributes)))
+        uses.append(Use(name, is_global=True, attribute_path=tuple(attributes)))
     return uses
 
 
@@ -145,7 +145,7 @@ def library_identifiers(function: FunctionType) -> set[str]:
     identifiers = set[str]()
     for use, full_name in library_uses(function):
         library = full_name.partition(".")[0].lstrip("_")  # DuckDB's functions are in `_duckdb`
-        member = use.path[0] if use.path else full_name.rpartition(".")[2]
+        member = use.attribute_path[0] if use.attribute_path else full_name.rpartition(".")[2]
         identifiers.update([library, f"{library}.{member}"])
     return identifiers
 
@@ -164,7 +164,7 @@ def library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
     for statement in analysis.imports:
         # ``import a.b`` assigns the package ``a``.
         module = statement.module if statement.is_from else statement.module.partition(".")[0]
-        names_of_locals[statement.variable] = ".".join([module, *statement.path])
+        names_of_locals[statement.variable] = ".".join([module, *statement.attribute_path])
 
     for use in analysis.uses:
         if use.is_global:
@@ -270,7 +270,7 @@ def _find_definition(parts: Sequence[str]) -> Import | None:
         definition = rf"(?m)^(?:(?:async )?def |class |from .* import .*\b)?{name}\b"
         if re.search(definition.encode(), file.read_bytes()):
             module = ".".join(parts[:module_length])
-            return Import(module, level=0, is_from=True, path=(name,), variable=name)
+            return Import(module, level=0, is_from=True, attribute_path=(name,), variable=name)
     return None
 
 

@@ -94,7 +94,7 @@ class Summary:
 
     Attributes:
         digest: The hash of the package's own code and data in the variable.
-        linked_globals: The globals that this code mentions, by qualified name.
+        mentioned_globals: The globals that this code mentions, by qualified name.
         imports: The modules that this code may import.
         has_computed_imports: Whether it may also import modules by computed names.
         imported_user_packages: The user's other packages among the imports.
@@ -111,7 +111,7 @@ class Summary:
     """
 
     digest: bytes = b""
-    linked_globals: dict[str, Global] = field(default_factory=dict)
+    mentioned_globals: dict[str, Global] = field(default_factory=dict)
     imports: list[PossibleImport] = field(default_factory=list)
     has_computed_imports: bool = False
     imported_user_packages: set[str] = field(default_factory=set)
@@ -187,7 +187,7 @@ class _Summarizer:
 
         # Remember how many globals each module involved has. If one gains a global, the code may
         # mention that name, and the summary must be made again.
-        involved_globals = [self._variable, *summary.linked_globals.values()]
+        involved_globals = [self._variable, *summary.mentioned_globals.values()]
         namespaces = {id(variable.namespace): variable.namespace for variable in involved_globals}
         summary.namespaces = list(namespaces.values())
         summary.namespace_sizes = [len(namespace) for namespace in summary.namespaces]
@@ -293,7 +293,7 @@ class _Summarizer:
             return None
 
         self._watch_global(variable)
-        self._summary.linked_globals[variable.qualified_name] = variable
+        self._summary.mentioned_globals[variable.qualified_name] = variable
         return variable.qualified_name
 
     # --- data -----------------------------------------------------------------------------------
@@ -464,7 +464,7 @@ class _Summarizer:
         self._guards.expect(lambda: initial.is_equivalent_to(summarize_current_value()), value=True)
 
         # Whatever the value refers to, the variable that holds it refers to as well.
-        self._summary.linked_globals |= initial.linked_globals
+        self._summary.mentioned_globals |= initial.mentioned_globals
         self._summary.values_to_hash_in_full += initial.values_to_hash_in_full
         return initial.digest
 
@@ -492,7 +492,7 @@ class _Summarizer:
 
     def _describe_module(self, module: ModuleType, *, is_in_package: bool) -> str:
         if is_in_package:  # a module that is held as a value may be used in any way
-            self._summary.linked_globals |= find_all_globals(globals_in(module), self._guards)
+            self._summary.mentioned_globals |= find_all_globals(globals_in(module), self._guards)
         return module_name(globals_in(module))
 
     def _describe_definition(
@@ -568,7 +568,9 @@ class _Summarizer:
     def _record_globals_and_computed_imports(self, function: FunctionType, names: set[str]) -> None:
         """Record what a function may use outside itself, judging by the names in its code."""
         if names:
-            self._summary.linked_globals |= find_globals(function.__globals__, names, self._guards)
+            self._summary.mentioned_globals |= find_globals(
+                function.__globals__, names, self._guards
+            )
         if "import_module" in names or "__import__" in names:
             self._summary.has_computed_imports = True
 
@@ -674,13 +676,15 @@ def find_imported_globals(
     may_import_lazy_module = summary.has_computed_imports
 
     for module, names in summary.imports:
-        if module in sources.lazy_modules:
+        if module in sources.on_demand_modules:
             may_import_lazy_module = True
-        if module not in sources.eager_modules:
+        if module not in sources.always_loaded_modules:
             continue
 
         # In ``from package import name``, the name may be a lazy module too.
-        lazy_submodules = {name for name in names if f"{module}.{name}" in sources.lazy_modules}
+        lazy_submodules = {
+            name for name in names if f"{module}.{name}" in sources.on_demand_modules
+        }
         if lazy_submodules:
             may_import_lazy_module = True
         variables |= _globals_used_in(module, set(names) - lazy_submodules, guards)

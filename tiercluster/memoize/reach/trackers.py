@@ -53,7 +53,7 @@ def bookkeeping_attributes(value: Any, use: Use) -> set[str]:
     updated = {
         first_member_of(data_use)
         for data_use in data_uses
-        if data_use.access is Access.WRITE or data_use.path[-1] in WRITE_ONLY_METHODS
+        if data_use.access is Access.WRITE or data_use.attribute_path[-1] in WRITE_ONLY_METHODS
     }
     return updated.intersection(attributes(value))
 
@@ -89,9 +89,9 @@ def _data_used_by_methods(instance: Any, method_names: list[str]) -> list[Use] |
 
 def methods_called_by(use: Use) -> list[str]:
     """Return the methods that a use may call on the variable itself, by name or by ``with``."""
-    if not use.path:
+    if not use.attribute_path:
         return list(use.context_methods)
-    return list(use.path) if len(use.path) == 1 else []
+    return list(use.attribute_path) if len(use.attribute_path) == 1 else []
 
 
 def _is_ordinary_user_class(cls: type) -> bool:
@@ -118,7 +118,7 @@ def _uses_of_self(method: Any) -> list[Use] | None:
     for use in analyze(code).uses:
         # ``self.log.append`` changes the object's own list. A longer chain, such as
         # ``self.owner.log.append``, may change some other object.
-        stays_within_object = use.name == self_name and len(use.path) <= 2
+        stays_within_object = use.name == self_name and len(use.attribute_path) <= 2
         if stays_within_object:
             uses_of_self.append(use)
         elif not _is_harmless(use, method):
@@ -130,12 +130,15 @@ def _is_harmless(use: Use, method: FunctionType) -> bool:
     """Return whether a method's use of a variable other than ``self`` cannot leak any state."""
     if use.access is Access.WRITE:
         # Assigning a local variable is harmless, unlike assigning a global, attribute or item.
-        return not use.is_global and not use.target
+        return not use.is_global and not use.assigned_part
     if use.is_global:
         return _is_harmless_global(method.__globals__.get(use.name, MISSING), use)
 
     # Reading an argument is harmless, but calling one of its methods may change it.
-    accessed_members = set(use.path) - {SUBSCRIPT, "get"}  # ``x[key]`` and ``x.get(key)`` only read
+    accessed_members = set(use.attribute_path) - {
+        SUBSCRIPT,
+        "get",
+    }  # ``x[key]`` and ``x.get(key)`` only read
     called_methods = _called_methods(method.__code__)
     return not any(member in called_methods for member in accessed_members)
 

@@ -62,7 +62,7 @@ class Tracking(NamedTuple):
     function_name: str = ""
 
     @property
-    def own_rules(self) -> list[Callable[[Any], Any]]:
+    def decorator_hash_rules(self) -> list[Callable[[Any], Any]]:
         """The functions in ``hash_by`` that a decorator has given, rather than the client."""
         return [rule for rule in self.hash_by.values() if type(rule) is not ProjectRule]
 

@@ -60,7 +60,7 @@ def static_attribute(value: Any, path: Sequence[str]) -> Any:
 
 def first_member_of(use: Use) -> str:
     """Return the first attribute or `SUBSCRIPT` in a use; empty for the variable itself."""
-    return use.path[0] if use.path else use.target
+    return use.attribute_path[0] if use.attribute_path else use.assigned_part
 
 
 # --- inputs that libraries hold -----------------------------------------------------------------
@@ -131,7 +131,7 @@ def input_attributes_of(value: Any, use: Use) -> list[str]:
     hashed.
     """
     names = []
-    if not use.path and derives_from(type(value), "tqdm.std:tqdm"):
+    if not use.attribute_path and derives_from(type(value), "tqdm.std:tqdm"):
         names.append("iterable")
 
     is_pool = any(derives_from(type(value), pool_class) for pool_class in _POOL_CLASSES)
@@ -149,7 +149,7 @@ def input_attributes_of(value: Any, use: Use) -> list[str]:
 def is_computed_lookup(value: Any, use: Use) -> bool:
     """Return whether a use finds code or variables by a computed name, as `eval` does."""
     if value is sys:
-        return use.path[:2] in (("modules", SUBSCRIPT), ("modules", "get"))
+        return use.attribute_path[:2] in (("modules", SUBSCRIPT), ("modules", "get"))
     is_builtin = value is MISSING
     return is_builtin and use.name in _EVALUATING_BUILTINS
 
@@ -157,9 +157,9 @@ def is_computed_lookup(value: Any, use: Use) -> bool:
 def is_computed_import(value: Any, use: Use) -> bool:
     """Return whether a use gets a module by a computed name, as `import_module` does."""
     if type(value) is ModuleType:
-        names = [value.__name__, *use.path]
+        names = [value.__name__, *use.attribute_path]
     elif type(value) is FunctionType:
-        names = [value.__module__, value.__name__, *use.path]
+        names = [value.__module__, value.__name__, *use.attribute_path]
     else:
         is_builtin = value is MISSING
         return is_builtin and use.name == "__import__"
@@ -180,11 +180,11 @@ def is_write_only(value: Any, use: Use) -> bool:
     """Return whether a use only writes to a value, like ``calls += 1`` or ``calls.append(x)``."""
     if use.access is Access.WRITE:
         return True
-    if not use.path or use.path[-1] not in WRITE_ONLY_METHODS:
+    if not use.attribute_path or use.attribute_path[-1] not in WRITE_ONLY_METHODS:
         return False
 
     # A method such as ``append`` is known to return nothing only on the built-in containers.
-    path_to_receiver = use.path[:-1]
+    path_to_receiver = use.attribute_path[:-1]
     if path_to_receiver == (SUBSCRIPT,) and type(value) in (dict, defaultdict):
         # In ``calls[name].append(x)``, any value of the dict may be the receiver.
         return CONTAINERS.issuperset(map(type, list(value.values())))
@@ -197,17 +197,17 @@ def may_change(value: Any, use: Use) -> bool:
         return True
     if type(value) is defaultdict:  # even reading it may add an item
         return True
-    if not use.path:
+    if not use.attribute_path:
         return _may_change_when_called_or_passed(value)
 
     # On a built-in container, indexing and methods such as ``get`` are known to only read.
-    last_member = use.path[-1]
+    last_member = use.attribute_path[-1]
     if type(value) in CONTAINERS and last_member in (SUBSCRIPT, *_READ_ONLY_METHODS):
         return False
 
     # In ``models[name].fit``, the class of the item is unknown, so ``fit`` may be a method.
-    uses_member_of_item = SUBSCRIPT in use.path and last_member != SUBSCRIPT
-    return uses_member_of_item or _passes_through_method(value, use.path)
+    uses_member_of_item = SUBSCRIPT in use.attribute_path and last_member != SUBSCRIPT
+    return uses_member_of_item or _passes_through_method(value, use.attribute_path)
 
 
 def _may_change_when_called_or_passed(value: Any) -> bool:

@@ -157,7 +157,7 @@ class FunctionAnalyzer:
         Only the arguments of the cached function itself are known when a key is derived.
         """
         is_cached_function = function is self.state.origin.root
-        known_keys = self.state.index_parameters if is_cached_function else ()
+        known_keys = self.state.known_parameters if is_cached_function else ()
         return analysis._replace(
             uses=tuple(use.with_known_keys(known_keys) for use in analysis.uses)
         )
@@ -194,13 +194,13 @@ class FunctionAnalyzer:
         """
         writes = self.state.findings.writes
         for name in analysis.assigned:
-            writes.writers[name].add(label)  # the functions that change it in any way
-            writes.assigners[name].add(label)  # those that replace its value
+            writes.functions_changing[name].add(label)
+            writes.functions_assigning[name].add(label)
         self.state.incremented_attributes |= analysis.incremented
 
         # An assigned name is a global unless it is a closure variable or an attribute.
         closure_variables = analysis.assigned_closure_variables
-        assigned_attributes = {use.target for use in analysis.uses} - analysis.incremented
+        assigned_attributes = {use.assigned_part for use in analysis.uses} - analysis.incremented
         assigned_globals = analysis.assigned - closure_variables - assigned_attributes
         writes.altered_globals |= assigned_globals
 
@@ -208,16 +208,18 @@ class FunctionAnalyzer:
         """Record what a function changes in place, as in ``memo[key] = 1`` or ``seen.add(key)``."""
         writes = self.state.findings.writes
         for use in analysis.uses:
-            calls_mutating_method = bool(use.path) and use.path[-1] in MUTATING_METHODS
+            calls_mutating_method = (
+                bool(use.attribute_path) and use.attribute_path[-1] in MUTATING_METHODS
+            )
             is_mutation = use.access is Access.WRITE or calls_mutating_method
             if not is_mutation:
                 continue
 
             # ``self.memo[key] = 1`` changes both ``self`` and ``memo``.
-            for name in (use.name, *use.path):
-                writes.writers[name].add(label)
+            for name in (use.name, *use.attribute_path):
+                writes.functions_changing[name].add(label)
             if use.is_global:
-                writes.altered_globals.update([use.name, *use.path, use.target])
+                writes.altered_globals.update([use.name, *use.attribute_path, use.assigned_part])
 
     # --- functions that a library has made ------------------------------------------------------
 
@@ -371,7 +373,9 @@ class FunctionAnalyzer:
 
         # Only the bytecode of a ``hash_by`` function is hashed. The variables that it reads need
         # not be, because they show in its result, which is part of each key.
-        hash_by_code = [getattr(rule, "__code__", rule) for rule in context.tracking.own_rules]
+        hash_by_code = [
+            getattr(rule, "__code__", rule) for rule in context.tracking.decorator_hash_rules
+        ]
         depends_on_code = depends_on.code if depends_on is not None else None
         if hash_by_code or depends_on_code:
             self.variables.add_value(
@@ -509,4 +513,4 @@ def _attributes_set_by_itself(function: Any) -> set[str]:
     if type(function) is not FunctionType:
         return set()
     own_uses = [use for use in analyze(function.__code__).uses if use.name == function.__name__]
-    return {use.target for use in own_uses if use.target and not use.path}
+    return {use.assigned_part for use in own_uses if use.assigned_part and not use.attribute_path}

@@ -72,7 +72,7 @@ class Introspection:
         for use in globals_in_quoted_hints(hints):
             # For "models.Order", the global is ``models``, and the type is its attribute ``Order``.
             global_value = namespace.get(use.name)
-            named_type = static_attribute(global_value, use.path)
+            named_type = static_attribute(global_value, use.attribute_path)
             qualified_name = f"{module_name(namespace)}.{use.name}"
             if context.tracking.is_variable_untracked(qualified_name, named_type):
                 continue

@@ -77,11 +77,11 @@ class LargePackages:
             referrer, mentioned_globals = queue.popleft()
             for qualified_name, variable in sorted(mentioned_globals.items()):
                 # The code is not analyzed, so assume that it may change any global it mentions.
-                self._findings.writes.writers[variable.name].add(referrer)
+                self._findings.writes.functions_changing[variable.name].add(referrer)
 
                 plain_symbol = Symbol(SymbolKind.VARIABLE, qualified_name)
                 symbol = self._state.unique_symbol(variable.namespace, plain_symbol, context)
-                is_already_hashed = symbol in self._findings.summarized
+                is_already_hashed = symbol in self._findings.summarized_globals
                 if is_already_hashed:
                     continue
 
@@ -89,7 +89,7 @@ class LargePackages:
                     # The code has led out of the large packages, so the normal analysis applies.
                     self._references.add_whole_global(variable.namespace, variable.name, context)
                 elif not context.tracking.is_untracked(qualified_name, variable.name):
-                    self._findings.summarized.add(symbol)
+                    self._findings.summarized_globals.add(symbol)
                     further_globals = self._add_summary(symbol, variable, context)
                     queue.append((symbol, further_globals))
 
@@ -120,7 +120,7 @@ class LargePackages:
             self._add_sources(package)
 
         imported_globals = find_imported_globals(summary, sources, self._findings.guards)
-        return summary.linked_globals | imported_globals
+        return summary.mentioned_globals | imported_globals
 
     def _record_possible_inputs(self, summary: Summary, variable: Global) -> None:
         """Record the strings, names and modules that show which files and libraries code uses."""
@@ -177,5 +177,7 @@ class LargePackages:
             sources = sources_of(package)
             self._sources[package] = sources
             self._state.guards.expect(sources.refresh, sources.refresh())
-            self._findings.symbols[Symbol(SymbolKind.PACKAGE_SOURCE, package)] = sources.digest
+            self._findings.digests_by_symbol[Symbol(SymbolKind.PACKAGE_SOURCE, package)] = (
+                sources.digest
+            )
         return self._sources[package]

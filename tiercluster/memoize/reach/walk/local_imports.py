@@ -97,7 +97,7 @@ class LocalImports:
         """
         labels = []
         for use in uses:
-            if leads_to_program_input(module, use.path, self._state.guards):
+            if leads_to_program_input(module, use.attribute_path, self._state.guards):
                 labels.append(self._references.add_module_attribute(module, use, context))
             else:
                 library = module or ModuleType(name)  # an empty stand-in will do for the warning
@@ -156,10 +156,12 @@ def _uses_of_imported_name(analysis: CodeAnalysis, statement: Import) -> list[Us
     After ``from config import limits``, the use ``limits.rows`` has the path ("limits", "rows").
     """
     uses = [
-        use.with_prefix(statement.path) for use in analysis.uses if use.name == statement.variable
+        use.with_prefix(statement.attribute_path)
+        for use in analysis.uses
+        if use.name == statement.variable
     ]
     if uses:
         return uses
 
     # The import is there for its side effects, or for other code. So assume that all of it is used.
-    return [Use(statement.variable, is_global=False, path=statement.path)]
+    return [Use(statement.variable, is_global=False, attribute_path=statement.attribute_path)]

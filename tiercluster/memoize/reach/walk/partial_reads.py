@@ -77,7 +77,7 @@ class PartialReads:
         state = self._state
         state.current_package = None  # this work does not count towards any package's limit
         state.findings.indexed_variables.clear()  # `_hash_read` collects them afresh
-        index_parameters = state.index_parameters
+        known_parameters = state.known_parameters
 
         # All reads of one variable share the same lookups, so collect those only once.
         lookups_by_symbol: dict[Symbol, IndexedVariable] = {}
@@ -85,7 +85,7 @@ class PartialReads:
             variable = read.variable
             symbol = state.unique_symbol(variable.owner, variable.symbol, variable.context)
             if symbol not in lookups_by_symbol:
-                lookups_by_symbol[symbol] = self._collect_lookups(variable, index_parameters)
+                lookups_by_symbol[symbol] = self._collect_lookups(variable, known_parameters)
             self._hash_read(read, symbol, lookups_by_symbol[symbol])
 
     def _hash_read(self, read: _PartialRead, symbol: Symbol, lookups: IndexedVariable) -> None:
@@ -108,21 +108,21 @@ class PartialReads:
             indexed_variables[symbol] = variable
 
     def _collect_lookups(
-        self, variable: VariableRef, index_parameters: frozenset[str]
+        self, variable: VariableRef, known_parameters: frozenset[str]
     ) -> IndexedVariable:
         """Return all the lookups that any code makes in a variable, such as ``.rate`` and ``[0]``.
 
         If hashing only those parts would be unsafe, the result selects the `WHOLE` variable.
-        ``index_parameters`` are the cached function's parameters that may serve as keys, like
+        ``known_parameters`` are the cached function's parameters that may serve as keys, like
         ``country`` in ``rates[country]``.
         """
         if variable.symbol in self._with_unknown_keys:
-            index_parameters = frozenset()  # the arguments do not tell which items will be read
+            known_parameters = frozenset()  # the arguments do not tell which items will be read
 
         # Cut each chain before the first key whose value cannot be known before the call.
         uses = self._uses[variable.symbol]
         lookup_chains = frozenset(
-            use.with_known_keys(index_parameters).lookup_chain for use in uses
+            use.with_known_keys(known_parameters).lookup_chain for use in uses
         )
         selection = variable.select(lookup_chains, keys=None)
 

@@ -92,7 +92,7 @@ class ReferenceResolver:
             return None
         self.handle_computed_name(namespace, getter(), use, context)
 
-        is_assigned_by_code = use.name in self._findings.writes.assigners
+        is_assigned_by_code = use.name in self._findings.writes.functions_assigning
         if use.name not in namespace and not is_assigned_by_code:
             # This is usually a built-in. Only check that no global of that name appears later.
             self._guards.expect(getter, MISSING)
@@ -122,13 +122,13 @@ class ReferenceResolver:
             The global's label in the key, or None if the use adds nothing.
         """
         namespace = globals_in(module)
-        uses_whole_module = not use.path or use.path[0] == "__dict__"
+        uses_whole_module = not use.attribute_path or use.attribute_path[0] == "__dict__"
         if uses_whole_module:
             symbol = Symbol(SymbolKind.OTHER, f"import of {module_name(namespace)}")
             variable = VariableRef(symbol, lambda: module, context, owner=module, name=use.name)
             return self._variables.add(variable)
 
-        attribute = use.path[0]
+        attribute = use.attribute_path[0]
         if attribute not in namespace and "__getattr__" in namespace:
             # The module computes the attribute, so the function that does so is an input.
             self.add_whole_global(namespace, "__getattr__", context)
@@ -157,7 +157,9 @@ class ReferenceResolver:
         other use of a variable is ignored.
         """
         unhashed = self._findings.unhashed
-        expression = ".".join([use.name, *use.path[:1]])  # such as "importlib.import_module"
+        expression = ".".join(
+            [use.name, *use.attribute_path[:1]]
+        )  # such as "importlib.import_module"
 
         if is_computed_lookup(value, use):
             unseen_input = messages.computed_lookup(module_name(namespace), expression)
@@ -203,7 +205,9 @@ class ReferenceResolver:
 
         # A call such as ``tracker.add(cost)`` only updates counters, which can be left out.
         tracking = variable.context.tracking
-        has_custom_hashing = tracking.own_rules or issubclass(type(value), tuple(tracking.hash_by))
+        has_custom_hashing = tracking.decorator_hash_rules or issubclass(
+            type(value), tuple(tracking.hash_by)
+        )
         if not has_custom_hashing:
             counters = bookkeeping_attributes(value, use)
             if counters:
@@ -214,9 +218,9 @@ class ReferenceResolver:
     def _is_module_attribute_to_follow(self, value: Any, use: Use) -> bool:
         """Return whether a use reads a variable of the user's module, or one like `sys.argv`."""
         is_user_module = issubclass(type(value), ModuleType) and is_user_code(value)
-        if is_user_module and use.path:
+        if is_user_module and use.attribute_path:
             return True
-        return leads_to_program_input(value, use.path, self._guards)
+        return leads_to_program_input(value, use.attribute_path, self._guards)
 
     def _add_read(self, variable: VariableRef, value: Any, use: Use) -> str:
         """Add a variable that the code reads to the cache key, and return its label there."""
@@ -241,7 +245,7 @@ class ReferenceResolver:
 
     def _add_joined_path(self, value: Any, use: Use) -> None:
         """Add the file that an expression such as ``DATA_DIR / "sales.csv"`` names to the key."""
-        directory = static_attribute(value, use.path)
+        directory = static_attribute(value, use.attribute_path)
         if issubclass(type(directory), Path):
             self._findings.files.paths.add(os_path.join(directory, *use.joined_segments))
 
@@ -296,7 +300,7 @@ class ReferenceResolver:
     def add_service_settings(self, module: Any, context: Context) -> None:
         """Add a library's globals that choose a service or an account, like ``openai.base_url``."""
         for name in service_settings_of(module):
-            is_assigned_by_code = name in self._findings.writes.assigners
+            is_assigned_by_code = name in self._findings.writes.functions_assigning
             if not is_assigned_by_code:
                 self._add_service_setting(globals_in(module), name, context)
 

@@ -39,7 +39,7 @@ class WalkState:
         queue: The definitions that are waiting to be analyzed.
         current_symbol: The definition that is being analyzed.
         current_package: The user's package to which the current work is charged, if any.
-        index_parameters: The root's parameters that may serve as keys, as in ``rates[country]``.
+        known_parameters: The root's parameters that may serve as keys, as in ``rates[country]``.
         incremented_attributes: The attributes that the code changes with an operator such as
             ``+=``.
     """
@@ -67,7 +67,7 @@ class WalkState:
         self.current_symbol = Symbol(SymbolKind.OTHER, "the decorator")
         self.current_package: str | None = None
 
-        self.index_parameters = origin.index_parameters  # like ``country`` in ``rates[country]``
+        self.known_parameters = origin.known_parameters  # like ``country`` in ``rates[country]``
         self.incremented_attributes = set[str]()  # like ``calls`` in ``self.calls += 1``
         self._hash_by_options: list[HashBy] = []  # each distinct ``hash_by`` option so far
         self._deferred_attributes: list[_DeferredAttribute] = []  # hashed only if code reads them
@@ -83,7 +83,7 @@ class WalkState:
 
     def record_possible_write(self, name: str) -> None:
         """Record that the current definition may change a variable of this name."""
-        self.findings.writes.writers[name].add(self.current_symbol)
+        self.findings.writes.functions_changing[name].add(self.current_symbol)
 
     def hash_by_number(self, context: Context) -> int:
         """Return a number for the ``hash_by`` option in effect, which is 0 for the root's.

@@ -53,13 +53,13 @@ class VariableCollector:
     """Adds variables to the findings of a walk.
 
     Args:
-        reverted: The variables to hash as they were before a cached function changed them.
+        variables_to_revert: These are hashed as they were before a cached function changed them.
     """
 
-    def __init__(self, state: WalkState, reverted: frozenset[VariableId]) -> None:
+    def __init__(self, state: WalkState, variables_to_revert: frozenset[VariableId]) -> None:
         self._state = state
         self._findings = state.findings
-        self._reverted = reverted
+        self._variables_to_revert = variables_to_revert
         self._hashed_chains: dict[Symbol, frozenset[LookupChain]] = {}
         self._hashed_objects: dict[int, object] = {}  # holding the objects keeps their ids valid
 
@@ -106,7 +106,7 @@ class VariableCollector:
         variable = self._revert_harmless_change(variable)
 
         findings.variables[symbol] = variable
-        findings.symbols[symbol] = variable.fingerprint.digest
+        findings.digests_by_symbol[symbol] = variable.fingerprint.digest
         findings.has_tensors |= variable.has_tensors
         return variable
 
@@ -127,7 +127,7 @@ class VariableCollector:
             if is_recursive:
                 # The cached function may call itself with other arguments. So ``rates[country]``
                 # may read any item, and not only the one that the outer call selects.
-                state.index_parameters = frozenset()
+                state.known_parameters = frozenset()
 
     def release_objects(self) -> None:
         """Drop the references to the user's objects, which a reference cycle would keep alive."""
@@ -146,7 +146,7 @@ class VariableCollector:
             return self.hash_value(variable.id, symbol, variable.getter, variable.context)
 
         # A lookup such as ``rates[country]`` needs the arguments of the call, if there is one.
-        lookup = self._state.origin.lookup
+        lookup = self._state.origin.single_item
         arguments = lookup.keys if lookup else None
         parts = variable.select(lookup_chains, keys=arguments)
 
@@ -246,7 +246,7 @@ class VariableCollector:
             strings = variable_strings_in(name, hashed.value)
         else:
             strings = set()
-            for attribute, value in zip(selection.holders, selection.values, strict=True):
+            for attribute, value in zip(selection.attribute_names, selection.values, strict=True):
                 strings.update(variable_strings_in(attribute, value))
         hints.variable_strings.update(strings)
         hints.strings.update(string.text for string in strings)
@@ -305,7 +305,7 @@ class VariableCollector:
         # We revert only changes by this function's own code, which is not fully known until the
         # search ends. So a first search lists all changes, and a second is told which to revert.
         self._findings.writes.changes.append(change)
-        if variable.id not in self._reverted:
+        if variable.id not in self._variables_to_revert:
             return variable  # the change may be another cached function's, and so a real input
 
         self._findings.writes.loads += change.loads

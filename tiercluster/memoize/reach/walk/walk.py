@@ -37,10 +37,10 @@ class Walk:
 
     Args:
         findings: An empty record for the results. Its origin says where to start.
-        reverted: The variables to hash as they were before a cached function changed them.
+        variables_to_revert: These are hashed as they were before a cached function changed them.
     """
 
-    def __init__(self, findings: Findings, reverted: frozenset[VariableId]) -> None:
+    def __init__(self, findings: Findings, variables_to_revert: frozenset[VariableId]) -> None:
         """Create the components that each handle one kind of thing that a function refers to."""
         state = WalkState(findings)
         self._state = state
@@ -48,7 +48,7 @@ class Walk:
         self._visited: set[tuple[Symbol, Hashable]] = set()
 
         # These add variables to the key.
-        self._variables = VariableCollector(state, reverted)
+        self._variables = VariableCollector(state, variables_to_revert)
         self._partial_reads = PartialReads(state, self._variables)
         self._references = ReferenceResolver(state, self._variables, self._partial_reads)
         self._queries = QueryStrings(state, self._references)
@@ -89,13 +89,13 @@ class Walk:
 
         # If the cached function reads attributes such as ``__doc__``, they have to be hashed too.
         findings.names.possible_attributes.update(origin.tracking.introspected)
-        if origin.sibling:
+        if origin.earlier_findings:
             # Skip the globals of large packages that another walk has hashed for the same key.
-            findings.summarized.update(origin.sibling.summarized)
+            findings.summarized_globals.update(origin.earlier_findings.summarized_globals)
 
-        if origin.lookup:
+        if origin.single_item:
             # Only one item, such as ``documents[3]``, is to be hashed.
-            self._hash_lookup(origin.lookup)
+            self._hash_lookup(origin.single_item)
         else:
             self._walk_from_root()
         self._variables.release_objects()
@@ -103,8 +103,8 @@ class Walk:
     def _hash_lookup(self, lookup: ArgumentLookup) -> None:
         """Hash the result of a lookup such as ``documents[number]``, but not the code in it."""
         function_writes = lookup.function_reach.writes
-        self._findings.writes.writers = function_writes.writers
-        self._findings.writes.assigners = function_writes.assigners
+        self._findings.writes.functions_changing = function_writes.functions_changing
+        self._findings.writes.functions_assigning = function_writes.functions_assigning
         self._variables.add(lookup.variable.ref, lookup.variable.lookup_chains)
 
     def _walk_from_root(self) -> None:
@@ -131,7 +131,7 @@ class Walk:
         findings = self._findings
 
         # So far, this walk has only repeated the function's own, so it should find the same hashes.
-        is_function_unchanged = findings.symbols == extension.base_symbols
+        is_function_unchanged = findings.digests_by_symbol == extension.base_digests
         if is_function_unchanged:
             # Each call checks the function's own inputs anyway, so skip the guards added so far.
             start = findings.guards.position()
@@ -183,8 +183,10 @@ class Walk:
         self._state.current_package = user_package_of(definition)
         description = self._analyze(symbol, definition, context)
 
-        earlier_digest = self._findings.symbols.get(symbol)  # from a visit with other options
-        self._findings.symbols[symbol] = digest_of([earlier_digest, description])
+        earlier_digest = self._findings.digests_by_symbol.get(
+            symbol
+        )  # from a visit with other options
+        self._findings.digests_by_symbol[symbol] = digest_of([earlier_digest, description])
 
     def _analyze(self, symbol: Symbol, definition: Any, context: Context) -> Any:
         """Add what a function, class or module refers to, and return a description to hash."""
