@@ -7,7 +7,7 @@ import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 
-from tiercluster.node.cold.ledger import _IS_UNCHECKED, LedgerTables
+from tiercluster.node.cold.ledger import _IS_UNCONFIRMED, LedgerTables
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.maintenance.saved_index import (
     Header,
@@ -21,7 +21,7 @@ from tiercluster.operations.selectors import selects
 PAGE_BYTES = 512  # the least, as the worlds' disks are tiny
 SLACK_S = 0.01  # by which two clocks of a node may drift apart
 
-_ROW = f"SELECT expires, {_IS_UNCHECKED} FROM entries WHERE id = :id"
+_ROW = f"SELECT expires, {_IS_UNCONFIRMED} FROM entries WHERE id = :id"
 
 
 class Ledger(LedgerTables):

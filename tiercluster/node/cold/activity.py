@@ -61,7 +61,7 @@ class ActivityReporter:
         self._stall_s = stall_s
         self._send = send
         self._command_arrived = threading.Event()
-        self._ages_s: dict[object, float] = {}  # by operation
+        self._age_s_by_operation: dict[object, float] = {}
         self.reports = 0
         threading.Thread(target=self._run, name="activity", daemon=True).start()
 
@@ -82,21 +82,16 @@ class ActivityReporter:
         traffic_before = disk_traffic(self._directory)
         time.sleep(REPORT_S)
 
-        # Age each running operation by one interval. The clock is not used, because a pause of
-        # the whole process must not make an operation look slow.
         activity = self._get_activity()
-        self._ages_s = {
-            operation: self._ages_s.get(operation, 0.0) + REPORT_S
-            for operation in activity.operations
-        }
+        self._age_operations(activity.operations)
 
-        # Commands that came and went during the interval count as work too. A busy node sends many
-        # short ones, so this process may look idle at any single moment.
+        # A busy node sends many short commands, so this process may look idle at any single moment.
+        # Commands that came and went during the interval therefore count as work too.
         is_busy_now = activity.commands > 0 or bool(activity.operations)
         if not is_busy_now and not self._command_arrived.is_set():
             return False
 
-        self._read_from_disk()  # if the disk hangs, so does this, and the reports stop
+        self._read_from_disk()  # If the disk hangs, this blocks, and the reports stop.
         traffic = disk_traffic(self._directory).since(traffic_before)
 
         # A command that is not waiting for the network is waiting for the disk.
@@ -108,17 +103,27 @@ class ActivityReporter:
             reads=traffic.reads,
             moved_bytes=traffic.moved_bytes,
             is_awaited=is_waiting_for_disk,
-            longest_s=max(self._ages_s.values(), default=0.0),
+            longest_s=max(self._age_s_by_operation.values(), default=0.0),
         )
         self._send(report)
         return True
+
+    def _age_operations(self, running_operations: frozenset[object]) -> None:
+        """Add one interval to the age of each running disk operation, and forget the others.
+
+        The clock is not used, or a pause of the whole process would make an operation look slow.
+        """
+        self._age_s_by_operation = {
+            operation: self._age_s_by_operation.get(operation, 0.0) + REPORT_S
+            for operation in running_operations
+        }
 
     def _read_from_disk(self) -> None:
         """Read a small file past the page cache, which blocks for as long as the disk hangs.
 
         An error is ignored here: it shows that the disk responds, and the real commands report it.
         """
-        # If a test has injected a delay into the disk, wait for it first. It may change meanwhile.
+        # Tests can simulate a slow disk. Wait for that delay in steps, as it may change meanwhile.
         started_at = monotonic()
         while True:
             remaining_s = started_at + self._stall_s() - monotonic()

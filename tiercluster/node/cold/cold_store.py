@@ -89,19 +89,23 @@ class ColdStore:
         node: str = "",
         operations: Operations | None = None,
     ) -> None:
-        self._operations = operations or Operations()
+        """Set up a store in ``directory``, without touching the disk until `open` is called."""
         self._node = node
         self._path = directory
         self._data_directory = data
-        self._faults = faults
+        self._faults = faults  # simulated disk errors, for testing
+        self._operations = operations or Operations()  # the disk I/O that is under way
+
+        # These are set when the store is opened.
         self._directory: ColdDirectory | None = None
-        self._identity = (0, 0)  # the store's id, and that of the session since it was opened
+        self._identity = (0, 0)  # two random ids: one of the store, and one of this opening of it
         self._log: BlockLog | None = None  # kept after a close, for reopening
         self._ledger: LedgerFile | None = None
-        self._was_marker_unreadable = False
+
+        self._was_marker_unreadable = False  # the clean-shutdown marker has had an I/O error
         self._may_open = True
         self.flusher = Flusher(self._operations)
-        self.probed_s = 0.0  # how long the last probe took to write and to read
+        self.probed_s = 0.0  # how long the last test of the disk took to write and to read
 
     @property
     def oldest(self) -> int:
@@ -140,13 +144,17 @@ class ColdStore:
         return result
 
     def _open(self, wipe: bool, process: str) -> Opened:
-        """Lock the directory, and restore whatever can be trusted: the ledger, the log or both."""
+        """Lock the directory, and restore the data that has survived. ``wipe`` deletes it instead.
+
+        The ledger, a database, survives a crash. The block log can be used again only after a clean
+        shutdown, which leaves a marker file with the log's index.
+        """
         directory = self._open_directory()
         if wipe:
             self._start_empty(directory)
             return Opened()
 
-        damage_notes: list[str] = []
+        damage_notes: list[str] = []  # The next two calls append to this.
         last_close = self._read_last_close(directory, damage_notes)
         ledger = self._open_existing_ledger(process, damage_notes)
         note = "; ".join(damage_notes) if damage_notes else None
@@ -154,11 +162,10 @@ class ColdStore:
             self._start_empty(directory)
             return Opened(note=note, ledger=ledger)
 
-        # The clean-shutdown marker has the index that says which entries on the disk are valid. It
-        # must be removed durably before anything is served. Otherwise:
+        # Remove the marker before serving anything, because its index will soon be outdated:
         # 1. The node overwrites or deletes some keys, and then crashes.
-        # 2. The next process finds the old marker, and serves the old values.
-        # As a second safeguard, the marker does not match the new session's id.
+        # 2. The next process would find the old marker, and serve the old values.
+        # As a second safeguard, each opening ("session") gets a new id, which the marker lacks.
         remove_marker(self._path)
         self._start_session(directory, last_close.store, last_close.segments)
         return Opened(last_close.marker, last_close.index, note, ledger)
@@ -192,9 +199,9 @@ class ColdStore:
     def _read_last_close(
         self, directory: ColdDirectory, damage_notes: list[str]
     ) -> CleanClose | None:
-        """Return the state saved by the last clean close, or None if it is missing or unusable.
+        """Read the marker file that a clean shutdown leaves; None if it is missing or unusable.
 
-        A damaged marker is set aside, and described in ``damage_notes``.
+        An unusable marker is renamed, and a line about it is appended to ``damage_notes``.
         """
         try:
             last_close = self._read_marker(directory)
@@ -254,7 +261,7 @@ class ColdStore:
         """
         failure = None
         if self._directory is not None:
-            failure = self._catch_failures(lambda: self._flush_and_mark(marker, index))
+            failure = self._catch_failures(lambda: self._flush_and_write_marker(marker, index))
         if failure is None and self._ledger is not None:
             self.close_ledger()
             self._catch_failures(partial(LedgerFile.reserve_room, self._path))
@@ -262,40 +269,45 @@ class ColdStore:
         self.flusher.wait()
         return failure
 
-    def _flush_and_mark(self, marker: tuple[str, int] | None, index: bytes) -> None:
-        """Flush the log, and then write the clean-shutdown marker file.
+    def _flush_and_write_marker(self, closed_by: tuple[str, int] | None, index: bytes) -> None:
+        """Flush the log, and write the marker file that tells the next start of a clean shutdown.
 
         If the disk is full, the oldest blocks are evicted until the file fits.
 
         Args:
-            marker: The node's incarnation and the tier's generation; None to write no file.
+            closed_by: Identifies the node's process and the tier's data, as (incarnation,
+                generation). None to flush only.
             index: The node's encoded index of entries, which is saved in the file.
         """
         directory, log = self._require_open()
         directory.check()
-        log.finish()  # before the marker, which must not name blocks that a power cut loses
-        if marker is None:
+        log.finish()  # Flush first, so that a power cut cannot lose blocks that the marker lists.
+        if closed_by is None:
             return
 
         store_id, session_id = self._identity
         while True:
             segments = tuple(segment for segment in log.segments if len(segment) > 0)
+            clean_close = CleanClose(store_id, session_id, closed_by, segments, index)
             try:
-                write_marker(self._path, CleanClose(store_id, session_id, marker, segments, index))
+                write_marker(self._path, clean_close)
                 return
             except OSError as error:
                 is_disk_full = from_oserror(error).kind is FailureKind.NO_SPACE
                 if not is_disk_full or not segments:
                     raise
+            self._make_room_for_marker(log, len(index))
 
-            # Make room for the rest of the marker. Appending nothing evicts down to a capacity.
-            written_bytes = _size_of(os.path.join(self._path, f"{MARKER_NAME}.new"))
-            missing_bytes = max(1, len(index) - written_bytes)
-            log.append((), capacity_bytes=max(0, log.size_bytes - missing_bytes))
-            if log.size_bytes == 0:
-                raise OSError(
-                    errno.ENOSPC, "no room for the marker file, even after evicting all blocks"
-                )
+    def _make_room_for_marker(self, log: BlockLog, marker_bytes: int) -> None:
+        """Evict the oldest blocks, to free as much as the half-written marker file still needs."""
+        written_bytes = _size_of(os.path.join(self._path, f"{MARKER_NAME}.new"))
+        missing_bytes = max(1, marker_bytes - written_bytes)
+        # Appending no blocks only evicts down to the given capacity.
+        log.append((), capacity_bytes=max(0, log.size_bytes - missing_bytes))
+        if log.size_bytes == 0:
+            raise OSError(
+                errno.ENOSPC, "no room for the marker file, even after evicting all blocks"
+            )
 
     def release(self) -> None:
         """Close all files without flushing the log. Only closing SQLite may wait for the disk."""
@@ -348,10 +360,11 @@ class ColdStore:
     def _read(
         self, numbers: Sequence[int], metadata_only: bool
     ) -> tuple[list[Buffer | None], str | None]:
-        """Read blocks from the log and rows from the ledger, by their numbers.
+        """Read a mix of blocks from the log and rows from the ledger.
 
         Args:
-            numbers: Block numbers, and negated row ids. If empty, only the disk is checked.
+            numbers: What to read. For example, 7 is block 7 of the log, and -7 is row 7 of the
+                ledger. A read of no numbers tests that the disk works.
             metadata_only: Whether only the key and the metadata of a large entry are needed.
 
         Returns:
@@ -359,24 +372,26 @@ class ColdStore:
             description of the first damage, or None.
         """
         if not numbers:
-            self._check_identity()
+            self._check_identity()  # This reads a small file from the disk.
 
-        # A bad sector loses only its block; an unreadable disk fails the command.
+        # After an I/O error, the log calls `check_disk` to tell a bad sector from a dead disk.
         block_numbers = [number for number in numbers if number >= 0]
         log = self._require_open().log
-        blocks, first_damage = log.read(block_numbers, self._check_identity, metadata_only)
+        blocks, first_damage = log.read(
+            block_numbers, check_disk=self._check_identity, metadata_only=metadata_only
+        )
         if len(block_numbers) == len(numbers):
             return blocks, first_damage
 
-        # The other numbers are the negated ids of rows in the ledger.
-        by_number = dict(zip(block_numbers, blocks, strict=True))
-        for number in set(numbers).difference(block_numbers):
+        data_by_number = dict(zip(block_numbers, blocks, strict=True))
+        negative_numbers = set(numbers).difference(block_numbers)
+        for number in negative_numbers:
             try:
-                by_number[number] = self._read_row(-number, metadata_only)
+                data_by_number[number] = self._read_row(id=-number, metadata_only=metadata_only)
             except Damaged as error:
                 if first_damage is None:
                     first_damage = str(error)
-        return [by_number.get(number) for number in numbers], first_damage
+        return [data_by_number.get(number) for number in numbers], first_damage
 
     def _check_identity(self) -> None:
         """Read the identity file from the disk, and raise `Damaged` if it is not this store's."""
@@ -387,9 +402,9 @@ class ColdStore:
     # --- the ledger -----------------------------------------------------------------------------
 
     def commit(self, commit: Commit, faults: Faults) -> Committed | Failure:
-        """Write a batch of changes to the ledger, in one transaction.
+        """Write a batch of changes to the ledger in one transaction, or return the failure.
 
-        The argument ``faults`` is the fault injector of the calling thread.
+        The first commit creates the database. ``faults`` simulates disk errors, for testing.
         """
 
         def write() -> Committed:
@@ -534,41 +549,53 @@ class ColdStore:
         self.probed_s += monotonic() - started
         return result
 
-    def _ensure_open(self, commits: range) -> None:
-        """Make sure that the store is open, reopening it if it was closed or its disk was swapped.
+    def _ensure_open(self, expected_commits: range) -> None:
+        """Reopen the store if it is closed, or if its disk was swapped while it was open.
 
-        ``commits`` has the commit numbers that the node expects the ledger to end with. A ledger
-        with any other last commit is not the node's current one, and is deleted. Raises OSError if
-        the disk is missing.
+        Args:
+            expected_commits: The numbers that the ledger's last commit may have. A ledger that ends
+                with another commit is not the node's current one, and is deleted.
+
+        Raises:
+            OSError: The disk is missing.
         """
-        # Nothing is needed if the open directory still has our identity file. Without that check,
-        # the probe would pass a replaced disk, which then fails once it is in use.
-        directory = self._directory
-        if directory is not None and self.check() is None:
-            with suppress(Damaged):
-                if directory.has_identity(*self._identity):
-                    return
+        if self._is_open_on_original_disk():
+            return
 
-        # On a disk given with --cold-dir, the store is in a subdirectory, which a new disk does not
-        # have yet. Only the parent must exist then.
+        # Normally the store's directory must exist. But on a separate disk (--cold-dir), the store
+        # is in a subdirectory, which a new disk does not have yet.
         parent = os.path.dirname(self._path)
         is_in_data_directory = self._data_directory in ("", parent)
         required_directory = self._path if is_in_data_directory else parent
         if not os.path.isdir(required_directory):
             raise gone(f"{required_directory} is missing")
-        self._reopen(commits)
+        self._reopen(expected_commits)
 
-    def _reopen(self, commits: range) -> None:
-        """Reopen the directory, keeping the log only if it is the same store, as after a remount.
+    def _is_open_on_original_disk(self) -> bool:
+        """Return whether the store is open, and its directory still has our identity file.
 
-        The ledger is deleted unless the number of its last commit is in ``commits``.
+        Without that check, a probe would pass a replaced disk, which then fails once it is in use.
+        """
+        directory = self._directory
+        if directory is None or self.check() is not None:
+            return False
+        try:
+            return directory.has_identity(*self._identity)
+        except Damaged:
+            return False
+
+    def _reopen(self, expected_commits: range) -> None:
+        """Reopen the store after a disk failure, and keep the data that is still the node's own.
+
+        The log is kept if the same disk has come back, as after a remount. The ledger is kept if
+        the number of its last commit is in ``expected_commits``.
         """
         self.release()
         directory = self._open_directory()
         try:
-            self._reopen_ledger(commits)
+            self._reopen_ledger(expected_commits)
             if self._log is not None and self._is_same_store(directory):
-                remove_marker(self._path)
+                remove_marker(self._path)  # An open store must not look cleanly shut down.
             else:
                 self._start_empty(directory)
         except BaseException:

@@ -75,8 +75,8 @@ class ColdDirectory:
 
         # Change nothing before we know that this is the right disk.
         separate_disk = _find_separate_disk(store_path, data_path)
-        check_formats(directory)  # the disk may come from another node
-        check_member(directory, node)
+        check_formats(directory)  # raises if this release cannot read the files
+        check_member(directory, node)  # raises if the disk belongs to another node
 
         os.makedirs(directory, exist_ok=True)
         path = os.path.join(directory, IDENTITY_FILE)
@@ -89,12 +89,12 @@ class ColdDirectory:
             _lock(self._fd, path)
 
             record_formats(directory)
-            recorded_owner = check_member(directory, node)
+            recorded_owner = check_member(directory, node)  # again, now that we hold the lock
             if recorded_owner is None and node:  # claim the directory, if our id is known
                 replace_file(os.path.join(directory, NODE_ID_FILE), f"{node}\n".encode())
             if separate_disk is not None:
                 _record_disk(separate_disk, store_path, data_path)
-            self._inodes = self._read_inodes()
+            self._inodes = self._read_inodes()  # to notice later if the directory is replaced
         except BaseException:
             self.close()
             raise
@@ -200,128 +200,133 @@ class _MountedDisk(NamedTuple):
     """A store's own disk: it is mounted at or above the store, but not above the data directory.
 
     Attributes:
-        point: The mount point.
+        mount_point: Where the disk is mounted.
         source: The path of that directory within its file system; "/" unless it is bound or linked.
         label: The content of the store's file LABEL_FILE.
 
     An empty ``source`` or ``label`` is unknown.
     """
 
-    point: Path
+    mount_point: Path
     source: str
     label: bytes
 
     @classmethod
-    def at(cls, point: Path, directory: Path) -> _MountedDisk:
-        """Describe what is mounted at ``point`` now."""
-        return cls(point, path_in_file_system(point), _read_label(directory))
+    def at(cls, mount_point: Path, directory: Path) -> _MountedDisk:
+        """Describe what is mounted at ``mount_point`` now."""
+        return cls(mount_point, path_in_file_system(mount_point), _read_label(directory))
 
     @classmethod
     def recorded_in(cls, data: Path) -> _MountedDisk | None:
-        """Return the disk that is recorded in a node's data directory, or None."""
+        """Read from the node's data directory which disk the store was last on, or return None."""
         try:
             record = (data / MOUNT_RECORD_FILE).read_bytes()
         except FileNotFoundError:
             return None
 
-        # The fields are separated by NUL bytes, and the later ones may be missing.
-        point, _, rest = record.partition(b"\0")
+        # The record is "MOUNT_POINT\0SOURCE\0LABEL". The later fields may be missing.
+        mount_point, _, rest = record.partition(b"\0")
         source, _, rest = rest.partition(b"\0")
         label, _, _ = rest.partition(b"\0")
-        if not point:  # the default mount point
-            point = b"cold"
-        return cls(data / os.fsdecode(point), os.fsdecode(source), label)
+        if not mount_point:  # The default is left out of the record.
+            mount_point = b"cold"
+        return cls(data / os.fsdecode(mount_point), os.fsdecode(source), label)
 
     def record_in(self, data: Path) -> None:
         """Record this disk in a node's data directory. The default mount point is left out."""
-        point = b"" if self.point == data / "cold" else os.fsencode(self.point)
+        mount_point = b"" if self.mount_point == data / "cold" else os.fsencode(self.mount_point)
         replace_file(
-            data / MOUNT_RECORD_FILE, b"\0".join((point, os.fsencode(self.source), self.label))
+            data / MOUNT_RECORD_FILE,
+            b"\0".join((mount_point, os.fsencode(self.source), self.label)),
         )
 
 
-def _find_separate_disk(directory: Path, data: Path) -> _MountedDisk | None:
-    """Return the disk on which the store is mounted, or None if it shares that of ``data``.
+def _find_separate_disk(store_path: Path, data_path: Path) -> _MountedDisk | None:
+    """Return the store's own disk, or None if it shares a disk with the node's data directory.
+
+    The data directory remembers which disk the store was last on. If that disk is missing now,
+    the node must not write to the bare mount point in its place.
 
     Raises:
-        FileNotFoundError: The recorded disk is not there, and neither is a new one.
+        FileNotFoundError: The previous disk is not mounted, and neither is a new one.
     """
-    recorded = _MountedDisk.recorded_in(data)
-    if recorded is not None and not directory.is_relative_to(recorded.point):
-        recorded = None  # the store has been moved elsewhere, so the record does not apply
+    previous_disk = _MountedDisk.recorded_in(data_path)
+    if previous_disk is not None and not store_path.is_relative_to(previous_disk.mount_point):
+        previous_disk = None  # The store has been moved to another path since.
 
-    if recorded is not None and not _is_acceptable_disk(recorded, directory):
+    if previous_disk is not None and not _is_same_or_new_disk(previous_disk, store_path):
         problem = "is not mounted"
-        if is_mounted(str(recorded.point)):
+        if is_mounted(str(previous_disk.mount_point)):
             problem += ", and another directory is in its place"
         raise gone(
-            f"its disk {problem}; to run without that disk, remove {data / MOUNT_RECORD_FILE}"
+            f"its disk {problem}; to run without that disk, remove {data_path / MOUNT_RECORD_FILE}"
         )
 
     # Look for the nearest mount point that does not also contain the data directory.
-    for path in (directory, *directory.parents):
-        if not data.is_relative_to(path) and is_mounted(str(path)):
-            return _MountedDisk.at(path, directory)
+    for path in (store_path, *store_path.parents):
+        if not data_path.is_relative_to(path) and is_mounted(str(path)):
+            return _MountedDisk.at(path, store_path)
     return None
 
 
-def _is_acceptable_disk(recorded: _MountedDisk, directory: Path) -> bool:
-    """Return whether the store may use the disk that is now at the recorded mount point.
+def _is_same_or_new_disk(previous: _MountedDisk, store_path: Path) -> bool:
+    """Return whether the store's ``previous`` disk is mounted, or a new disk in its place.
 
-    That is so if it is the ``recorded`` disk, or a new disk that has replaced it. It is not so if
-    the disk is merely missing, or has the data of another store.
+    The result is False if the disk is missing, or has the data of another store.
     """
-    if not is_mounted(str(recorded.point)):
+    if not is_mounted(str(previous.mount_point)):
         return False
-    current = _MountedDisk.at(recorded.point, directory)
-    has_values = any((directory / name).exists() for name in (LEDGER_FILE, MARKER_NAME))
+    current = _MountedDisk.at(previous.mount_point, store_path)
+    has_values = any((store_path / name).exists() for name in (LEDGER_FILE, MARKER_NAME))
 
-    # If both labels are known, they tell our store from another store.
-    if recorded.label and current.label:
-        if current.label == recorded.label:
+    # A label is a random name that each store writes to its disk.
+    if previous.label and current.label:
+        if current.label == previous.label:
             return True
         if has_values:
-            return False
+            return False  # The values belong to another store.
 
-    if EMPTY_DIR in recorded.source:  # a Kubernetes emptyDir volume is always replaced by a new one
-        return True
-    if has_values and not recorded.source:  # the source is unknown, but the values show a disk
-        return True
-
-    # What remains is to tell a new, empty disk from a missing one. Docker binds the host's
-    # directory even if no disk is mounted on it, so both look like an empty mount point. But they
-    # differ in their source, which is the path within the file system:
-    # - "/" if a disk is mounted at /mnt/ssd.
-    # - "/mnt/ssd" if that is only a directory on the root file system.
-    # So accept only the recorded source, or a shorter suffix of it.
-    return recorded.source.endswith(current.source.rstrip("/"))
+    return _is_real_disk(current, previous, has_values=has_values)
 
 
-def _record_disk(disk: _MountedDisk, directory: Path, data: Path) -> None:
-    """Record in the data directory which disk the store is on, if that is new or has moved.
+def _is_real_disk(current: _MountedDisk, previous: _MountedDisk, *, has_values: bool) -> bool:
+    """Return whether a disk is behind a mount point, which in a container is not obvious.
 
-    The store gets a new random label, so that no older copy of it is mistaken for it.
+    Docker binds the host's /mnt/ssd even if no disk is mounted there. The mount's *source*, which
+    is its path within its file system, tells the cases apart: it is "/" if a disk is mounted at
+    /mnt/ssd, and "/mnt/ssd" if that is only a directory on the root file system.
     """
-    recorded = _MountedDisk.recorded_in(data)
-    if disk.label and disk == recorded:
+    if EMPTY_DIR in previous.source:  # A Kubernetes emptyDir is always replaced by a new one.
+        return True
+    if has_values and not previous.source:  # The source is unknown, but the values show a disk.
+        return True
+    return previous.source.endswith(current.source.rstrip("/"))
+
+
+def _record_disk(disk: _MountedDisk, store_path: Path, data_path: Path) -> None:
+    """Save in the node's data directory which disk the store is on, to recognize it next time.
+
+    A disk is recognized by its label, a random name that is saved both on the disk and in the data
+    directory. A new or moved store gets a new label, so that no older copy is mistaken for it.
+    """
+    previous = _MountedDisk.recorded_in(data_path)
+    if disk.label and disk == previous:
+        return  # Nothing has changed.
+
+    # Keep a label that this node has never seen. The disk may belong to another node, as after a
+    # start with the wrong --data, and that node would not accept it with a new label.
+    is_label_unknown = previous is None or previous.label not in (b"", disk.label)
+    if disk.label and is_label_unknown:
+        disk.record_in(data_path)
         return
 
-    # Do not replace a label that this data directory has never seen. The disk may belong to another
-    # data directory, as after a start with the wrong --data. With a new label, its real node would
-    # no longer accept it.
-    has_unknown_label = recorded is None or recorded.label not in (b"", disk.label)
-    if disk.label and has_unknown_label:
-        disk.record_in(data)
-        return
-
-    # The record and the label are on different disks, and cannot be written atomically. So first
-    # record the disk without a label. After a crash or an error at any later step, the disk is
-    # still recognized by its mount source.
-    disk._replace(label=b"").record_in(data)
-    label = os.urandom(LABEL_BYTES // 2).hex().encode()
-    with suppress(OSError):  # a full disk must open, or nothing could be evicted from it
-        replace_file(directory / LABEL_FILE, label)
-        disk._replace(label=label).record_in(data)
+    # The label's two copies cannot be written atomically. So first record the disk without a label.
+    # After a crash between the writes, the disk is then still recognized by how it is mounted.
+    disk._replace(label=b"").record_in(data_path)
+    new_label = os.urandom(LABEL_BYTES // 2).hex().encode()
+    with suppress(OSError):  # A full disk must still open, or nothing could be evicted from it.
+        replace_file(store_path / LABEL_FILE, new_label)
+        disk._replace(label=new_label).record_in(data_path)
 
 
 def _read_label(directory: Path) -> bytes:

@@ -114,7 +114,11 @@ class Flusher:
             raise error
 
     def add(self, fd: int, start: int, size: int, *, is_last: bool) -> None:
-        """Queue this range of a file for flushing; blocks while too much is ahead of it."""
+        """Queue a newly written range of a file, for a background thread to flush to the disk.
+
+        To keep a writer from running ahead of the disk, this blocks until at most UNSYNCED_LIMIT
+        bytes are left to flush. ``is_last`` says that the file is complete, and must be synced.
+        """
         with self._changed:
             # Duplicate the descriptor, because the caller may close its own before the flush.
             # The thread would then report a false disk error, or flush an unrelated file.
@@ -124,6 +128,7 @@ class Flusher:
                 self._thread.submit(self._run)
                 self._is_running = True
 
+            # Both counters are running totals since the start.
             must_be_flushed_bytes = self._queued_bytes - UNSYNCED_LIMIT
             self._changed.wait_for(lambda: self._flushed_bytes >= must_be_flushed_bytes)
 
@@ -181,22 +186,22 @@ class FairSemaphore:
         return len(self._queue) >= MAX_READS
 
     @contextmanager
-    def taken(self) -> Iterator[threading.Event]:
+    def wait_in_line(self) -> Iterator[threading.Event]:
         """Join the semaphore's queue, and yield an event that is set when it is the caller's turn.
 
         Leaving the ``with`` block gives up the turn, or the place in the queue.
         """
-        admitted = threading.Event()
+        has_turn = threading.Event()
         with self._lock:
-            self._queue.append(admitted)
+            self._queue.append(has_turn)
             self._admit()
         try:
-            yield admitted
+            yield has_turn
         finally:
             with self._lock:
-                if admitted.is_set():
-                    self.ended += 1
-                self._queue.remove(admitted)
+                if has_turn.is_set():
+                    self.ended += 1  # Other threads watch this count, to see that the queue moves.
+                self._queue.remove(has_turn)
                 self._admit()
 
     def _admit(self) -> None:

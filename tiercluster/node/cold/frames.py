@@ -39,12 +39,16 @@ _ARRAYS = {list, tuple}
 
 
 def encode(message: Message) -> list[Buffer]:
-    """Encode a message as a frame, in several buffers so that its bytes are not copied."""
+    """Encode a message for sending, as a list of buffers so that large values are not copied.
+
+    The format is: total length | header length | header | body. The header has the message's fields
+    in CBOR, except that each bytes field is moved to the body, and replaced by its length.
+    """
     body: list[Buffer] = []
 
     def move_bytes_to_body(value: str | Buffer) -> str | bytes:
-        """Return what the header holds for a value: text itself, but only the length of bytes."""
-        if isinstance(value, str):  # an error may name a path that is not UTF-8
+        """Append bytes to the body, and return their length. Text stays in the header."""
+        if isinstance(value, str):  # Escape invalid UTF-8, such as a path in an error message.
             return value.encode(errors="backslashreplace").decode()
         body.append(value)
         return LENGTH.pack(len(value))
@@ -70,9 +74,11 @@ def send(to: socket, unsent: deque[Buffer]) -> None:
 
 
 def decode(frame: bytes | bytearray) -> Any:
-    """Decode a frame, given without its leading length.
+    """Decode a message that `encode` has made, given without its leading total length.
 
-    Both ends are the same program, so the frame is trusted.
+    The format is: header length | header | body. The header has the message's fields in CBOR, with
+    only a length for each bytes field. Those bytes follow in the body, in order. Both ends are the
+    same program, so nothing is validated.
     """
     view = memoryview(frame)
     (header_bytes,) = LENGTH.unpack_from(frame)

@@ -96,13 +96,13 @@ COMMIT;
 _EMPTY_PAGES = 10  # the roots of those tables and indexes, the schema, and a pointer map
 _SELECT_STATE = "SELECT last_commit, last_row, clock, written, header, processes FROM state"
 _IN_SLOT = f"id BETWEEN :slot << {ROW_BITS} AND (:slot << {ROW_BITS}) + {ROW_MASK}"
-_IS_UNCHECKED = "checked_in < (SELECT began_in FROM gaps WHERE slot = :slot)"
+_IS_UNCONFIRMED = "checked_in < (SELECT began_in FROM gaps WHERE slot = :slot)"
 _KEY_OF_ROW = f"(SELECT key FROM blocks WHERE number = id & {ROW_MASK})"
 _EMPTY_BLOB = "x''"
 # For loading a slot. A hidden row is reported as long expired.
 _SLOT_INDEX = f"""
     SELECT word, (hash << {ROW_BITS}) | (id & {ROW_MASK}),
-        CASE WHEN {_IS_UNCHECKED} THEN -9e999 ELSE expires END, size
+        CASE WHEN {_IS_UNCONFIRMED} THEN -9e999 ELSE expires END, size
     FROM entries WHERE {_IN_SLOT} ORDER BY word, id"""
 # Release 0.1.0 stored 0 in place of the version of a value below 8 KiB.
 _SLOT_VERSIONS = f"SELECT version FROM entries WHERE {_IN_SLOT} ORDER BY id"
@@ -168,9 +168,10 @@ class LedgerTables:
         return int(first_row[0] or 0)
 
     def open(self, process: str, is_complete: Callable[[bytes], bool]) -> FoundLedger:
-        """Record that this process has opened the database, and return a summary of its content.
+        """Open the database at a node's start, and return what earlier processes have left in it.
 
-        The records of parts that a crash left incomplete are deleted.
+        This process is added to the list of those that have used the database. If a crash left the
+        file of a large value incomplete, the record of that file (a "part") is deleted.
 
         Args:
             process: The unique id of the node's process.
@@ -179,7 +180,7 @@ class LedgerTables:
         with self._connection:
             self._run("BEGIN")
             (state,) = self._run(_SELECT_STATE)
-            last_commit, last_row, clock, written, header, earlier_processes = state
+            last_commit, last_row, base_priority, written_bytes, header, earlier_processes = state
             processes = self._record_process(process, earlier_processes.split())
             self._forget_incomplete_parts(is_complete)
 
@@ -192,7 +193,7 @@ class LedgerTables:
             header=header,
             processes=processes,
             parts=part_pages,
-            ranking=(clock, written),
+            ranking=(base_priority, written_bytes),
             lowest=self._lowest_rank,
         )
 
@@ -227,7 +228,7 @@ class LedgerTables:
         return Rank(stamp, priority)
 
     @property
-    def _newest_token_priority(self) -> float:
+    def _newest_tag_priority(self) -> float:
         """The eviction priority of the tag token that was used last."""
         query = "SELECT max(priority) FROM entries WHERE stamp = 0"
         return max(self._query_int(query), TOKEN_PRIORITY)
@@ -237,19 +238,20 @@ class LedgerTables:
     def block(self, id: int, metadata_only: bool = False) -> bytes | None:
         """Return the encoded key and value of the entry with this id, or None if it is absent.
 
-        With ``metadata_only``, the value is not read. The result is then assembled from two small
-        columns, the entry's header and its key.
+        With ``metadata_only``, the value is left out, which avoids reading a large column.
         """
         columns = "head, key" if metadata_only else "block"
         query = f"SELECT {columns} FROM blocks WHERE number = ?"
-        rows = self._run(query, (id & ROW_MASK,)).fetchall()
+        row_number = id & ROW_MASK  # The id's higher bits are the slot.
+        rows = self._run(query, (row_number,)).fetchall()
 
         # The patterns check the types too, because a damaged database may return anything.
         match rows:
             case [(bytes(block),)]:
                 return block
-            case [(bytes(head), bytes(key))]:
-                return head[:KEY_OFFSET] + key + head[KEY_OFFSET:]
+            case [(bytes(metadata), bytes(key))]:
+                # The metadata is stored without the key, so put the key back in its place.
+                return metadata[:KEY_OFFSET] + key + metadata[KEY_OFFSET:]
         return None
 
     def load(self, slots: Iterable[int]) -> list[SlotRows]:
@@ -268,19 +270,24 @@ class LedgerTables:
         return loaded_slots
 
     def _load_slot(self, slot: int) -> tuple[SlotRows, int]:
-        """Read what the node's in-memory index needs about one slot, and count the slot's keys."""
+        """Read one slot's share of the in-memory index, which a starting node has to rebuild.
+
+        Returns:
+            The slot's rows as packed arrays, without keys or values; and the number of its keys.
+        """
         parameters = {"slot": slot}
         all_rows = self._run(_SLOT_INDEX, parameters).fetchall()
         current_rows, replaced_ids = _drop_replaced_rows(slot, all_rows)
 
-        # The index keeps each column in an array of its own. An empty slot has no columns.
+        # The index has one array for each column, so transpose the rows. (`strict` is off because
+        # an empty slot has no columns at all.)
         columns = zip(*current_rows, strict=False)
         packed_columns = [
             array(typecode, column).tobytes()
             for typecode, column in zip(_INDEX_TYPECODES, columns, strict=False)
         ]
 
-        # Also read each row's version and worth.
+        # A row's "worth" is its computing cost and its number of hits, packed into an integer.
         versions = array("q")
         worths = array("q")
         if current_rows:
@@ -299,10 +306,10 @@ class LedgerTables:
     # --- writing ----------------------------------------------------------------------------------
 
     def commit(self, commit: Commit) -> Committed:
-        """Apply a commit atomically.
+        """Apply a batch of changes in one transaction, and return which rows it has removed.
 
-        Rows are removed before new ones are added, so that a ledger on a full file system can reuse
-        their pages.
+        Old rows are removed before the new ones are added, so that a database on a full disk can
+        reuse their space.
         """
         blocks = [self._encode_columns(put) for put in commit.puts]
         new_bytes = sum(_stored_bytes(block) for block in blocks)
@@ -315,26 +322,28 @@ class LedgerTables:
 
         with self._connection:
             self._run("BEGIN")
-            # The table `removed` lists the rows to report to the node as evicted or expired. After
-            # a failed commit, the node has not received that report yet.
+            # The table `removed` collects the rows to report to the node as evicted or expired. On
+            # a retry it is kept, because the node never got the previous report.
             if not commit.is_retry:
                 self._run("DELETE FROM removed WHERE true")  # writes nothing if it is empty
 
-            newest_token_priority = self._newest_token_priority
-            puts = _with_numbered_tokens(commit.puts, newest_token_priority)
+            # The entries that store the versions of tags are evicted in the order of their use.
+            newest_tag_priority = self._newest_tag_priority
+            puts = _with_tag_priorities(commit.puts, newest_tag_priority)
 
-            self._apply_changes(commit)
-            self._update_ranks(commit, newest_token_priority)
-            self._sweep(commit)
-            clock = self._evict(commit, puts, max_bytes=commit.max_bytes - new_bytes)
+            self._record_missed_writes(commit)
+            self._apply_deletes_and_expiries(commit)
+            self._update_eviction_order(commit, newest_tag_priority)
+            self._remove_expired_rows(commit)
+            self._remove_unconfirmed_rows(commit)
+            base_priority = self._evict(commit, puts, max_bytes=commit.max_bytes - new_bytes)
 
             self._insert_entries(puts, blocks, commit)
             self._record_parts(commit)
-            self._save_state(commit, puts, clock)
+            self._save_state(commit, puts, base_priority)
+            # RET
 
-        return self._summarize_commit(clock)
-
-    def _summarize_commit(self, clock: float) -> Committed:
+    def _summarize_commit(self, base_priority: float) -> Committed:
         """Return what the node must know after a commit: the removed rows, and the new state."""
         # SQLite reads 9e999 as infinity, which is the expiry of an entry without a TTL.
         ((earliest_expiry,),) = self._run("SELECT min(expires) FROM entries WHERE expires < 9e999")
@@ -345,7 +354,7 @@ class LedgerTables:
             earliest=inf if earliest_expiry is None else earliest_expiry,
             size_bytes=self.size_bytes,
             lowest=self._lowest_rank,
-            clock=clock,
+            clock=base_priority,
         )
 
     def delete_ahead(self, ids: Sequence[int], commit: Commit) -> None:
@@ -378,71 +387,81 @@ class LedgerTables:
         # 1. A commit stores x, but takes too long. The next one evicts x, and stores it again.
         # 2. The shard hears of the eviction, and drops x from its index.
         # 3. A delete of x then leaves the row on the disk, for the next process to find.
-        # 1. A commit stores x, but takes too long. The next one evicts x, and stores it again.
-        # 2. If the shard forgot the row, a delete of x would leave it for the next process to find.
         query = """
             SELECT id, word, key FROM removed
             WHERE is_evicted = ? AND NOT EXISTS (SELECT 1 FROM entries WHERE id = removed.id)"""
         return self._run(query, (is_evicted,)).fetchall()
 
-    def _apply_changes(self, commit: Commit) -> None:
-        """Apply a commit's deletes and new expiries, and record the slots that it hides."""
-        # A gap says that the node may have missed writes to a slot. It hides each row of the slot
-        # until a later commit confirms that row, by updating its `checked_in`.
+    def _record_missed_writes(self, commit: Commit) -> None:
+        """Record the slots in which the node may have missed writes, which hides their rows.
+
+        A row stays hidden until a later commit confirms it, by updating its ``checked_in``.
+        """
         self._insert("gaps", [(slot, commit.number) for slot in commit.gaps])
 
+    def _apply_deletes_and_expiries(self, commit: Commit) -> None:
+        """Delete the rows that the commit deletes, and store the new expiry times of others."""
         deleted_ids = []
         new_expiries = []
         for id, expires in commit.expiries.items():
-            if expires is None:
+            if expires is None:  # None stands for a delete.
                 deleted_ids.append(id)
             else:
                 new_expiries.append((expires, commit.number, id))
 
         self._delete(deleted_ids)
+
+        # `checked_in` is the number of the last commit in which the row was known to be current.
         self._connection.executemany(
             "UPDATE entries SET expires = ?, checked_in = ? WHERE id = ?", new_expiries
         )
 
-    def _update_ranks(self, commit: Commit, newest_token_priority: float) -> None:
-        """Update the eviction order of the stored rows for this commit.
+    def _update_eviction_order(self, commit: Commit, newest_tag_priority: float) -> None:
+        """Move the rows that were read up in the eviction order, and rows that have aged down."""
+        self._raise_priorities_of_read_rows(commit, newest_tag_priority)
+        self._demote_unused_tags(commit, newest_tag_priority)
+        self._end_protection_of_old_writes(commit)
 
-        Rows are evicted in ascending order of (stamp, priority). Only recently written rows have a
-        stamp above 0, so they go last. The tokens of tags have priorities from TOKEN_PRIORITY
-        upwards, in the order of their use.
-        """
-        # Rows that were read get their new priorities. A tag token ranks like the newest token.
+    def _raise_priorities_of_read_rows(self, commit: Commit, newest_tag_priority: float) -> None:
+        """Store the new usage statistics and eviction priority of each row that was read."""
         updates = []
         for id, (worth, priority) in commit.read.items():
-            is_token = priority == TOKEN_PRIORITY
-            new_priority = newest_token_priority if is_token else priority
+            is_tag = priority == TOKEN_PRIORITY  # It then ranks like the most recently used tag.
+            new_priority = newest_tag_priority if is_tag else priority
             updates.append((worth, new_priority, id))
         self._connection.executemany(
             "UPDATE entries SET worth = ?, priority = ? WHERE id = ?", updates
         )
 
-        # Tag tokens that have long been unused lose their priority.
-        highest_unused_priority = newest_token_priority - commit.kept_tokens - 1
+    def _demote_unused_tags(self, commit: Commit, newest_tag_priority: float) -> None:
+        """Give the lowest eviction priority to the tag tokens that have long been unused."""
+        highest_unused_priority = newest_tag_priority - commit.kept_tokens - 1
         self._run(
             "UPDATE entries SET priority = 0 WHERE stamp = 0 AND priority BETWEEN ? AND ?",
             (TOKEN_PRIORITY, highest_unused_priority),
         )
 
-        # Rows that are no longer recent lose their stamp, which has protected them from eviction.
-        # One large value can make very many rows old, so this keeps the same pace as evictions.
+    def _end_protection_of_old_writes(self, commit: Commit) -> None:
+        """Clear the stamps of rows that are no longer recent. A stamp protects from eviction."""
         clear_old_stamps = """
             UPDATE entries SET stamp = 0 WHERE id IN (
                 SELECT id FROM entries WHERE stamp > 0 AND stamp < ? ORDER BY stamp LIMIT ?
             )"""
+        # One large value can make very many rows old, so this has the same limit as evictions.
         self._run(clear_old_stamps, (commit.oldest_newcomer, self._removable_rows))
 
     def _insert_entries(self, puts: list[Put], blocks: list[_Columns], commit: Commit) -> None:
-        """Insert each new entry as a narrow row for the index, and a block with key and value."""
+        """Insert each new entry into two tables: its metadata, and its key and value.
+
+        The table ``entries`` has only the metadata, so that a restart can read it quickly.
+        """
         entry_rows = []
         block_rows = []
         for put, block in zip(puts, blocks, strict=True):
-            # Only recent writes get a stamp, which protects them from eviction.
-            stamp = put.stamp if put.stamp >= commit.oldest_newcomer else 0
+            # A row's stamp gives its place in the order of all writes. Rows with a stamp above 0
+            # are evicted last, so only recent writes keep theirs.
+            is_recent_write = put.stamp >= commit.oldest_newcomer
+            stamp = put.stamp if is_recent_write else 0
             entry_rows.append(
                 (
                     put.id,
@@ -458,7 +477,8 @@ class LedgerTables:
                     _stored_bytes(block),
                 )
             )
-            block_rows.append((put.id & ROW_MASK, block.head, block.key, block.block))
+            row_number = put.id & ROW_MASK
+            block_rows.append((row_number, block.head, block.key, block.block))
 
         self._insert("entries", entry_rows)
         self._insert("blocks", block_rows)
@@ -473,7 +493,7 @@ class LedgerTables:
                 values = (name, *part_row, is_synced)
                 self._run("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values)
 
-    def _save_state(self, commit: Commit, puts: list[Put], clock: float) -> None:
+    def _save_state(self, commit: Commit, puts: list[Put], base_priority: float) -> None:
         """Store the counters, and any new header, from which the next process will continue."""
         highest_row_number = max([put.id & ROW_MASK for put in puts], default=0)
         self._run(
@@ -482,75 +502,80 @@ class LedgerTables:
         )
 
         _, written, _ = commit.ranking
-        self._run("UPDATE state SET clock = ?, written = ?", (clock, written))
+        self._run("UPDATE state SET clock = ?, written = ?", (base_priority, written))
         if commit.header:
             self._run("UPDATE state SET header = ?, processes = ?", (commit.header, commit.process))
 
-    def _sweep(self, commit: Commit) -> None:
-        """Remove the rows that can never be read again: expired ones, and hidden ones.
-
-        A commit may remove only a limited number of rows and bytes, so some may be left for later.
-        """
+    def _remove_expired_rows(self, commit: Commit) -> None:
+        """Remove as many expired rows as the commit's limits allow."""
         # 9e999 is SQLite's infinity, which is the expiry of a row that never expires.
         self._remove_rows(
             "WHERE expires < 9e999 AND expires <= :before", before=commit.expired_before
         )
 
-        # `_remove_rows` spends `_removable_bytes`. If the commit sets a lower limit for hidden
-        # rows, take the rest out of that budget for now, and put it back at the end.
+    def _remove_unconfirmed_rows(self, commit: Commit) -> None:
+        """Remove the rows that may be outdated, because the node has missed writes to their slot.
+
+        The table ``gaps`` lists those slots. Rows that have since been confirmed as current stay.
+        One commit may remove only so much, so the work may take several commits.
+        """
+        # Each removal is charged to `_removable_bytes`. If this step has a lower limit of its own,
+        # set the rest of that budget aside until the step is done.
         reserved_bytes = 0
         if commit.max_swept_bytes is not None:
             reserved_bytes = max(self._removable_bytes - commit.max_swept_bytes, 0)
         self._removable_bytes -= reserved_bytes
 
-        # The table `gaps` lists the slots in which the node may have missed writes. Their rows are
-        # hidden, unless they have been confirmed since.
-        spared_slots = set(commit.protected_slots)
+        protected_slots = set(commit.protected_slots)
         for (slot,) in self._run("SELECT slot FROM gaps").fetchall():
-            if slot in spared_slots or not self._may_remove:
+            if slot in protected_slots or not self._may_remove:
                 continue
-            self._remove_rows(f"WHERE {_IN_SLOT} AND {_IS_UNCHECKED}", slot=slot)
-            if self._may_remove:  # the budget was enough, so no hidden row is left
+            self._remove_rows(f"WHERE {_IN_SLOT} AND {_IS_UNCONFIRMED}", slot=slot)
+            is_slot_finished = self._may_remove  # The rows ran out before the budget did.
+            if is_slot_finished:
                 self._run("DELETE FROM gaps WHERE slot = ?", (slot,))
 
         self._removable_bytes += reserved_bytes
 
     def _evict(self, commit: Commit, puts: list[Put], max_bytes: int) -> float:
-        """Evict the lowest-ranked rows until the database fits in ``max_bytes``.
+        """Evict rows until the database fits in ``max_bytes``, and return the new base priority.
 
-        Eviction stops early if a large value ranks lower than the next row, and so should go first.
-
-        Returns:
-            The new aging clock: the base priority for entries that are used from now on. It rises
-            to the priority of the evicted rows, but not beyond that of the newest writes.
+        An entry's priority is the base priority at its last use, plus a bonus for being expensive.
+        Evictions raise the base, so entries that are never read again fall behind newer ones.
         """
         if commit.rows_to_evict_first:
-            # The node wants these rows evicted first, whatever their ranks.
             id_list = ", ".join(f"{id:d}" for id in commit.rows_to_evict_first)
             self._remove_rows(f"WHERE id IN ({id_list})", evict_bytes=self._removable_bytes)
+        evicted_ranks = self._evict_lowest_ranked(max_bytes, up_to=Rank(*commit.evicts_below))
 
-        # Find the priority of the newest writes. Tag tokens have special, higher priorities.
-        clock, _written_bytes, previous_write_priority = commit.ranking
-        new_priorities = [put.priority for put in puts if put.priority < TOKEN_PRIORITY]
-        max_clock = max(new_priorities, default=previous_write_priority)
+        # The base rises to the priority of the evicted rows, but not above that of the newest
+        # writes. Otherwise a new cheap value would rank as high as the expensive ones.
+        # Tags are left out, because they have special priorities from TOKEN_PRIORITY upwards.
+        base_priority, _written_bytes, previous_write_priority = commit.ranking
+        write_priorities = [put.priority for put in puts if put.priority < TOKEN_PRIORITY]
+        newest_write_priority = max(write_priorities, default=previous_write_priority)
+        highest_evicted = max((rank.priority for rank in evicted_ranks), default=-inf)
+        return max(base_priority, min(highest_evicted, newest_write_priority))
 
-        # A rank is a pair (stamp, priority). The limit is the rank of the next large value to go.
-        max_stamp, max_priority = commit.evicts_below
+    def _evict_lowest_ranked(self, max_bytes: int, up_to: Rank) -> list[Rank]:
+        """Evict the least valuable rows until the database fits, and return their ranks.
+
+        Large values share the disk, but are stored outside the database. ``up_to`` is the rank of
+        the least valuable of those. Rows that rank higher stay, since that value should go first.
+        """
         lowest_first = "WHERE (stamp, priority) <= (:stamp, :priority) ORDER BY stamp, priority"
+        evicted_ranks: list[Rank] = []
         while True:
             excess_bytes = self.size_bytes - max(0, max_bytes)
             if excess_bytes <= 0:
-                return clock
+                return evicted_ranks
 
-            evicted_ranks = self._remove_rows(
-                lowest_first, evict_bytes=excess_bytes, stamp=max_stamp, priority=max_priority
+            ranks = self._remove_rows(
+                lowest_first, evict_bytes=excess_bytes, stamp=up_to.stamp, priority=up_to.priority
             )
-            if not evicted_ranks:
-                return clock
-
-            # Advance the clock, so that entries which are never read fall behind newer ones.
-            highest_evicted = max(rank.priority for rank in evicted_ranks)
-            clock = max(clock, min(highest_evicted, max_clock))
+            if not ranks:
+                return evicted_ranks
+            evicted_ranks += ranks
 
     @property
     def _may_remove(self) -> bool:
@@ -560,16 +585,21 @@ class LedgerTables:
     def _remove_rows(
         self, clause: str, evict_bytes: int | None = None, **parameters: float
     ) -> list[Rank]:
-        """Remove the rows that an SQL clause picks, up to the commit's limits; return their ranks.
+        """Remove the rows that an SQL clause selects, and return their ranks in the eviction order.
 
-        With ``evict_bytes`` this is an eviction. It stops once it has freed that many bytes, and
-        records the keys of the rows for the node.
+        A commit may remove only so many rows and bytes, so some selected rows may stay. The removed
+        rows are listed in the table ``removed``, to be reported to the node.
+
+        Args:
+            clause: A WHERE clause on the table ``entries``.
+            evict_bytes: For an eviction, how many bytes to free. None to remove all selected rows.
+            parameters: The values for the clause's placeholders.
         """
         is_eviction = evict_bytes is not None
         bytes_to_free = inf if evict_bytes is None else evict_bytes
-        key_column = _KEY_OF_ROW if is_eviction else _EMPTY_BLOB
-        # The column `word` has the key's hash.
-        query = f"SELECT id, word, {key_column}, bytes, stamp, priority FROM entries {clause}"
+        key_column = _KEY_OF_ROW if is_eviction else _EMPTY_BLOB  # Only evictions report keys.
+        columns = f"id, word AS key_hash, {key_column}, bytes, stamp, priority"
+        query = f"SELECT {columns} FROM entries {clause}"
 
         removed_rows = []
         ranks = []
@@ -602,9 +632,10 @@ class LedgerTables:
         self._execute_in_bulk(f"INSERT OR REPLACE INTO {table} VALUES {{}}", rows)
 
     def _execute_in_bulk(self, statement: str, rows: Sequence[tuple[object, ...]]) -> None:
-        """Run a statement for many rows at a time, with their placeholders in place of its ``{}``.
+        """Run an SQL statement for many rows, with BULK_ROWS rows in each call to SQLite.
 
-        `executemany` would release the GIL for each row, and wait for it behind the reading thread.
+        The statement's ``{}`` becomes a list of placeholders, such as ``(?, ?), (?, ?)``. This is
+        faster than `executemany`, which gives up the GIL for each row and must wait to get it back.
         """
         if not rows:
             return
@@ -642,16 +673,18 @@ class LedgerFile:
             remove_ledger(directory)
             os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
 
+        # The last close left a dummy file to reserve disk space for this moment. Free that space.
         with suppress(FileNotFoundError):
             os.unlink(self._path + _RESERVE_SUFFIX)
 
-        # The stack closes what is open if a step fails. After a success it becomes `close`.
-        with ExitStack() as stack:
+        with ExitStack() as stack:  # If a step fails, this closes what is open so far.
             # A separate file has the number of the last commit, which reveals lost commits.
             self._counter_fd = os.open(f"{self._path}-commit", os.O_RDWR | os.O_CREAT, 0o600)
             stack.callback(os.close, self._counter_fd)
             with self._translate_errors():
                 self._connect(stack, is_new)
+
+            # All went well, so keep everything open until `self.close()` is called.
             self.close = stack.pop_all().close
 
     @staticmethod
@@ -685,20 +718,22 @@ class LedgerFile:
         read_connection = stack.enter_context(closing(self._open_connection()))
         self._read_tables = LedgerTables(read_connection)
 
-        # Compare the last commit in the database with the last one that was acknowledged, whose
-        # number is in a separate file.
         self.last_commit = self._read_tables.last_commit
+        self._check_no_commit_is_lost()
+
+        # After a failed sync, the page cache may show commits that are not on the disk. A
+        # checkpoint writes them again.
+        self._write_connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
+        self._inodes = self._read_inodes()
+
+    def _check_no_commit_is_lost(self) -> None:
+        """Raise `Damaged` if the database lacks a commit that the counter file has recorded."""
         acknowledged_commit = int.from_bytes(os.pread(self._counter_fd, _COUNTER.size, 0), "little")
         lost_commits = acknowledged_commit - self.last_commit
         # An implausibly large difference means that the file is damaged, not the database.
         is_counter_damaged = self.last_commit > 0 and lost_commits > MAX_LOST_COMMITS
         if lost_commits > 0 and not is_counter_damaged:
             raise Damaged("the database of persistent entries lacks its last commits")
-
-        # After a failed sync, the page cache may show commits that are not on the disk. A
-        # checkpoint writes them again.
-        self._write_connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
-        self._inodes = self._read_inodes()
 
     def _open_connection(self) -> sqlite3.Connection:
         """Connect to the database in autocommit mode, with every commit synced to the disk."""
@@ -727,23 +762,24 @@ class LedgerFile:
         sync_directory(self._directory)
         return summary
 
-    def _is_part_intact(self, packed: bytes) -> bool:
-        """Verify and sync a part's file, and return whether it is intact.
+    def _is_part_intact(self, encoded_part: bytes) -> bool:
+        """Return whether a file of a large value is complete and undamaged, and sync it if so.
 
-        ``packed`` is the part's encoded description. An I/O error counts as intact: it may be
-        temporary, and otherwise the first read removes the part. If the error were raised here, a
-        bad sector would fail every start.
+        A crash may have interrupted the writing of the file, so all of its checksums are verified.
         """
-        part = read_part(packed)
+        part = read_part(encoded_part)
         buffer = memoryview(bytearray(bytes_of(piece_count=1)))
         try:
             with open(os.path.join(self._directory, part.name), "rb", 0) as file:
                 for start in pieces(0, part.size_bytes):
-                    PartFile(part, file.fileno()).read(start, buffer[: part.size_bytes - start])
+                    piece = buffer[: part.size_bytes - start]
+                    PartFile(part, file.fileno()).read(start, piece)  # raises on a bad checksum
                 sync_file(file.fileno())
         except (DamagedFile, FileNotFoundError):
             return False
         except OSError as error:
+            # Keep the file after an I/O error, or one bad sector would fail every start. If the
+            # error is permanent, the first read removes the file.
             if error.errno != errno.EIO:
                 raise
         return True
@@ -757,34 +793,36 @@ class LedgerFile:
             return self._tables.load(slots)
 
     def commit(self, commit: Commit) -> Committed:
-        """Apply a commit durably, while keeping the write-ahead log and the file small."""
+        """Apply a commit durably, while keeping SQLite's write-ahead log and its file small."""
         with self._translate_errors():
-            # Limit the write-ahead log to a small fraction of the ledger's size limit.
-            log_bytes = min(LOG_BYTES, commit.max_bytes // LOG_SHARE)
-            log_pages = log_bytes // self._tables.page_bytes + 1
-            self._write_connection.executescript(
-                f"PRAGMA wal_autocheckpoint = {log_pages};"
-                f"PRAGMA journal_size_limit = {2 * log_bytes}"
-            )
+            max_log_bytes = min(LOG_BYTES, commit.max_bytes // LOG_SHARE)
+            self._configure_log(max_log_bytes)
 
-            self._delete_excess_rows(commit, log_bytes)
-            self._limit_log(log_bytes)
+            self._delete_excess_rows_in_advance(commit, max_log_bytes)
+            self._restart_log_if_too_large(max_log_bytes)
             committed = self._tables.commit(commit)
 
-            # Give free pages back to the file system, in steps of this size.
+            # Give the pages that have become free back to the file system.
             step_bytes = min(SHRINK_BYTES, commit.max_bytes // SHRINK_SHARE)
-            self._shrink(step_bytes, log_bytes)
-            if commit.shrinks:  # also give back the few free pages that `_shrink` has left
+            self._shrink(step_bytes, max_log_bytes)
+            if commit.shrinks:  # The node wants every free byte back, including the log's.
                 self._write_connection.executescript("PRAGMA incremental_vacuum")
                 self._write_connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
         # Also record the commit's number in a separate file, so that a lost commit is noticed.
         self.last_commit = commit.number
-        self.check()
+        self.check()  # raises if the database's files were deleted meanwhile
         write_all(self._counter_fd, _COUNTER.pack(commit.number), 0)
         return committed
 
-    def _delete_excess_rows(self, commit: Commit, log_bytes: int) -> None:
+    def _configure_log(self, log_bytes: int) -> None:
+        """Have SQLite reuse its write-ahead log once that has reached this size."""
+        log_pages = log_bytes // self._tables.page_bytes + 1
+        self._write_connection.executescript(
+            f"PRAGMA wal_autocheckpoint = {log_pages};PRAGMA journal_size_limit = {2 * log_bytes}"
+        )
+
+    def _delete_excess_rows_in_advance(self, commit: Commit, log_bytes: int) -> None:
         """Carry out a commit's deletes beyond the first ``max_rows`` in earlier transactions.
 
         One large transaction would need too much room in the write-ahead log.
@@ -792,7 +830,7 @@ class LedgerFile:
         deleted_ids = [id for id, expires in commit.expiries.items() if expires is None]
         batch_size = commit.max_rows
         for start in range(batch_size, len(deleted_ids), batch_size):
-            self._limit_log(log_bytes)
+            self._restart_log_if_too_large(log_bytes)
             self._tables.delete_ahead(deleted_ids[start : start + batch_size], commit)
 
     def check(self) -> None:
@@ -802,7 +840,7 @@ class LedgerFile:
             os.stat(os.path.join(self._directory, IDENTITY_FILE))
             raise Damaged("a file of the database of persistent entries was removed or replaced")
 
-    def _limit_log(self, log_bytes: int) -> None:
+    def _restart_log_if_too_large(self, log_bytes: int) -> None:
         """Checkpoint and restart the write-ahead log if it has grown beyond its limit.
 
         SQLite itself does so only after a successful transaction, and only if nothing is being read
@@ -822,25 +860,26 @@ class LedgerFile:
         step_pages = max(step_bytes // self._tables.page_bytes, MIN_SHRINK_PAGES)
         tolerated_free_pages = step_pages // SLACK_SHARE
         for _ in range(tolerated_free_pages, self._tables.free_pages, step_pages):
-            self._limit_log(log_bytes)
+            self._restart_log_if_too_large(log_bytes)
             self._write_connection.executescript(f"PRAGMA incremental_vacuum({step_pages})")
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
-        """Turn SQLite's errors into OSError or `Damaged`.
+        """Turn SQLite's errors into OSError for a failing disk, or `Damaged` for corrupt data.
 
-        SQLite has no checksums, so damage may also show as a value of the wrong type.
+        SQLite has no checksums, so corrupt data may also show up as a TypeError or the like.
         """
         try:
             yield
         except (sqlite3.Error, TypeError, ValueError, OverflowError, SerializationError) as error:
             sqlite_code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_OK)
-            for code in (sqlite_code, sqlite_code & _PRIMARY_CODE_MASK):
+            general_code = sqlite_code & _PRIMARY_CODE_MASK  # SQLITE_IOERR for SQLITE_IOERR_READ
+            for code in (sqlite_code, general_code):
                 if code in _ERRNOS:
                     raise OSError(_ERRNOS[code], f"{LEDGER_FILE}: {error}") from error
 
-            # SQLite also reports EIO as corruption. So read another file from the disk first,
-            # which raises OSError if the whole disk has failed.
+            # SQLite also reports a failed read as corruption. To tell the two apart, read another
+            # file from the same disk. That raises OSError if the whole disk has failed.
             drop_cached(self._counter_fd)
             os.pread(self._counter_fd, _COUNTER.size, 0)
             raise Damaged(f"{LEDGER_FILE}: {error}") from error
@@ -881,7 +920,7 @@ def _drop_replaced_rows(slot: int, rows: list[_IndexRow]) -> tuple[list[_IndexRo
     return newest_rows, replaced_ids
 
 
-def _with_numbered_tokens(puts: Sequence[Put], newest_token_priority: float) -> list[Put]:
+def _with_tag_priorities(puts: Sequence[Put], newest_token_priority: float) -> list[Put]:
     """Return the new rows, with consecutive eviction priorities for those that are tag tokens.
 
     Tokens are not marked as recent writes, so that the eviction index lists all of them in the

@@ -62,7 +62,15 @@ def _encode_blocks(blocks: Sequence[Block], seed: int) -> bytes:
 
 
 def _verify_and_unwrap(stored: Buffer, number: int, size_bytes: int, seed: int) -> Buffer:
-    """Verify a stored block of ``size_bytes``, or its first START_BYTES, and return the content.
+    """Check a block that was read from the disk, and return its content without the header.
+
+    A reader may fetch only the start of a large block, so the start has a checksum of its own.
+
+    Args:
+        stored: The bytes that were read: the whole block, or its start.
+        number: The number that the block should have.
+        size_bytes: The size of the whole block.
+        seed: The store's seed for checksums.
 
     Raises:
         Damaged: The block is corrupt, or has another number.
@@ -182,6 +190,7 @@ class BlockLog:
         segments: Sequence[Segment] = (),
         flusher: Flusher | None = None,
     ) -> None:
+        """Open the log with its existing ``segments``. ``seed`` goes into each block's checksum."""
         self._directory = directory
         self._seed = seed
         self._faults = faults
@@ -324,7 +333,7 @@ class BlockLog:
         is_within_size_limit = newest.end + size_bytes <= max_segment_bytes
         has_room = is_within_size_limit and newest.fits(last_number, size_bytes)
         keeps_numbers_ascending = newest.last < first_number
-        is_writable = newest.serial >= self._first_writable_serial
+        is_writable = newest.serial >= self._first_writable_serial  # Older files are finished.
         if has_room and keeps_numbers_ascending and is_writable:
             return newest
 
@@ -374,7 +383,8 @@ class BlockLog:
         locations = [self.find(number) for number in numbers]
         cached_blocks: list[Buffer | None] = [None] * len(numbers)
         if len(numbers) > 1:
-            # Take what the page cache has. That also starts the disk on all other blocks at once.
+            # First try a non-blocking read of each block. It returns the blocks that are in the
+            # page cache, and makes the kernel start to fetch all the others in parallel.
             cached_blocks = [self._read_cached(location, metadata_only) for location in locations]
 
         blocks: list[Buffer | None] = []
@@ -428,10 +438,14 @@ class BlockLog:
         stored: Buffer | None = None,
         metadata_only: bool = False,
     ) -> Buffer:
-        """Read and verify one block, and return its content; `Damaged` if it is corrupt.
+        """Read and verify one block, and return its content. Raise `Damaged` if it is corrupt.
 
-        ``stored`` is the block's raw bytes, if the caller has already read them. With
-        ``metadata_only``, only the start of a large entry is needed.
+        Args:
+            number: The block's number.
+            location: Its segment file, offset and size.
+            stored: Its raw bytes, if the caller has already read them.
+            metadata_only: Whether only the entry's key and metadata are needed. A block with one
+                large entry repeats those at its start, so the rest need not be read.
         """
         segment, offset, size_bytes = location
         read_bytes = _bytes_to_read(size_bytes, metadata_only)
@@ -446,9 +460,10 @@ class BlockLog:
         content = _verify_and_unwrap(
             self._faults.after_read(stored), number, size_bytes, self._seed
         )
-        if read_bytes < size_bytes and not preamble_bytes(content):
-            # The block holds several entries, so its start is not enough. Read all of it.
-            return self._read(number, location)
+        is_partial_read = read_bytes < size_bytes
+        if is_partial_read and not preamble_bytes(content):
+            # This block has no metadata at its start, because it holds several entries.
+            return self._read(number, location, metadata_only=False)
         return content
 
     # --- files ----------------------------------------------------------------------------------

@@ -102,15 +102,15 @@ def checksum(table: bytes, index: bytes) -> int:
 
 
 def _pack_table(clean: CleanClose) -> bytes:
-    """Encode everything but the node's index: the store's identity and its table of segments."""
+    """Encode the marker's table: who has closed which store, and where each block of the log is."""
     incarnation, generation = clean.marker
     encoded_incarnation = incarnation.encode()
-    chunks = [
-        STORE_FIELDS.pack(
-            clean.store, clean.session, generation, len(encoded_incarnation), len(clean.segments)
-        )
-    ]
-    chunks.append(encoded_incarnation)
+    store_fields = STORE_FIELDS.pack(
+        clean.store, clean.session, generation, len(encoded_incarnation), len(clean.segments)
+    )
+    chunks = [store_fields, encoded_incarnation]
+
+    # Each file of the log (a segment) gets a header, and the arrays that locate its blocks.
     for segment in clean.segments:
         chunks.append(SEGMENT_FORMAT.pack(segment.serial, segment.first, segment.end, len(segment)))
         chunks += [column.tobytes() for column in segment.columns]

@@ -93,18 +93,25 @@ class PartWorkers:
         signs_of_life: Callable[[], int],
         operations: Operations,
     ) -> None:
-        self.operations = operations
-        self._signs_of_life = signs_of_life
+        """Create the threads for the files in ``directory``. They answer by calling ``send``."""
         self.directory = directory
         self.send = send
-        self.faults = Faults(self._delay)
+        self.operations = operations  # the disk I/O that is under way
+        self._signs_of_life = signs_of_life  # returns a count that grows while the disk works
+
+        # Shared by all transfers.
+        self.faults = Faults(self._delay)  # simulated disk errors, for testing
         self.flusher = Flusher(operations)
-        self.read_semaphore = FairSemaphore()
-        self.idle = _new_channel_pool()
-        self._directory_thread = ThreadPoolExecutor(1, "parts")
+        self.read_semaphore = FairSemaphore()  # limits the number of concurrent reads
+        self.idle_channels = _new_channel_pool()  # open connections, kept for reuse
+
+        self._directory_thread = ThreadPoolExecutor(1, "parts")  # creates, deletes and lists files
         self._sync_thread = ThreadPoolExecutor(1, "syncs")
         self._transfer_threads = ThreadPoolExecutor(MAX_THREADS, "transfer")
-        self._transfers: list[_Transfer] = []  # replaced, never changed: the watchdog reads it
+
+        # A watchdog thread looks for stuck transfers. It reads this list without a lock, so the
+        # list is replaced instead of modified.
+        self._transfers: list[_Transfer] = []
         self._transfer_started = threading.Event()
         threading.Thread(target=self._run_watchdog, name="watchdog", daemon=True).start()
 
@@ -120,7 +127,7 @@ class PartWorkers:
             self._directory_thread.submit(self._run_directory_command, command)
 
     def _start_transfer(self, command: ColdMovePart, connection: socket | None) -> None:
-        """Run a read or write of a part in a thread, or refuse it if no thread is available."""
+        """Start a thread that reads or writes one file, or refuse if no thread is available."""
         transfer = _Transfer(self, command, connection)
         running = self._running_transfers()
         if len(running) >= MAX_THREADS:
@@ -128,7 +135,7 @@ class PartWorkers:
             return
 
         try:
-            if command.creates:
+            if command.creates:  # The file is new. The transfer waits until it has been created.
                 transfer.creation = self._directory_thread.submit(self._create, command)
             self._transfer_threads.submit(transfer.run)
         except RuntimeError:  # the system allows no more threads
@@ -136,7 +143,7 @@ class PartWorkers:
             return
 
         self._transfers = [*running, transfer]
-        self._transfer_started.set()
+        self._transfer_started.set()  # wakes the watchdog
 
     def _running_transfers(self) -> list[_Transfer]:
         return [transfer for transfer in self._transfers if not transfer.has_ended.is_set()]
@@ -155,19 +162,19 @@ class PartWorkers:
             if transfer.secret == name:
                 transfer.has_ended.wait(IDLE_S)
 
-        channel = self.idle.take(name, monotonic())
+        channel = self.idle_channels.take(name, monotonic())
         if channel is None:
             raise NotOpened("the channel has been closed")
         return channel
 
-    def _close_idle(self) -> None:
+    def _close_idle_channels(self) -> None:
         """Close the idle channels, and those of the running transfers when they end."""
-        self.idle.close()
-        self.idle = _new_channel_pool()
+        self.idle_channels.close()
+        self.idle_channels = _new_channel_pool()
 
     def _cut_channels(self, command: ColdCutChannels) -> None:
         """Close all idle channels, and abort the transfers that the command names."""
-        self._close_idle()
+        self._close_idle_channels()
         for transfer in self._transfers:
             if transfer.request_id in command.transfers:
                 transfer.cut()
@@ -175,16 +182,19 @@ class PartWorkers:
 
     def finish(self) -> None:
         """End all transfers, and wait until no file is open."""
-        self._close_idle()
+        self._close_idle_channels()
         for transfer in self._transfers:
             transfer.interrupt()
         for transfer in self._transfers:
             transfer.has_ended.wait()
 
-        # Each of these threads runs its tasks in order, so this waits for its whole queue.
+        # Each of these threads runs its tasks in order. So queue a last task, which waits for the
+        # pending flushes, and wait for that task.
         for thread in self._directory_thread, self._sync_thread:
             thread.submit(self.flusher.wait).result()
-        with suppress(OSError):  # a part that was not written fails its checksums
+
+        # Discard any error of those flushes. A file that was not written will fail its checksums.
+        with suppress(OSError):
             self.flusher.check()
 
     def _run_directory_command(self, command: ColdPartCommand) -> None:
@@ -208,7 +218,7 @@ class PartWorkers:
                 self._sync(command.names.split())
             case ColdListParts():
                 return self._list_part_files()
-            case ColdCheckParts():
+            case ColdCheckParts():  # The answer has a byte for each file: 1 if it is missing.
                 packed_parts = cbor2.loads(command.parts)
                 return bytes(self._is_missing(packed) for packed in packed_parts)
         return b""
@@ -347,22 +357,24 @@ class _Transfer:
     def __init__(
         self, workers: PartWorkers, command: ColdMovePart, connection: socket | None
     ) -> None:
+        """Prepare to read or write one file (a "part") of a large value, as ``command`` says."""
         self._workers = workers
         self._command = command
         self._part = read_part(command.part)
         self.request_id = command.request_id
-        self.creation: Future[None] | None = None  # the pending creation of the part's file
+        self.creation: Future[None] | None = None  # set if another thread must create the file
 
-        # Without a channel, the bytes travel in the command or in its answer.
+        # The bytes travel over a channel, which is a TCP connection to a client or another node.
+        # Without one, they travel inside the command or its answer.
         self._channel = None if connection is None else Channel(connection)
-        self._channel_pool = workers.idle
-        self.secret: bytes | None = None  # of the ticket, once the channel is open
+        self._channel_pool = workers.idle_channels  # where the channel goes afterwards
+        self.secret: bytes | None = None  # the channel's password, once the handshake is done
 
-        # Shared with other threads.
+        # Shared with the threads that watch and interrupt transfers.
         self._lock = threading.Lock()  # so that a channel is not closed while it is interrupted
         self._is_answered = False
         self._is_interrupted = False
-        self.step = _Step.AT_NETWORK
+        self.step = _Step.AT_NETWORK  # what the transfer is waiting for
         self._waited_s = 0.0  # in the current step
         self.has_ended = threading.Event()
 
@@ -380,29 +392,26 @@ class _Transfer:
         return self._workers.read_semaphore.ended
 
     def watch(self, has_queue_moved: bool, is_disk_working: bool) -> None:
-        """Tell the other end of a delayed transfer to keep waiting, or abort a stuck transfer.
+        """Check on the transfer. The watchdog thread calls this every WATCHDOG_INTERVAL_S seconds.
 
-        The watchdog thread calls this every WATCHDOG_INTERVAL_S seconds.
+        If a busy disk delays the transfer, the client is told to keep waiting. If the transfer has
+        made no progress for too long, it is aborted.
 
         Args:
             has_queue_moved: Whether the disk queue has advanced since the last call.
             is_disk_working: Whether the disk has recently shown a sign of life.
         """
-        # Waiting makes sense while the queue moves. If it stands still, the caller should try
-        # another node, unless it has said that it prefers to wait for any working disk.
+        # If the disk's queue stands still, the client should try another node instead. But a
+        # "patient" client has asked to wait for as long as the disk works at all.
         is_worth_waiting = has_queue_moved or (self._command.is_patient and is_disk_working)
 
-        with self._lock:  # so that the transfer's own thread stays away from the channel
+        with self._lock:  # keeps the transfer's own thread away from the connection
             step = self.step
             is_waiting_for_disk = step is not _Step.AT_NETWORK
-            has_finished_handshake = self.secret is not None
-            is_incoming = not self._command.to  # `to` is the address of a node that we have called
-            is_serving_caller = has_finished_handshake and is_incoming
-            if self._channel and is_serving_caller and is_waiting_for_disk and is_worth_waiting:
-                self._channel.send_notice()
+            if is_waiting_for_disk and is_worth_waiting:
+                self._tell_caller_to_wait()
 
-        # Abort the transfer if it has made no progress for too long.
-        if step is _Step.IN_QUEUE and has_queue_moved:
+        if step is _Step.IN_QUEUE and has_queue_moved:  # Moving up in the queue is progress.
             self._waited_s = 0.0
         else:
             self._waited_s += WATCHDOG_INTERVAL_S
@@ -411,6 +420,13 @@ class _Transfer:
             if is_waiting_for_disk:
                 self._answer(_HUNG)
             self.interrupt()
+
+    def _tell_caller_to_wait(self) -> None:
+        """Send a keep-alive notice, if a client or another node has connected for this transfer."""
+        has_finished_handshake = self.secret is not None
+        is_incoming = not self._command.to  # `to` is the address of a node that we have called
+        if self._channel and has_finished_handshake and is_incoming:
+            self._channel.send_notice()
 
     def interrupt(self) -> None:
         """Make the transfer's thread stop soon, by shutting its channel down."""
@@ -453,69 +469,77 @@ class _Transfer:
     # --- its own thread ---------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Carry out the transfer, report its outcome to the node, and then release the channel.
+        """Carry out the transfer, report its outcome to the node, and close a broken connection.
 
         The report comes first, so that the node knows the outcome when the client's call returns.
         """
-        if self._is_answered:  # it was refused for lack of a thread, but stayed in the pool's queue
+        if (
+            self._is_answered
+        ):  # It was refused for lack of a thread, but stayed in the pool's queue.
             return
 
-        was_opened = True
+        was_connected = True
         with ExitStack() as cleanup:
             cleanup.callback(self.has_ended.set)
             try:
-                self._carry_out(cleanup)
+                self._carry_out(cleanup)  # On success, this sends the report itself.
             except _DiskError as error:
                 self._answer(error.failure)
-            except (OSError, ProtocolError) as error:  # of the channel
-                was_opened = not isinstance(error, NotOpened | ProtocolError)
+            except (NotOpened, ProtocolError):  # The handshake has failed.
+                was_connected = False
+            except OSError:
+                pass  # The connection has broken off.
             finally:
-                # Only the first answer is sent, so this reports a transfer that has broken off.
-                self._answer(
-                    ColdPartDone(self.request_id, is_complete=False, was_opened=was_opened)
+                # `_answer` ignores all but the first report, so this one is only a fallback.
+                incomplete = ColdPartDone(
+                    self.request_id, is_complete=False, was_opened=was_connected
                 )
+                self._answer(incomplete)
                 self._close()
 
     def _carry_out(self, cleanup: ExitStack) -> None:
-        """Move a part's bytes between its file and a channel, or verify them.
+        """Move bytes between the file and a network connection (a channel), or only verify them.
 
-        The channel is kept for reuse afterwards. The file is closed through ``cleanup``.
+        The connection is kept for reuse afterwards. The file is closed through ``cleanup``.
         """
         try:
             self._open_channel()
         finally:
-            # Wait for the file's creation even if the channel has failed. The node takes any
-            # answer other than a disk failure to mean that the file exists.
+            # Another thread may be creating the file. Wait for it even if the connection has
+            # failed, since the node assumes that the file exists unless it hears of a disk error.
             self._await_file()
 
         file = self._open_file(cleanup)
-        if self._command.is_scrub:
+        if self._command.is_scrub:  # a background check for corruption
             self._verify(file)
         else:
             self._move(file)
         self._keep_channel()
 
     def _open_channel(self) -> None:
-        """Perform the handshake of the transfer's channel, with the secret from its ticket.
+        """Set up the TCP connection (the channel) that will carry the file's bytes.
 
-        Without a ticket there is no channel, and the bytes travel in the command or in its answer.
+        The command's ticket has a secret, with which the two ends authenticate. A command without a
+        ticket needs no connection, because the bytes travel inside the command or its answer.
         """
         command = self._command
         if not command.ticket:
             return
         ticket = read_ticket(command.ticket)
 
-        is_reused = bool(command.channel)
+        is_reused = bool(command.channel)  # The command may name an idle connection.
         if is_reused:
             self._channel = self._workers.take_idle(command.channel)
         if self._is_interrupted:
             raise ConnectionAbortedError
 
-        if command.to:  # we are the caller, and copy the part to the node at this address
-            self._channel = connect(command.to, ticket, Timeouts(IDLE_S), self._channel)
-        elif self._channel is not None:
-            must_start_tls = bool(command.identity) and not is_reused
-            tls = _server_context(command.identity) if must_start_tls else None
+        peer_address = command.to
+        if peer_address:  # This node copies the file to another node.
+            self._channel = connect(peer_address, ticket, Timeouts(IDLE_S), self._channel)
+        elif self._channel is not None:  # A client or another node has connected to this node.
+            certificate = command.identity
+            must_start_tls = bool(certificate) and not is_reused
+            tls = _server_context(certificate) if must_start_tls else None
             self._channel.accept(tls, ticket.secret, IDLE_S)
         self.secret = ticket.secret
 
@@ -549,16 +573,17 @@ class _Transfer:
         """Move the requested range between the file and the other side, and answer the command."""
         channel = self._channel
         if channel is None:
-            self._move_relayed(file)
+            self._move_without_channel(file)
         elif self._command.is_write:
             self._receive_into_file(channel, file)
         else:
             self._send_from_file(channel, file)
 
-    def _move_relayed(self, file: PartFile) -> None:
-        """Write the bytes that came in the command, or read bytes into its answer.
+    def _move_without_channel(self, file: PartFile) -> None:
+        """Write the bytes that came in the command to the file, or read the file into the answer.
 
-        The answer to a read has the command's ``head`` and ``tail`` around those bytes.
+        A read's buffer has the layout ``command.head | the file's bytes | command.tail``. The node
+        supplies that head and tail, so that it can forward the answer without copying it.
         """
         command = self._command
         buffer = self._get_buffer(max_pieces=RELAYED_PIECES)
@@ -575,23 +600,25 @@ class _Transfer:
         self._answer(ColdPartDone(command.request_id, answer_data))
 
     def _receive_into_file(self, channel: Channel, file: PartFile) -> None:
-        """Write the bytes that arrive on a channel to the file, and confirm them to the sender.
+        """Write the bytes that arrive on a connection to the file, and confirm them to the sender.
 
-        If the sender ends the part early, the answer's data is `Part.pack` of the shorter part.
+        A sender that does not know the size in advance announces an upper bound, and may stop
+        early. The file is then shortened, and the answer to the node describes the shorter file.
         """
         command = self._command
         buffer = self._get_buffer(max_pieces=1)
-        shorter_part = b""
-        for start in pieces(command.start, command.end):
-            piece = buffer[: min(command.end - start, bytes_of(piece_count=1))]
+        shorter_file_description = b""
+        for file_offset in pieces(command.start, command.end):
+            piece = buffer[: min(command.end - file_offset, bytes_of(piece_count=1))]
             received_bytes = channel.receive_written(piece)
-            if received_bytes < len(piece):
-                shorter_part = self._end_early(file, start, piece[:received_bytes]).pack()
+            if received_bytes < len(piece):  # The sender has stopped early.
+                shorter_part = self._end_early(file, file_offset, piece[:received_bytes])
+                shorter_file_description = shorter_part.pack()
                 break
-            self._write(file, start, piece)
+            self._write(file, file_offset, piece)
 
-        # The node must know about the part before the sender hears that it is stored.
-        self._answer(ColdPartDone(command.request_id, shorter_part))
+        # The node must know about the file before the sender hears that it is stored.
+        self._answer(ColdPartDone(command.request_id, shorter_file_description))
         channel.send(MAGIC)  # the confirmation
 
     def _send_from_file(self, channel: Channel, file: PartFile) -> None:
@@ -603,9 +630,9 @@ class _Transfer:
             piece = buffer[: min(command.end - start, bytes_of(piece_count=1))]
             self._read(file, start, piece)
             if is_copy_to_node:
-                channel.send_written(piece)
+                channel.send_written(piece)  # in the format of a write to that node
             else:
-                channel.send_piece(piece)
+                channel.send_piece(piece)  # in the format of the answer to a read
 
         if is_copy_to_node:
             channel.await_stored()
@@ -686,7 +713,7 @@ class _Transfer:
         if may_look and is_cached(file.descriptor, start, size_bytes):
             yield
             return
-        with read_semaphore.taken() as admitted:
+        with read_semaphore.wait_in_line() as admitted:
             with self._waiting_in(_Step.IN_QUEUE):
                 while not admitted.wait(WATCHDOG_INTERVAL_S):
                     self._check_interrupted()

@@ -158,6 +158,7 @@ class ColdWorker:
         if isinstance(command, ColdStop):
             return False
 
+        # While a command is unanswered, a thread keeps telling the node that the disk is alive.
         self._unanswered.add(getattr(command, "request_id", NO_REQUEST_ID))
         self._activity_reporter.wake()
         self._carry_out(command)
@@ -233,15 +234,15 @@ class ColdWorker:
         match command:
             case ColdWrite():
                 self._write(command, started_at)
-            case ColdTrim(request_id, capacity_bytes, before):
+            case ColdTrim(request_id, capacity_bytes, before):  # A write of no blocks only evicts.
                 empty_write = ColdWrite(request_id, (), capacity_bytes)
                 self._write(empty_write, started_at, drop_before=before)
             case ColdRead():
                 self._read(command, started_at)
-            case ColdProbe(request_id, is_routine=True):
+            case ColdProbe(request_id, is_routine=True):  # a quick test of a disk that is in use
                 failure = self._directory_failure or self._store.probe_in_use()
                 self._send_outcome(request_id, failure, started_at)
-            case ColdProbe(request_id, _, commits):
+            case ColdProbe(request_id, commits=commits):  # tests whether a failed disk is back
                 self._probe(request_id, range(*commits), started_at)
             case ColdSpeedTest(request_id, is_sustained):
                 effort = SUSTAINED if is_sustained else BRIEF
@@ -262,11 +263,14 @@ class ColdWorker:
         return self._store.check_open()
 
     def _pass_to_part_workers(self, command: ColdPartCommand, started_at: float) -> None:
-        """Hand a command about parts to the threads that do their I/O, or fail it."""
+        """Hand a command about the files of large values to the threads that do their I/O.
+
+        If the store is not usable, the node gets a failure instead.
+        """
         failure = self._check_store()
 
-        # A client's connection arrives on a separate socket. Take it even if the command will
-        # fail, or the next command would get the wrong connection.
+        # The node may pass along a client's connection, as a file descriptor on a separate socket.
+        # Take it even if the command will fail, or the next command would get the wrong one.
         connection = None
         if isinstance(command, ColdMovePart) and command.descriptor >= 0:
             assert self._connections is not None
@@ -285,10 +289,10 @@ class ColdWorker:
             connection.close()
 
     def _pass_to_ledger(self, command: ColdLedgerCommand, started_at: float) -> None:
-        """Run a commit or a load on the ledger's thread, or fail it if that thread is busy.
+        """Run a database command on the ledger's own thread, and answer the node when it is done.
 
-        The thread can be busy only after a timeout, because the node otherwise waits for each
-        answer before it sends the next such command.
+        The node sends one such command at a time. If the thread is still busy, the previous command
+        has timed out and hangs, so this one fails at once.
         """
         failure = self._check_store()
         is_thread_busy = self._ledger_work is not None and not self._ledger_work.done()
@@ -303,7 +307,8 @@ class ColdWorker:
         if isinstance(command, ColdCommit):
             commit = Commit.decode(command.data, command.values)
             if commit.is_new:
-                # A new ledger replaces the old one, which only this thread, its reader, may close.
+                # The commit replaces the database. Close the old one here, because this thread
+                # reads from it.
                 self._store.close_ledger()
             operation = partial(self._store.commit, commit)
         else:
@@ -315,9 +320,8 @@ class ColdWorker:
                 return ColdFailed(command.request_id, result, monotonic() - started_at)
             return ColdLedgerDone(command.request_id, cbor2.dumps(result))
 
-        self._ledger_work = self._ledger_thread.submit(
-            run_operation, self._get_part_workers().faults
-        )
+        injected_faults = self._get_part_workers().faults  # shared by all background threads
+        self._ledger_work = self._ledger_thread.submit(run_operation, injected_faults)
         self._ledger_work.add_done_callback(lambda done: self._send_unless_gone(done.result()))
 
     def _start_speed_test(self, request_id: int, effort: Effort, started_at: float) -> None:
@@ -374,8 +378,12 @@ class ColdWorker:
             self._send(ColdFailed(command.request_id, failure, took_s))
 
     def _read(self, command: ColdRead, started_at: float) -> None:
-        """Read the requested blocks, each only once, and answer with the wanted entries of them."""
-        distinct_numbers = tuple(dict.fromkeys(command.numbers))
+        """Read the requested entries from the disk, and send them to the node.
+
+        Entries are stored in blocks of several. The command names each entry by its block's number
+        (``numbers``) and by its position in that block (``ordinals``).
+        """
+        distinct_numbers = tuple(dict.fromkeys(command.numbers))  # Read each block only once.
         result = self._directory_failure or self._store.read(
             distinct_numbers, command.metadata_only
         )
@@ -387,13 +395,14 @@ class ColdWorker:
         blocks, first_damage = result
         blocks_by_number = dict(zip(distinct_numbers, blocks, strict=True))
         requested_blocks = [blocks_by_number[number] for number in command.numbers]
-        excerpts = self._packer.cut(requested_blocks, command.ordinals, command.metadata_only)
-        self._send(ColdBlocks(command.request_id, excerpts, took_s, first_damage))
+        entries = self._packer.cut(requested_blocks, command.ordinals, command.metadata_only)
+        self._send(ColdBlocks(command.request_id, entries, took_s, first_damage))
 
     def _probe(self, request_id: int, commits: range, started_at: float) -> None:
         """Test whether a failed disk works again, reopening the store if necessary, and answer.
 
-        The ledger survives a reopening only if the number of its last commit is in ``commits``.
+        The node expects its ledger to end with one of the commit numbers in ``commits``. Any other
+        ledger is deleted when the store is reopened.
         """
         self._wait_for_thread(self._ledger_work)
         store = self._store
@@ -412,7 +421,7 @@ class ColdWorker:
             return
 
         if failure.kind is FailureKind.NO_SPACE:
-            self._space_gauge.note_full(started_at)
+            self._space_gauge.note_full(started_at)  # Measure the available space again soon.
         self._send_outcome(request_id, failure, started_at)
 
     def _open(self, command: ColdOpen, started_at: float) -> None:
@@ -448,7 +457,11 @@ class ColdWorker:
         )
 
     def _close(self, command: ColdClose, started_at: float) -> None:
-        """Close the store, and tell the node if blocks were evicted to make room for the marker."""
+        """Close the store, and answer the node.
+
+        Closing saves the index of entries. On a full disk, blocks are evicted to make room for it.
+        The answer then tells the node which blocks are left.
+        """
         self._wait_for_thread(self._ledger_work)
         # A speed test has a file open, and the disk may be unmounted next.
         self._wait_for_thread(self._speed_test)
@@ -486,14 +499,17 @@ class ColdWorker:
     # --- the directory --------------------------------------------------------------------------
 
     def _check_directory(self) -> None:
-        """Tell the node if the store's directory has been unmounted or moved away."""
+        """Run the periodic checks, above all that the store's directory is still in its place.
+
+        If the directory has been unmounted or moved away, the node is told once.
+        """
         now = monotonic()
         if now < self._next_check_at:
             return
         self._next_check_at = now + DIRECTORY_CHECK_INTERVAL_S
 
         if self._parts is not None:
-            self._parts.idle.expire(now)
+            self._parts.idle_channels.expire(now)  # Close connections that have long been unused.
 
         was_already_reported = self._directory_failure is not None
         failure = self._store.check()
@@ -507,7 +523,7 @@ class ColdWorker:
             self._send(ColdNote("error", "cold_store_gone", fields))
             self._send(ColdFailed(NO_REQUEST_ID, failure, took_s=0.0))
 
-        is_store_open = self._store.check_open() is None
+        is_store_open = self._store.check_open() is None  # None means no failure.
         if is_store_open:
             self._space_gauge.poll()
             self._check_ledger()

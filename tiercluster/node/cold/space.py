@@ -64,8 +64,12 @@ class SpaceGauge:
             self._free_bytes = None
 
     def _measure(self) -> None:
-        """Add up the store's files and the free space, and report the sum. Runs in a thread."""
-        # Without the identity file, the directory may be the bare mount point, on another disk.
+        """Report how large the store could grow: its files' size plus the disk's free space.
+
+        This reads the whole directory, so it runs in a thread of its own.
+        """
+        # If the store's identity file is missing, its disk is not mounted. The figures would then
+        # describe another disk, so check for the file both before and after measuring.
         identity_path = os.path.join(self._directory, IDENTITY_FILE)
         was_mounted = os.path.exists(identity_path)
 
@@ -79,7 +83,7 @@ class SpaceGauge:
                 # low would cause evictions, which cannot be undone.
                 self._report(used_bytes + max(free_before, free_after))
 
-        # No new measurement starts while this thread lives, so the pause limits their CPU use.
+        # Limit the CPU time spent on measuring: no new measurement starts until this thread ends.
         time.sleep(PAUSE_FACTOR * time.thread_time())
 
     def _read_free_bytes(self) -> int:
