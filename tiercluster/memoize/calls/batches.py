@@ -60,7 +60,7 @@ from .cached_calls import Batching, CachedCalls, Caching, UncachedCalls, why_unc
 from .call_loader import INPUTS_CHANGED, reason_not_to_store
 from .claims import MAX_BULK_KEYS, EarlyClaims
 from .explanations import Hit, list_inputs
-from .inheritance import current_heir
+from .inheritance import current_inheritance
 from .options import BatchedOptions
 from .overlap import Overlap
 from .payoff import NOTICEABLE_CHECK_S
@@ -113,28 +113,29 @@ class _BatchRun(NamedTuple):
     Attributes:
         rows: The result, split by item.
         traces: The recorded inputs of each item.
-        refusal: Why the rows must not be stored; None if they may be.
+        reason_not_stored: Why the rows must not be stored; None if they may be.
         cost_s: The run time per item.
         busy_s: The run time per item on an idle machine; None if the run mostly waited.
     """
 
     rows: list[Row]
     traces: list[bytes]
-    refusal: str | None
+    reason_not_stored: str | None
     cost_s: float
     busy_s: float | None
 
 
 @dataclass(slots=True)
-class _Job:
+class _CallState:
     """What the batches of one call share, as they compute its missing items one after another.
 
     Attributes:
         mode: Whether caching is on or refreshing.
         missing_keys: The keys under which the items have missed, in the order of the batches.
-        started_count: How many of these items belong to the current batch or an earlier one.
-        is_quick: Whether the latest batch has run for less than QUICK_BATCH_S.
-        sampled: The shared key and the persistence of the last quick rows that got records.
+        started_item_count: How many of these items belong to the current batch or an earlier one.
+        may_claim_ahead: Whether the keys of later batches may be claimed early. That is so if the
+            latest batch has run for less than QUICK_BATCH_S, and its keys had not changed.
+        sampled_kind: The shared key and the persistence of the last quick rows that got records.
         sampled_at: The monotonic time at which they did.
     """
 
@@ -142,9 +143,9 @@ class _Job:
     missing_keys: list[Key]
     early_claims: EarlyClaims
     overlap: Overlap
-    started_count: int = 0
-    is_quick: bool = False
-    sampled: tuple[Key, bool] | None = None
+    started_item_count: int = 0
+    may_claim_ahead: bool = False
+    sampled_kind: tuple[Key, bool] | None = None
     sampled_at: float = -inf
 
 
@@ -206,7 +207,9 @@ def calls_of(
     )
     calls.caveats.log()
     uncached = UncachedCalls(function, "it is a generator")
-    uncached.tracking = calls.tracking  # cached callers still inherit its ``depends_on``
+
+    # A cached function that calls the generator still needs the generator's ``depends_on``.
+    uncached.tracking = calls.tracking
     return uncached
 
 
@@ -295,10 +298,12 @@ class BatchedCalls(CachedCalls):
         has_deleted = False
 
         if isinstance(scheme, DefaultKeys):
-            # An item has a result for each version of the code, and their keys share a prefix.
+            # An item has one result for each version of the code. The keys of those results all
+            # begin with the same prefix.
             prefixes = yield from self._try_deriving_key(self._item_key_prefixes(scheme, batch))
-            for chunk in claims.in_chunks(list(dict.fromkeys(prefixes or ()))):
-                has_deleted |= yield from self._delete_groups(chunk)
+            distinct_prefixes = list(dict.fromkeys(prefixes or ()))
+            for chunk in claims.in_chunks(distinct_prefixes):
+                has_deleted |= yield from self._delete_by_prefixes(chunk)
         else:
             # With ``key=``, an item has a single key, like a call of an unbatched function.
             keys = yield from self._custom_keys(batch)
@@ -306,28 +311,29 @@ class BatchedCalls(CachedCalls):
                 has_deleted |= yield from self._delete_keys(key_chunk, call_ids=key_chunk)
         return has_deleted
 
-    def _delete_groups(self, prefixes: Sequence[str]) -> Procedure[bool]:
-        """Delete all results with these key prefixes, and return whether there were any.
-
-        The results of other cached functions that were computed from them are invalidated
-        afterwards.
-        """
+    def _delete_by_prefixes(self, prefixes: Sequence[str]) -> Procedure[bool]:
+        """Delete all results with these key prefixes, and return whether there were any."""
         deleted_keys: list[str] = []
 
         def delete_each() -> Procedure[None]:
-            failure = None
+            last_error = None
             for prefix in prefixes:
                 try:
-                    deleted_keys.extend((yield from scans.delete_group(self._api, prefix)))
+                    keys = yield from scans.delete_group(self._api, prefix)
+                    deleted_keys.extend(keys)
                 except TierclusterError as error:
                     if not self._api.options.misses_on_error:
                         raise
-                    failure = error  # The caller will not see it, so try the other items, too.
-            if failure is not None:
-                raise failure
+                    # The user has chosen to ignore errors and will not retry, so delete the rest.
+                    last_error = error
+            if last_error is not None:
+                raise last_error
 
+        # Other cached functions may have used these results, so invalidate their results as well.
         delete_all = self._call_tags.invalidate_after(self._api, delete_each(), prefixes)
         yield from self._api.errors.or_miss(delete_all, fallback=None)
+
+        # Record the deletion, so that `explain` can give it as the reason for the next miss.
         yield from self._catalog.invalidate(deleted_keys)
         return bool(deleted_keys)
 
@@ -400,8 +406,9 @@ class BatchedCalls(CachedCalls):
         """Explain the first of the items that would miss, and say how many there are."""
         missing_calls = [keys.item_calls[index] for index in missing_indexes]
 
-        # If the function imports modules when it runs, its results are stored under keys that
-        # include their code. Import them as a real call would, since the items may then hit.
+        # If the function has ``import`` statements in its body, the code of those modules is part
+        # of its keys. A real call would import them first, and might then hit. So do the same, and
+        # start again if the keys change.
         first_batch = missing_calls[: self._batching.batch_size]
         have_keys_changed = yield from self._repeat_batch_imports(keys.shared_call, first_batch)
         if have_keys_changed:
@@ -414,16 +421,23 @@ class BatchedCalls(CachedCalls):
             f"the first at index {missing_indexes[0]}"
         )
         detail = f"{explanation.detail}; {summary}" if explanation.detail else summary
-        return replace(explanation, detail=detail, inputs=list_inputs(missing_calls[0], b""))
+        return replace(
+            explanation, detail=detail, inputs=list_inputs(missing_calls[0], packed_trace=b"")
+        )
 
     # --- keys -------------------------------------------------------------------------------------
 
     def _derive_keys(
         self, batch: Batch, earlier: _BatchKeys | None = None
     ) -> Procedure[_BatchKeys]:
-        """Return the cache key of each item in a batch, and the part that all of those keys share.
+        """Return the cache key of each item in a batch.
 
-        If the items' keys were derived ``earlier`` and cannot have changed since, they are reused.
+        In ``embed(texts, model)``, the function's code and the model are the same for all texts.
+        So this shared part is hashed once, and then combined with the hash of each text.
+
+        Args:
+            batch: The arguments of the call.
+            earlier: The keys that these items had before. They are reused if nothing has changed.
         """
         # Hashing blocks an event loop. If it was slow the last time, let other tasks run first.
         if self._payoff.has_slow_keys:
@@ -450,25 +464,36 @@ class BatchedCalls(CachedCalls):
         args, kwargs = batch.shared_arguments()
         return self._keys.scheme.without_items(args, kwargs, batch.items)
 
-    def _derive_item_calls(self, batch: Batch, shared_call: Call, mode: object) -> list[Call]:
-        """Return a `Call` with a complete key for each item. This reads files.
+    def _derive_item_calls(
+        self, batch: Batch, shared_call: Call, torch_settings: object
+    ) -> list[Call]:
+        """Turn a batch into one `Call` for each item, with its own cache key. This may read files.
+
+        For example, ``embed(["a", "b"], model)`` becomes ``embed("a", model)`` and
+        ``embed("b", model)``.
 
         Args:
-            batch: The arguments. In each returned call, the item replaces the list.
+            batch: The arguments of the batched call.
             shared_call: The part of the key that all items have in common.
-            mode: PyTorch's settings, such as ``no_grad``, which are part of the key. They are
+            torch_settings: Settings such as ``no_grad``, which are part of the key. They are
                 passed in because they are per thread, and this may run in a worker thread.
         """
         scheme = self._keys.scheme
         items = batch.values_to_hash(self.tracking.ignored)
-        name = self._parameters.items_name
+        parameter = self._parameters.items_name
+
+        # There is a quicker way if all items are strings or numbers. It returns None otherwise.
         if isinstance(scheme, DefaultKeys):
-            calls = scheme.calls_of_plain_items(shared_call, name, items, batch.arguments_of_item)
+            calls = scheme.calls_of_plain_items(
+                shared_call, parameter, items, batch.arguments_of_item
+            )
             if calls is not None:
                 return calls
 
+        # Create the calls without keys, and then fill the keys in.
         calls = [Call(args, kwargs) for args, kwargs in batch.arguments_per_item()]
-        scheme.complete_items(shared_call, name, zip(calls, items, strict=True), mode)
+        calls_with_items = zip(calls, items, strict=True)
+        scheme.complete_items(shared_call, parameter, calls_with_items, torch_settings)
         return calls
 
     def _item_key_prefixes(self, scheme: DefaultKeys, batch: Batch) -> Procedure[list[str]]:
@@ -585,59 +610,72 @@ class BatchedCalls(CachedCalls):
         all_rows = dict(lookup.cached_rows)
         missing_indexes = [index for key, index in index_by_key.items() if key not in all_rows]
 
-        # A repeated item is a hit, as it would be in a loop. `_load_batch` counts the missing ones.
+        # Every item that is not computed counts as a hit, even the repetition of a missing item.
         if mode == switches.ON:
             self._api.lookups.hits += len(keys) - len(missing_indexes)
 
         missing_keys = [keys[index] for index in missing_indexes]
-        job = _Job(mode, missing_keys, EarlyClaims(self._api), Overlap(self.caveats))
+        call_state = _CallState(mode, missing_keys, EarlyClaims(self._api), Overlap(self.caveats))
 
         def compute_batches() -> Procedure[None]:
             with self._progress_bar(total=len(index_by_key), cached=len(all_rows)) as advance:
                 for indexes in self._in_batches(missing_indexes):
-                    yield from ignoring_bugs(self._claim_keys_of_coming_batches(job), self.caveats)
-                    job.started_count += len(indexes)
+                    yield from ignoring_bugs(self._claim_keys_ahead(call_state), self.caveats)
+                    call_state.started_item_count += len(indexes)
 
+                    next_batch = batch.select(indexes)
                     missed = lookup.select(indexes)
-                    new_rows = yield from self._load_batch(batch.select(indexes), missed, job)
+                    new_rows = yield from self._fill_batch(next_batch, missed, call_state)
                     for index, row in zip(indexes, new_rows, strict=True):
                         all_rows[keys[index]] = row
                     advance(len(indexes))
 
-        # Each batch is stored while the next one runs, so wait for the last store at the end.
-        compute_and_finish_storing = job.overlap.finish_after(compute_batches())
-
-        # Keys are claimed ahead of their batches. Whatever happens, release those left unused.
-        yield from claims.withdraw_on_error(job.early_claims.unused, compute_and_finish_storing)
-        yield from ignoring_bugs(job.early_claims.withdraw(), self.caveats)
+        yield from self._run_and_clean_up(compute_batches(), call_state)
         return all_rows
 
-    def _prepare_next_batch(self, job: _Job) -> Procedure[None]:
+    def _run_and_clean_up(
+        self, compute_batches: Procedure[None], call_state: _CallState
+    ) -> Procedure[None]:
+        """Run all batches of a call, and leave nothing unfinished, even if one of them raises."""
+        # Each batch is stored while the next one runs, so wait for the last store at the end.
+        compute_and_finish_storing = call_state.overlap.finish_after(compute_batches)
+
+        # Keys are reserved (claimed) ahead of their batches. Release those that were not used.
+        early_claims = call_state.early_claims
+        yield from claims.withdraw_on_error(early_claims.unused, compute_and_finish_storing)
+        yield from ignoring_bugs(early_claims.withdraw(), self.caveats)
+
+    def _prepare_next_batch(self, call_state: _CallState) -> Procedure[None]:
         """Before a quick batch is stored, take the claims that would have to wait for that."""
-        if job.is_quick and job.started_count < len(job.missing_keys):
-            yield from ignoring_bugs(self._claim_keys_of_coming_batches(job), self.caveats)
+        if call_state.may_claim_ahead and call_state.started_item_count < len(
+            call_state.missing_keys
+        ):
+            yield from ignoring_bugs(self._claim_keys_ahead(call_state), self.caveats)
 
-    def _claim_keys_of_coming_batches(self, job: _Job) -> Procedure[None]:
-        """Claim the keys of several batches in one request, to save a round trip for each batch.
+    def _claim_keys_ahead(self, call_state: _CallState) -> Procedure[None]:
+        """Reserve (claim) the keys of the next several batches in one request.
 
-        This is done only while batches are quick. Otherwise each batch claims its own keys.
+        A key is claimed before its result is computed, so that an invalidation during the run is
+        noticed. A request for each batch would slow quick batches down, so their keys are claimed
+        together. A slow batch claims its own keys when it starts.
         """
-        batch_size = self._batching.batch_size
-        early_claims = job.early_claims
-        start = job.started_count  # the index of the next batch's first item
+        early_claims = call_state.early_claims
+        start = call_state.started_item_count  # the index of the next batch's first item
 
         unused = early_claims.unused
-        is_next_batch_claimed = bool(unused) and unused[0].key == job.missing_keys[start]
-        if job.is_quick and is_next_batch_claimed:
+        is_next_batch_claimed = bool(unused) and unused[0].key == call_state.missing_keys[start]
+        if call_state.may_claim_ahead and is_next_batch_claimed:
             return
 
-        # Any claims that are left are for keys that have changed, or might expire before their use.
+        # Release the leftover claims. Either their keys have changed, or the batches have become
+        # so slow that the claims might expire before they are used.
         yield from early_claims.withdraw()
 
+        batch_size = self._batching.batch_size
         batches_per_request = MAX_BULK_KEYS // batch_size
-        if job.is_quick and batches_per_request > 1:
+        if call_state.may_claim_ahead and batches_per_request > 1:
             end = start + batches_per_request * batch_size
-            yield from early_claims.take(job.missing_keys[start:end])
+            yield from early_claims.take(call_state.missing_keys[start:end])
 
     def _in_batches(self, indexes: Sequence[int]) -> Iterator[Sequence[int]]:
         batch_size = self._batching.batch_size
@@ -665,44 +703,55 @@ class BatchedCalls(CachedCalls):
         keys = yield from self._try_deriving_key(self._derive_keys(batch))
         if keys is None:
             return None
-        shared_call, item_calls = keys
 
-        # If another cached function is calling this one, its result depends on these files too.
-        if is_watched():
-            record_files(shared_call.including(item_calls).keyed_paths)
-
-        call_by_key = {call.key: call for call in item_calls}
+        call_by_key = {call.key: call for call in keys.item_calls}
         distinct_calls = list(call_by_key.values())
 
-        # Such a calling function must also be invalidated whenever one of these items is.
-        calling_run = current_heir()
-        if calling_run is not None:
-            yield from self._introduce(calling_run, distinct_calls)
+        # If another cached function is calling this one, its result depends on the same files,
+        # and must be invalidated whenever one of these items is.
+        if is_watched():
+            record_files(keys.shared_call.including(keys.item_calls).keyed_paths)
+        outer_run = current_inheritance()
+        if outer_run is not None:
+            yield from self._pass_dependencies_to(outer_run, distinct_calls)
 
-        # A refresh reads nothing, and must not leave old results under a script's former names.
-        if mode != switches.ON:
-            args, kwargs = batch.arguments()
-            yield from self._invalidate_under_former_names(args, kwargs)
-            return _Lookup(shared_call, item_calls, cached_rows={})
+        if mode == switches.ON:
+            return (yield from self._read_and_log(batch, keys, distinct_calls, started_at))
 
+        # This is a refresh, which reads nothing. If the project was renamed, old results may
+        # remain under its former name, where the new results would not replace them.
+        args, kwargs = batch.arguments()
+        yield from self._invalidate_under_former_names(args, kwargs)
+        return _Lookup(keys.shared_call, keys.item_calls, cached_rows={})
+
+    def _read_and_log(
+        self, batch: Batch, keys: _BatchKeys, distinct_calls: list[Call], started_at: float
+    ) -> Procedure[_Lookup]:
+        """Read the cached rows of a call's items, and log how many have hit and missed."""
         cached_rows = yield from self._read_rows(distinct_calls, started_at)
-        lookup = _Lookup(shared_call, item_calls, cached_rows)
+        lookup = _Lookup(keys.shared_call, keys.item_calls, cached_rows)
 
-        has_misses = len(cached_rows) < len(distinct_calls)
-        if has_misses:
+        first_miss = None
+        if len(cached_rows) < len(distinct_calls):
             # A script may have stored the other rows before its project was renamed.
             add_older_rows = self._add_rows_from_former_names(batch, lookup)
             yield from self._try_deriving_key(add_older_rows)
+
             self._report_misses(lookup)
+            missing_calls = (call for call in distinct_calls if call.key not in lookup.cached_rows)
+            first_miss = next(missing_calls, None)
 
         hit_count = len(lookup.cached_rows)
-        missing_calls = (call for call in distinct_calls if call.key not in lookup.cached_rows)
-        first_miss = next(missing_calls, None) if has_misses else None
-        yield from self._log.batch(hit_count, len(distinct_calls) - hit_count, first_miss)
+        miss_count = len(distinct_calls) - hit_count
+        yield from self._log.batch(hit_count, miss_count, first_miss)
         return lookup
 
     def _add_rows_from_former_names(self, batch: Batch, lookup: _Lookup) -> Procedure[None]:
-        """Add the rows to ``lookup`` that a script has stored before its project was renamed."""
+        """Look for missing rows under the project's former names, and add them to ``lookup``.
+
+        The keys of a script's function contain the name of its project. So after the project is
+        renamed, the rows that were stored earlier are under other keys.
+        """
         former_functions = yield from self._find_under_former_names_after_miss()
         for former in former_functions:
             started_at = monotonic()
@@ -712,7 +761,7 @@ class BatchedCalls(CachedCalls):
             if not missing_index_by_key:
                 return
 
-            # The keys contain the project's name, so derive them again for the former name.
+            # ``former`` is this same function under the old name. Derive and read its keys.
             missing_batch = batch.select(list(missing_index_by_key.values()))
             former_keys = yield from former._derive_keys(missing_batch)
             former_rows = yield from former._read_rows(former_keys.item_calls, started_at)
@@ -745,35 +794,35 @@ class BatchedCalls(CachedCalls):
     def _read_values(self, calls: list[Call]) -> Procedure[dict[Key, Any]]:
         """Read the cached values of these calls in bulk, and return them by key.
 
-        The number of values in a request adapts to how long the last request took. Misses say
-        nothing about that, since the next items may have huge values. So after many misses, one
-        request first finds out which of a long stretch of items have any value.
+        Each request must finish within the timeout, but the sizes of the values are unknown. So
+        the number of keys in a request starts small, and grows while values arrive quickly.
         """
         values: dict[Key, Any] = {}
         read_size = MIN_READ_SIZE
         expects_misses = False
         position = 0
         while position < len(calls):
-            stretch_size = MAX_READ_SIZE if expects_misses else read_size
-            stretch = calls[position : position + stretch_size]
-            position += len(stretch)
-            count_before = len(values)
+            # Misses do not let ``read_size`` grow, since the next items may have huge values. To
+            # get past many misses quickly, take a larger page, and first ask which keys exist.
+            page_size = MAX_READ_SIZE if expects_misses else read_size
+            page = calls[position : position + page_size]
+            position += len(page)
 
-            unread = stretch
-            if len(stretch) > read_size:
-                # Read only the items that have a value. If this request fails, they all miss.
-                stored = yield from self._api.errors.or_recompute(self._select_stored(stretch))
-                unread = stored or []
+            unread = page
+            if len(page) > read_size:
+                existing = yield from self._api.errors.or_recompute(self._select_stored(page))
+                unread = existing or []  # if the request has failed, the whole page misses
 
+            hits_in_page = 0
             while unread:
                 chunk = unread[:read_size]
                 unread = unread[read_size:]
                 started_at = monotonic()
                 hit_count = yield from self._read_chunk(chunk, into=values)
                 read_size = self._next_read_size(read_size, hit_count, monotonic() - started_at)
+                hits_in_page += hit_count
 
-            hits_in_stretch = len(values) - count_before
-            expects_misses = hits_in_stretch <= len(stretch) / 2
+            expects_misses = hits_in_page <= len(page) / 2
         return values
 
     def _select_stored(self, calls: list[Call]) -> Procedure[list[Call]]:
@@ -794,11 +843,11 @@ class BatchedCalls(CachedCalls):
         read = self._api.read_many([call.key for call in calls], into)
         yield from self._api.errors.or_recompute(read, self._variants.on_unreadable_result)
 
-        has_misses = len(into) - size_before < len(calls)
-        if has_misses:
-            yield from self._variants.detect_variants(calls)
-
         # A call may have further results ("variants"), computed from other files or settings.
+        # Few functions have any, so they are read only once `detect_variants` has seen some.
+        hit_count = len(into) - size_before
+        if hit_count < len(calls):
+            yield from self._variants.detect_variants(calls)
         if self._keys.scheme.searches_all_variants:
             missed_calls = [call for call in calls if call.key not in into]
             variant_values = yield from self._read_variants(missed_calls)
@@ -826,32 +875,34 @@ class BatchedCalls(CachedCalls):
 
     # --- computing rows ---------------------------------------------------------------------------
 
-    def _load_batch(self, batch: Batch, missed: _BatchKeys, job: _Job) -> Procedure[list[Row]]:
+    def _fill_batch(
+        self, batch: Batch, missed: _BatchKeys, call_state: _CallState
+    ) -> Procedure[list[Row]]:
         """Compute and store one batch of items that have missed, and return a result row for each.
 
         Args:
             batch: The arguments of the batch.
             missed: The keys under which its items have missed.
-            job: The state of the user's whole call.
+            call_state: What all batches of the user's call share.
         """
-        mode = job.mode
-        job.is_quick = False  # until the batch has shown otherwise
+        mode = call_state.mode
+        call_state.may_claim_ahead = False  # set again after the run, if the batch was quick
 
         # Earlier batches may have taken hours, so the inputs may have changed since the lookup.
         lookup = yield from ignoring_bugs(self._look_up_again(batch, missed, mode), self.caveats)
-        if lookup is None:  # the items have no keys
+        if lookup is None:  # the arguments can no longer be hashed
             return (yield from self._run_batch_uncached(batch))
 
         keys = lookup.keys
         if mode == switches.ON:
             self._api.lookups.count_many(hits=len(lookup.cached_rows), total=len(keys))
 
-        new_rows = yield from self._compute_uncached_items(batch, lookup, job)
+        new_rows = yield from self._compute_uncached_items(batch, lookup, call_state)
         rows_by_key = lookup.cached_rows | new_rows
         return [rows_by_key[key] for key in keys]
 
     def _compute_uncached_items(
-        self, batch: Batch, lookup: _Lookup, job: _Job
+        self, batch: Batch, lookup: _Lookup, call_state: _CallState
     ) -> Procedure[dict[Key, Row]]:
         """Compute and store the rows that ``lookup`` has not found, and return them by key."""
         indexes = [index for index, key in enumerate(lookup.keys) if key not in lookup.cached_rows]
@@ -863,10 +914,10 @@ class BatchedCalls(CachedCalls):
         missing_keys = [call.key for call in missing_calls]
 
         compute = self._compute_and_store_rows(
-            missing_batch, lookup.shared_call, missing_calls, job
+            missing_batch, lookup.shared_call, missing_calls, call_state
         )
         # If this library fails internally, the user still gets the rows, uncached.
-        fallback = partial(self._rows_after_bug, missing_batch, job.mode)
+        fallback = partial(self._rows_after_bug, missing_batch, call_state.mode)
         new_rows = yield from with_bug_fallback(compute, self.caveats, fallback)
         return dict(zip(missing_keys, new_rows, strict=True))
 
@@ -880,20 +931,21 @@ class BatchedCalls(CachedCalls):
     ) -> Procedure[_Lookup | None]:
         """Derive the keys of a batch again just before it runs, and read them if they have changed.
 
-        Return None if the items have no keys.
+        An earlier batch may have changed an argument, as ``model.eval()`` does, and with it the
+        keys. The same happened when the program last ran, so the results may be cached under the
+        new keys. Return None if the arguments can no longer be hashed.
         """
         keys = yield from self._try_deriving_key(self._derive_keys(batch, earlier=missed))
         if keys is None:
             return None
         shared_call, item_calls = keys
 
-        # The modules that the function imported during an earlier run belong in the keys, too.
+        # Modules that the function imports in its body are part of the keys. Import those that it
+        # needed the last time, and start again if that changes the keys.
         have_imports_changed_keys = yield from self._repeat_batch_imports(shared_call, item_calls)
         if have_imports_changed_keys:
             return (yield from self._look_up_again(batch, missed, mode))
 
-        # The keys differ if an earlier batch has changed an argument, as ``model.eval()`` does. The
-        # same happened when the program last ran, so the results may be cached under the new keys.
         cached_rows: dict[Key, Row] = {}
         current_keys = [call.key for call in item_calls]
         missed_keys = [call.key for call in missed.item_calls]
@@ -902,7 +954,7 @@ class BatchedCalls(CachedCalls):
         return _Lookup(shared_call, item_calls, cached_rows)
 
     def _compute_and_store_rows(
-        self, batch: Batch, shared_call: Call, item_calls: list[Call], job: _Job
+        self, batch: Batch, shared_call: Call, item_calls: list[Call], call_state: _CallState
     ) -> Procedure[list[Row]]:
         """Run the function on a batch, then cache and return each item's result.
 
@@ -910,9 +962,9 @@ class BatchedCalls(CachedCalls):
             batch: The arguments of the batch.
             shared_call: The inputs that all items have in common.
             item_calls: A call for each item, with its key.
-            job: The state of the user's whole call.
+            call_state: The state of the user's whole call.
         """
-        mode = job.mode
+        mode = call_state.mode
 
         # An item may have a result that is wrong here, but right for other files or another
         # environment. Choose a variant that does not overwrite it.
@@ -921,25 +973,27 @@ class BatchedCalls(CachedCalls):
             item_calls = [choice.call for choice in choices]
         whole_call = shared_call.including(item_calls)
         keys = [call.key for call in item_calls]
-        sample: list[int] = []  # the indexes of the rows with records, if not all rows have one
+        sampled_indexes: list[int] = []  # the rows with records, if not all rows have one
         result_rows: list[Row] = []
 
         def compute(item_metadata: Sequence[Metadata | None]) -> Procedure[RunResults]:
-            """Run the batch after `CacheFill` has claimed its keys, and return what to store."""
+            """Run the function on the batch, and return each item's result in the form to store."""
             run = yield from self._run_batch(batch, whole_call, item_calls)
             result_rows.extend(run.rows)
-            results = self._results_to_store(run, item_calls, item_metadata, job)
+            results = self._results_to_store(run, item_calls, item_metadata, call_state)
 
-            # Of many quick rows, only a sample gets records.
-            sample.extend(_choose_rows_to_record(results, shared_call, job))
-            for index in sample:
+            # A record describes a result in listings. To save time, only a sample of the rows
+            # gets one if they are many and were quick to compute.
+            sampled_indexes.extend(_choose_rows_to_record(results, shared_call, call_state))
+            for index in sampled_indexes:
                 results[index] = cast(Storable, results[index])._replace(has_record=True)
 
-            # After a quick batch, the keys of the next ones are claimed in advance. That works
-            # only if the keys are still those that were looked up, so check the last item's.
-            is_quick = run.cost_s * len(item_calls) < QUICK_BATCH_S
-            last_key_at_lookup = job.missing_keys[job.started_count - 1]
-            job.is_quick = is_quick and keys[-1] == last_key_at_lookup
+            # If batches are quick and do not change the keys, one request can reserve (claim) the
+            # keys of the next several batches.
+            was_quick = run.cost_s * len(item_calls) < QUICK_BATCH_S
+            last_key_at_lookup = call_state.missing_keys[call_state.started_item_count - 1]
+            are_keys_unchanged = keys[-1] == last_key_at_lookup
+            call_state.may_claim_ahead = was_quick and are_keys_unchanged
             return results
 
         fill = CacheFill(
@@ -947,9 +1001,9 @@ class BatchedCalls(CachedCalls):
             item_calls,
             LockState(),
             self._ttl_s,
-            existing_claims=job.early_claims.hand_over(keys),
+            existing_claims=call_state.early_claims.hand_over(keys),
             mode=mode,
-            before_store=partial(self._prepare_next_batch, job),
+            before_store=partial(self._prepare_next_batch, call_state),
         )
 
         def compute_and_store() -> Procedure[None]:
@@ -957,14 +1011,14 @@ class BatchedCalls(CachedCalls):
 
             # A later batch supplies records if ours were not stored, or a `clear` has taken them.
             statuses = [outcome.status for outcome in outcomes]
-            is_sample_lost = any(statuses[index] is not Status.STORED for index in sample)
+            is_sample_lost = any(statuses[index] is not Status.STORED for index in sampled_indexes)
             if is_sample_lost or Status.SUPERSEDED in statuses:
-                job.sampled = None
+                call_state.sampled_kind = None
 
             if mode == switches.REFRESH:
                 yield from self._delete_unreplaced(item_calls, outcomes)
 
-        yield from job.overlap.run(compute_and_store())
+        yield from call_state.overlap.run(compute_and_store())
         return result_rows
 
     def _run_batch(
@@ -988,19 +1042,23 @@ class BatchedCalls(CachedCalls):
 
         result_rows = call_user_code(self._split_result, result, batch)
 
-        # A trace lists the files and variables that an item used. Without one, it is not stored.
+        # Each row is stored with a trace: the files and variables that a later hit must check.
+        # Building the traces fails if an input has changed during the run, or cannot be checked.
         traces: list[bytes] = []
-        refusal = None
+        reason_not_stored = None
         try:
             traces = yield from _build_item_traces(run, whole_call, result, batch.items)
         except TierclusterError as error:
-            refusal = yield from self._decorated.context.report_refusal(error)
+            reason_not_stored = yield from self._decorated.context.report_refusal(error)
+        if not are_keys_current:
+            reason_not_stored = INPUTS_CHANGED
+
         yield from run.record_imports(self._catalog, item_calls, self._ttl_s)
 
         return _BatchRun(
             rows=result_rows,
             traces=traces,
-            refusal=refusal if are_keys_current else INPUTS_CHANGED,
+            reason_not_stored=reason_not_stored,
             cost_s=elapsed_s / len(item_calls),
             busy_s=None if busy_s is None else busy_s / len(item_calls),
         )
@@ -1030,35 +1088,22 @@ class BatchedCalls(CachedCalls):
         run: _BatchRun,
         item_calls: list[Call],
         item_metadata: Sequence[Metadata | None],
-        job: _Job,
+        call_state: _CallState,
     ) -> list[Storable | Outcome]:
-        """Return a `Storable` for each item of a batch, or an `Outcome` if it must stay uncached.
-
-        Args:
-            run: The rows and measurements of the batch.
-            item_calls: A call for each item, with its key.
-            item_metadata: The metadata for each item; None if its key could not be claimed.
-            job: The state of the user's whole call.
-        """
+        """Pair each row of a batch with its metadata, or else with the reason not to store it."""
         batch_size = len(item_calls)
 
-        # If there are many quick rows, they get no records here. The caller adds a few later.
+        # A record describes a result in listings. Writing one for each of many quick rows would be
+        # too slow, so the caller later picks a sample of those rows.
         are_many_and_quick = is_sampled(item_calls[0].version, batch_size, run.cost_s)
         has_record = not are_many_and_quick
+        persist = self._choose_persistence(run.cost_s * len(call_state.missing_keys))
 
-        # Costly results are kept on disk. One item may take only milliseconds, so the estimated
-        # cost of all missing items decides.
-        persist = self._caching.persist
-        total_cost_s = run.cost_s * len(job.missing_keys)
-        if self._api.persists(persist, cost_s=total_cost_s):
-            persist = True
-
-        @cache  # The items mostly have the same tags, and the same trace (list of inputs).
+        @cache  # The rows mostly have the same metadata, and the same trace (list of inputs).
         def with_run_details(metadata: Metadata, trace: bytes) -> Metadata:
             return metadata._replace(
                 cost_s=run.cost_s,
-                # A row without a record has to keep its cost itself, for the statistics of hits.
-                keeps_cost=not has_record,
+                keeps_cost=not has_record,  # statistics normally take the cost from the record
                 busy_s=run.busy_s,
                 persist=persist,
                 trace=trace,
@@ -1066,11 +1111,11 @@ class BatchedCalls(CachedCalls):
 
         results: list[Storable | Outcome] = []
         for index, (row, metadata) in enumerate(zip(run.rows, item_metadata, strict=True)):
-            if metadata is None:
+            if metadata is None:  # a request for this item has failed before the run
                 results.append(Outcome(row, Status.UNPREPARED))
                 continue
 
-            reason = run.refusal or self._reason_not_to_store(row)
+            reason = run.reason_not_stored or self._reason_not_to_store(row)
             if reason is not None:
                 results.append(Outcome(row, Status.NOT_STORED, reason))
                 continue
@@ -1079,18 +1124,29 @@ class BatchedCalls(CachedCalls):
             results.append(Storable(row, item_calls[index], row_metadata, batch_size, has_record))
         return results
 
+    def _choose_persistence(self, total_cost_s: float) -> bool | None:
+        """Return True if rows are to be kept on disk, and otherwise the user's ``persist`` option.
+
+        Costly results are kept on disk. One item may take only milliseconds, so the estimated cost
+        of all missing items decides.
+        """
+        persist = self._caching.persist
+        return True if self._api.persists(persist, cost_s=total_cost_s) else persist
+
     def _reason_not_to_store(self, row: Row) -> str | None:
         if isinstance(row, bytes) and self._caching.unless is None:
             return None  # Nothing else can object to numbers, so they need not be unpacked.
         return reason_not_to_store(self._decorated, rows.element_of(row))
 
 
-def _choose_rows_to_record(results: RunResults, shared_call: Call, job: _Job) -> list[int]:
-    """Return the indexes of a few rows that get a record although they were quick to compute.
+def _choose_rows_to_record(
+    results: RunResults, shared_call: Call, call_state: _CallState
+) -> list[int]:
+    """Choose the few rows of a quick batch that get a record, and return their indexes.
 
-    Writing a record for each of many quick rows would be slow, so a sample stands for all rows of
-    the call that have the same code and inputs. The list is empty if an earlier batch has recently
-    supplied that sample. It is renewed now and then, so that it does not expire before the rows.
+    A record is a second entry that describes a result, so that users can list their results.
+    Writing one for each of thousands of quick rows would be slow. So a small sample stands for all
+    rows that have the same code and shared arguments.
     """
     unrecorded = {
         index: result
@@ -1100,15 +1156,18 @@ def _choose_rows_to_record(results: RunResults, shared_call: Call, job: _Job) ->
     if not unrecorded:
         return []
 
+    # An earlier batch may have written the sample for this kind of rows already. That sample is
+    # written again now and then, so that it does not expire before the rows.
     first_row = next(iter(unrecorded.values()))
-    kind_of_rows = (shared_call.key, bool(first_row.metadata.persist))
-    is_last_sample_recent = monotonic() < job.sampled_at + REWRITE_INTERVAL_S
-    if is_last_sample_recent and job.sampled == kind_of_rows:
+    is_persistent = bool(first_row.metadata.persist)
+    kind_of_rows = (shared_call.key, is_persistent)
+    is_last_sample_recent = monotonic() < call_state.sampled_at + REWRITE_INTERVAL_S
+    if is_last_sample_recent and call_state.sampled_kind == kind_of_rows:
         return []
-    job.sampled = kind_of_rows
-    job.sampled_at = monotonic()
+    call_state.sampled_kind = kind_of_rows
+    call_state.sampled_at = monotonic()
 
-    # Spread the sample, so that it survives the invalidation of a slice of the items.
+    # Take evenly spaced rows, so that some remain if the user invalidates a range of the items.
     step = ceil(len(unrecorded) / SAMPLE_ROWS)
     return list(unrecorded)[::step]
 

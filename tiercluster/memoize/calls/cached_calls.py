@@ -83,7 +83,7 @@ from .call_log import CallLog, log_uncached_call
 from .claims import Claim
 from .explanations import Explainer
 from .former_names import FormerNames
-from .inheritance import Heir, Source, SourceApi, current_heir
+from .inheritance import Inheritance, Source, SourceApi, current_inheritance
 from .payoff import NOTICEABLE_CHECK_S
 from .results import RUNS_UNCACHED, StoreContext
 from .runs import complete_key, repeat_earlier_imports, yield_to_event_loop
@@ -390,9 +390,9 @@ class CachedCalls:
         if not has_key:
             return (yield from self._run_uncached(args, kwargs))
 
-        heir = current_heir()
-        if heir is not None:
-            yield from self._introduce(heir, [call])
+        outer_run = current_inheritance()
+        if outer_run is not None:
+            yield from self._pass_dependencies_to(outer_run, [call])
 
         # A refresh invalidates the old result, so it must reach the cluster even in an outage.
         if mode == switches.REFRESH:
@@ -420,38 +420,43 @@ class CachedCalls:
         self, function: Callable[[], Any], arguments: Iterable[tuple[Any, Any]]
     ) -> Procedure[Any]:
         """Run the function uncached. Its cached callers still inherit its TTL and its tags."""
-        heir = current_heir()
-        if heir is None:
+        outer_run = current_inheritance()
+        if outer_run is None:
             return (yield Compute(function))
 
-        yield from self._introduce(heir, [Call(args, kwargs) for args, kwargs in arguments])
+        yield from self._pass_dependencies_to(
+            outer_run, [Call(args, kwargs) for args, kwargs in arguments]
+        )
         value = yield Compute(function)
-        heir.add_expiry(self.source, self._ttl_s)
+        outer_run.add_expiry(self.source, self._ttl_s)
         return value
 
-    def _introduce(self, heir: Heir, calls: Sequence[Call]) -> Procedure[None]:
+    def _pass_dependencies_to(
+        self, outer_run: Inheritance, calls: Sequence[Call]
+    ) -> Procedure[None]:
         """Tell the cached function that makes these calls what can make their results outdated."""
         name = self._keys.name
         depends_on = self.tracking.depends_on
         if depends_on is not None and depends_on.arguments:
             reason = f"it calls {name}, whose depends_on= varies with its arguments"
             remedy = "List the same dependencies in this function's own depends_on="
-            heir.add_hidden_input(HiddenInput(reason, remedy, f"depends_on:{name}"))
+            outer_run.add_hidden_input(HiddenInput(reason, remedy, f"depends_on:{name}"))
 
         tags = (self._keys.tags(call.args, call.kwargs) for call in calls)
         call_ids = [call.group_prefix or call.key for call in calls]
-        return heir.read_tokens(self.source, tags, call_ids if all(call_ids) else None)
+        return outer_run.read_tokens(self.source, tags, call_ids if all(call_ids) else None)
 
     def _get_or_compute(self, call: Call, started_at: float) -> Procedure[Any]:
         """Return the cached result of a call whose key is known, or compute it on a miss."""
         api = self._api
         deadline = first_read_deadline(api)
 
-        # After a miss, the key is claimed for our result. `claim.fetch` does that in the same
-        # request as the read. But it is too early to claim the key if another caller may win
-        # the lock, or if the key may still change because the function imports more modules.
+        # On a miss, `claim.fetch` also reserves (claims) the key for our result, which saves a
+        # request. That is premature with a lock, since another caller may get to compute. It is
+        # also premature if the function has yet to import modules that will change its key.
         claim = Claim(api, call.key)
-        fetch: Fetch = api.fetch if self._lock or call.modules_to_import else claim.fetch
+        is_too_early_to_claim = self._lock or call.modules_to_import
+        fetch: Fetch = api.fetch if is_too_early_to_claim else claim.fetch
 
         read: Procedure[Any]
         if self._stale_s:
@@ -464,7 +469,8 @@ class CachedCalls:
             handle_miss = self._handle_miss(call, claim, started_at, deadline)
             return (yield from claims.withdraw_on_error([claim], handle_miss))
 
-        # With ``stale=``, a result is renewed during the last seconds before it expires.
+        # The option ``stale=60`` keeps a result for 60 extra seconds. A call during those seconds
+        # recomputes the result, while other callers still get the old one.
         if self._stale_s and cached.ttl_s <= self._stale_s and switches.allows_runs():
             return (yield from self._renew_and_count(call, cached, started_at))
 
@@ -481,9 +487,9 @@ class CachedCalls:
         outcome = yield from with_lookup_counted(self._api, self._renew(stale, loader))
         self._count_outcome(loader.call, outcome, started_at)
 
-        heir = current_heir()
-        if heir is not None and outcome.status is Status.ALREADY_CACHED:
-            heir.add_expiry(self.source, stale.ttl_s)
+        outer_run = current_inheritance()
+        if outer_run is not None and outcome.status is Status.ALREADY_CACHED:
+            outer_run.add_expiry(self.source, stale.ttl_s)
         return outcome.value
 
     def _read_with_ttl(self, encoded_key: bytes, fetch: Fetch) -> Procedure[ResultWithTtl | None]:
@@ -530,9 +536,10 @@ class CachedCalls:
         return None
 
     def _report_missing_key(self, error: SerializationError) -> Procedure[None]:
-        """Warn that a call runs uncached because it has no key, and record why for listings.
+        """Warn that a call runs uncached, because no key could be derived for it.
 
-        In strict mode, raise ``error`` instead.
+        The reason is also stored, so that the list of cached functions can show it. In strict
+        mode, ``error`` is raised instead.
         """
         if switches.is_strict():
             raise error
@@ -540,39 +547,36 @@ class CachedCalls:
             return
 
         caveat = Caveat(RUNS_UNCACHED, why_uncached(error))
-        if isinstance(error, UntestedPython):  # one warning speaks for all functions
+        if isinstance(error, UntestedPython):
+            # This affects every cached function, so warn only once for all of them.
             shared_caveats = Caveats(self.caveats.function, source=UntestedPython)
             shared_caveats.add(caveat)
             shared_caveats.log()
         else:
             self.caveats.add(caveat)
-        brief = error.brief if isinstance(error, NoKey) else "its files cannot be hashed"
-        log_uncached_call(self._keys.name, brief)
-        yield from self._api.circuit_breaker.guard(self._catalog.record_uncached_call(brief))
+
+        short_reason = error.brief if isinstance(error, NoKey) else "its files cannot be hashed"
+        log_uncached_call(self._keys.name, short_reason)
+        store_reason = self._catalog.record_uncached_call(short_reason)
+        yield from self._api.circuit_breaker.guard(store_reason)
 
     # --- a miss -----------------------------------------------------------------------------------
 
     def _handle_miss(
         self, call: Call, claim: Claim, started_at: float, deadline: float
     ) -> Procedure[Any]:
-        """Look for the result of a call under the other keys that it may have, or else compute it.
-
-        Args:
-            call: The call, with the key that has just missed.
-            claim: Our claim of that key, if the read has made one.
-            started_at: The monotonic time at which the call began.
-            deadline: If the first read has taken until this time, the lock is skipped.
-        """
-        # If the function imports modules when it runs, its result is stored under a key that
-        # includes their code. Start over with that key.
+        """After a miss, try each other key that the result may have. If all miss, compute it."""
+        # 1. If the function imports modules in its body, its result is stored under a key that
+        # includes their code.
         call_with_imports = yield from self._find_key_with_lazy_imports(call)
         if call_with_imports is not None:
             record_files(call_with_imports.keyed_paths)
             return (yield from self._get_or_compute(call_with_imports, started_at))
 
-        # If the read has claimed the key, the store has found no other variant of the call.
-        may_have_variants = not claim.is_owned
-        if may_have_variants:
+        # The first read reserves (claims) the key only if the call has no stored results at all.
+        may_have_other_results = not claim.is_owned
+        if may_have_other_results:
+            # 2. A call may have several results ("variants"), computed from different input files.
             choice = yield from self._choose_variant(call, claim)
             if choice.cached is not None:
                 is_later_variant = choice.call.variant > call.variant
@@ -584,12 +588,12 @@ class CachedCalls:
                 return choice.cached.value
             call = choice.call
 
-            # If the stored result came from another random seed, try a key that covers ours.
+            # 3. If the stored result came from another random seed, ours has a key of its own.
             call_with_seed = self._trust.with_generator_states(call)
             if call_with_seed is not None:
                 return (yield from self._get_or_compute(call_with_seed, started_at))
 
-        # A script may have stored the result before its project was renamed.
+        # 4. A script may have stored the result before its project was renamed.
         cached = yield from self._read_under_former_names(call, started_at)
         if cached is not None:
             yield from claims.withdraw([claim])
@@ -632,16 +636,20 @@ class CachedCalls:
         self, call: Call, claim: Claim, started_at: float, deadline: float
     ) -> Procedure[Any]:
         """Compute and store a missing result, or wait for another caller that is doing so."""
+        # If the call has missed only because a library or a secret has changed, warn before the
+        # run, which may be expensive.
         self._trust.announce_changes([call])
 
         # A process that may not run the function must not take the lock. It would fail while
         # holding it, and all the callers that wait for it would then compute at once.
         lock = self._lock if switches.allows_runs() else None
+
+        # The read that missed may have reserved (claimed) the key for our result already.
         owned_claim = claim if claim.is_owned else None
         loader = self._new_loader(call, owned_claim, is_miss=True)
         load = load_missing(loader, lock, started_at, deadline)
         outcome = yield from with_lookup_counted(self._api, load)
-        if outcome.status is Status.ALREADY_CACHED:
+        if outcome.status is Status.ALREADY_CACHED:  # another caller was first
             yield from claims.withdraw([claim])
 
         self._count_outcome(loader.call, outcome, started_at)
@@ -703,7 +711,8 @@ class CachedCalls:
             # instead of each running a function that is failing.
             cache_lock.let_expire()
 
-            # With ``lock=``, callers that miss would wait for that lock. Tell them not to.
+            # If the result expires meanwhile, callers with ``lock=`` would wait for our lock in
+            # vain. Leave a marker that tells them to compute instead.
             if self._lock:
                 with suppress(TierclusterError):
                     yield from mark_failure(self._api, loader.encoded_key, cache_lock, lock.ttl_s)
@@ -742,11 +751,12 @@ class CachedCalls:
 
         # If another cached function is calling this one, its result depends on these files too.
         record_files(call.keyed_paths)
-        heir = current_heir()
-        if heir is not None:
-            yield from self._introduce(heir, [call])
+        outer_run = current_inheritance()
+        if outer_run is not None:
+            yield from self._pass_dependencies_to(outer_run, [call])
 
-        # Only a default key changes with the code, and so may have results of other code versions.
+        # A default key changes with the code, so results of older code may exist under other keys.
+        # A key from ``key=`` stays the same.
         return (yield from self._recompute(call, delete_other_versions=has_default_key(call)))
 
     def _invalidate_and_run_uncached(
@@ -756,22 +766,22 @@ class CachedCalls:
         return (yield from self._run_uncached(args, kwargs))
 
     def _recompute(self, call: Call, *, delete_other_versions: bool = False) -> Procedure[Any]:
-        """Run the function and replace the call's result, so that no older result can survive.
+        """Run the function for a refresh, and replace the call's cached result.
 
-        Another run of the same call may have begun earlier, and still be going on. It has claimed
-        a key for its result, and deleting that key prevents it from storing anything. But its key
-        can change on the way, for example if the function writes one of its own input files. In
-        that case, all keys for these arguments are deleted.
+        Another caller may have begun the same call earlier, with data that is now outdated. That
+        result must not survive the refresh. A run can store its result only if the entry under its
+        key has not changed since it began. So overwriting or deleting that entry stops the run.
         """
-        extended_call = yield from self._try_deriving_key(self._add_lazy_imports_to_key(call))
-        if extended_call is not None:
-            call = extended_call
+        call_with_imports = yield from self._try_deriving_key(self._add_lazy_imports_to_key(call))
+        if call_with_imports is not None:
+            call = call_with_imports
 
-        # Stop the earlier runs that began under another key, and may end under ours.
+        # A key can change during a run, as when the function writes one of its own input files.
+        # The other caller may then have begun under any key for these arguments, so delete them.
         may_key_change = can_key_change(call)
-        common_key_prefix = call.group_prefix
+        prefix_for_arguments = call.group_prefix
         if delete_other_versions or may_key_change:
-            yield from self._delete_all_versions(common_key_prefix, except_key=call.key)
+            yield from self._delete_all_versions(prefix_for_arguments, except_key=call.key)
         yield from self._invalidate_under_former_names(call.args, call.kwargs)
 
         self._log.replacement(call, "bypassed: a refresh was requested")
@@ -780,10 +790,10 @@ class CachedCalls:
         outcome = yield from loader.compute_and_store(without_lock)
         yield from self._delete_unreplaced([call], [outcome])
 
-        # If our result was refused, an earlier run may have moved from our key to another one, and
-        # stored its outdated result there.
+        # If our result was not stored, the other caller may have begun under our key, finished
+        # first, and stored its outdated result under a changed key. Delete that result, too.
         if may_key_change and outcome.status is not Status.STORED:
-            yield from self._delete_all_versions(common_key_prefix)
+            yield from self._delete_all_versions(prefix_for_arguments)
         return outcome.value
 
     def _delete_unreplaced(
@@ -791,8 +801,8 @@ class CachedCalls:
     ) -> Procedure[None]:
         """After a refresh, delete the old results that it has not overwritten.
 
-        An old result remains if the new one could not be stored. The call's other variants are
-        just as outdated.
+        There are two kinds. An old result remains if the new one could not be stored. A call may
+        also have further results ("variants"), which were computed from other input files.
         """
         other_variant_keys = [
             key for call in calls for key in self._variants.keys_of_later_variants(call)
@@ -803,15 +813,16 @@ class CachedCalls:
             if outcome.status is not Status.STORED
         ]
 
-        # The results that were computed from these calls are invalidated, too. Skip that inside
-        # another cached function, since it would invalidate the result that is being computed.
-        is_inside_cached_function = current_heir() is not None
+        # If a cached ``report()`` has used an old result of ``price()``, the report must be
+        # invalidated too. The calls in ``call_ids`` are treated so. But if ``report()`` itself
+        # makes the refresh, that would invalidate the very report that is being computed.
+        is_inside_cached_function = current_inheritance() is not None
         call_ids = (
             [] if is_inside_cached_function else [call.group_prefix or call.key for call in calls]
         )
 
         if unreplaced_keys:
-            # Some calls are left without a result, so record this as an invalidation.
+            # These calls will miss. `_delete_keys` also records why, for `explain`.
             yield from self._delete_keys(unreplaced_keys + other_variant_keys, call_ids)
             return
 
@@ -819,9 +830,8 @@ class CachedCalls:
             # All new results are in place, so a plain delete of the others is enough.
             yield from self._api.errors.or_recompute(self._api.delete_many(other_variant_keys))
         if call_ids:
-            yield from self._api.errors.or_recompute(
-                self._call_tags.invalidate(self._api, call_ids)
-            )
+            invalidate_callers = self._call_tags.invalidate(self._api, call_ids)
+            yield from self._api.errors.or_recompute(invalidate_callers)
 
     # --- deleting ---------------------------------------------------------------------------------
 
@@ -834,27 +844,30 @@ class CachedCalls:
     def _delete_results(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         """Delete the results for these arguments, and return whether there were any.
 
-        With a default key, that covers all versions of the code. A custom key has only one result.
+        If other cached functions have used those results, their results are invalidated too.
         """
         try:
+            # With default keys, each version of the code has its own result under this prefix.
             key_prefix = self._keys.scheme.group(args, kwargs)
             if key_prefix:
-                return (yield from self._delete_all_versions(key_prefix, reach_callers=True))
+                return (yield from self._delete_all_versions(key_prefix, invalidate_callers=True))
+
+            # With ``key=``, there is only one result.
             custom_key = self._keys.key(args, kwargs)
             return (yield from self._delete_keys([custom_key], call_ids=[custom_key]))
-        except NoKey as error:  # a call without a key has no result, but its callers may have one
+        except NoKey as error:
+            # The arguments cannot be hashed, so this call was never cached. Its callers may be.
             yield from self._report_missing_key(error)
-            yield from self._api.errors.or_miss(
-                self._call_tags.invalidate(self._api, []), fallback=None
-            )
+            invalidate_callers = self._call_tags.invalidate(self._api, calls=[])
+            yield from self._api.errors.or_miss(invalidate_callers, fallback=None)
             return False
 
     def _delete_all_versions(
-        self, key_prefix: str, except_key: Key = "", *, reach_callers: bool = False
+        self, key_prefix: str, except_key: Key = "", *, invalidate_callers: bool = False
     ) -> Procedure[bool]:
         """Delete the results of all code versions for the given `Call.group_prefix`."""
         delete = scans.delete_group(self._api, key_prefix, except_key)
-        if reach_callers:
+        if invalidate_callers:
             delete = self._call_tags.invalidate_after(self._api, delete, [key_prefix])
         deleted_keys = yield from self._api.errors.or_miss(delete, fallback=[])
         yield from self._catalog.invalidate(deleted_keys)
@@ -937,7 +950,10 @@ class CachedCalls:
             return self._explainer.explanation("unavailable", str(error))
 
     def _explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
-        """Like `explain`, but raise an error if the cache does not answer."""
+        """Say whether a call would hit, and if not, why. Raise an error if the cache is down.
+
+        This tries the same keys as a real call would, but never runs the function.
+        """
         bypass_reason = self._why_bypassed()
         if bypass_reason is not None:
             return self._explainer.explanation("bypassed", bypass_reason)
@@ -952,7 +968,7 @@ class CachedCalls:
         if explanation.reason == "hit":
             return explanation
 
-        # If the stored result came from another random seed, try a key that covers ours.
+        # If the stored result came from another random seed, ours has a key of its own.
         call_with_seed = self._trust.with_generator_states(call)
         if call_with_seed is not None:
             explanation_with_seed = yield from self._explainer.explain(call_with_seed)

@@ -1,20 +1,20 @@
-"""Claims a cache key while its value is computed, so that no invalidation is undone.
+"""Reserves (*claims*) a key before its value is computed, so that no invalidation is undone.
 
 To *claim* a key is to note the version of its entry, so that the result can be stored by
-compare-and-set. A missing key first gets a placeholder, the *claim entry*.
+compare-and-set. A missing key first gets a *placeholder*.
 
-A claim entry reads as a miss, and holds a random *token*. Without a claim, an invalidation could
+A placeholder reads as a miss, and holds a random *token*. Without a claim, an invalidation could
 be undone:
 
 1. A caller misses, and its function reads the old price.
 2. Another caller changes the price and invalidates the key, which holds nothing yet.
 3. The first caller stores the old price, for a whole TTL.
 
-With a claim, step 2 deletes the claim entry and step 3 fails, as it does if that entry is lost in
-any other way. Callers that miss at the same time share one claim entry. Claims are the leases of
+With a claim, step 2 deletes the placeholder and step 3 fails, as it does if that entry is lost in
+any other way. Callers that miss at the same time share one placeholder. Claims are the leases of
 R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1.
 
-    UNCLAIMED --fetch, take--> REQUESTED --our claim entry was stored--> OWNED
+    UNCLAIMED --fetch, take--> REQUESTED --our placeholder was stored--> OWNED
                                    |-----`take` finds an entry---------> SHARED
                                    '-----anything else-----------------> UNCLAIMED
 
@@ -24,7 +24,7 @@ R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1.
 Claims are taken, stored and withdrawn in bulk: those of a batch together, and that of a single call
 as a list of one. The read by which a single call misses usually makes its claim (`Claim.fetch`),
 and quick batches take theirs several batches ahead (`EarlyClaims`).
-Nodes pin a claim entry against eviction, and also the entry that makes its ADD fail.
+Nodes pin a placeholder against eviction, and also the entry that makes its ADD fail.
 """
 
 from __future__ import annotations
@@ -71,26 +71,26 @@ class State(Enum):
     """The state of a claim; see the diagram in the module's docstring."""
 
     UNCLAIMED = auto()
-    REQUESTED = auto()  # our claim entry may have been stored
-    OWNED = auto()  # the key holds our claim entry, so we must remove it
-    SHARED = auto()  # it holds another caller's claim entry, or an earlier result
+    REQUESTED = auto()  # our placeholder may have been stored
+    OWNED = auto()  # the key holds our placeholder, so we must remove it
+    SHARED = auto()  # it holds another caller's placeholder, or an earlier result
     STORED = auto()  # our result has replaced the claimed entry
     REJECTED = auto()  # our result was refused, because the key had changed
 
 
 _TAKEN = (State.OWNED, State.SHARED)
-_MAY_HAVE_CLAIM_ENTRY = (State.REQUESTED, State.OWNED)
+_MAY_HAVE_PLACEHOLDER = (State.REQUESTED, State.OWNED)
 
 
 class Claim:
     """One caller's claim of a key. Only this module changes its attributes.
 
     Attributes:
-        token: Tells our claim entry from those of other callers.
+        token: Tells our placeholder from those of other callers.
         version: The version of the claimed entry.
         store_id: The identity of the store that has given that version.
         has_failed: Whether the read of `fetch` has failed.
-        is_contended: Whether the shared entry is the claim entry of another caller.
+        is_contended: Whether the shared entry is the placeholder of another caller.
     """
 
     state = State.UNCLAIMED
@@ -109,7 +109,7 @@ class Claim:
 
     @property
     def is_owned(self) -> bool:
-        """Whether the key holds our own claim entry."""
+        """Whether the key holds our own placeholder."""
         return self.state is State.OWNED
 
     @property
@@ -118,29 +118,30 @@ class Claim:
         return self.state in _TAKEN
 
     def fetch(self, read: GetOp) -> Procedure[dict[int, Metadata]]:
-        """Read the key like `Api.fetch`. On a miss, the same request stores our claim entry.
+        """Read the key. On a miss, claim it in the same request, which saves a round trip.
 
-        The store adds the claim entry only if the call has no result at all, not even for other
-        input files.
+        If the call has no result at all, the store puts a placeholder under the key, and returns
+        its version. Our result will later replace that placeholder by compare-and-set.
         """
-        read.claim = self.token  # asks the store to add a claim entry with this token on a miss
+        read.claim = self.token  # a random number that marks the placeholder as ours
         self.state = State.REQUESTED
         try:
             return (yield from self._api.fetch(read))
         except (GeneratorExit, TierclusterError):
-            # No request can be sent now, or it would fail too. Any claim entry is left to expire.
+            # We cannot reach the store to remove the placeholder, so it is left to expire.
             self.has_failed = True
             raise
         except BaseException:
-            # The caller was interrupted, so remove the claim entry. The reason may be that the
-            # cluster hangs, so try only briefly.
+            # The caller was interrupted, as by Ctrl-C, so remove the placeholder. The user may
+            # have done that because the cluster hangs, so try only briefly.
             yield from with_deadline(monotonic() + INTERRUPTED_S, withdraw([self]))
             raise
         finally:
+            # The key is ours only if the store has added the placeholder.
             self.state = State.UNCLAIMED
-            claimed_version = read.claimed  # 0 unless the store has added our claim entry
-            if claimed_version:
-                _record_claimed_versions([self], read, [claimed_version])
+            placeholder_version = read.claimed
+            if placeholder_version:
+                _record_claimed_versions([self], read, [placeholder_version])  # sets OWNED
 
     def move_to(self, key: Key, *, is_exclusive: bool) -> Procedure[bool]:
         """Claim another key instead of the current one, and return whether that succeeded.
@@ -197,7 +198,7 @@ def _keys_of(claims: Sequence[Claim]) -> list[bytes]:
 def take(api: Api, claims: Sequence[Claim], *, is_exclusive: bool = False) -> Procedure[None]:
     """Claim the keys, so that any later invalidation makes `store` fail.
 
-    A claim is not taken if the store fails, has no room for a claim entry, or the key keeps
+    A claim is not taken if the store fails, has no room for a placeholder, or the key keeps
     changing between two requests.
 
     Args:
@@ -216,26 +217,30 @@ def take(api: Api, claims: Sequence[Claim], *, is_exclusive: bool = False) -> Pr
 
 
 def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) -> Procedure[None]:
-    """Claim each key by adding a claim entry, or else by noting the version of its entry.
+    """Claim each key, by remembering the version of the entry under it.
 
-    An existing entry may be deleted between those two steps, so they are tried several times. A
-    claim stays in the state REQUESTED until one of them has succeeded.
+    The result will be stored by compare-and-set on that version, which fails if the key has been
+    invalidated meanwhile. A claim leaves the state REQUESTED once it has a version.
+
+    ``is_exclusive`` says that the caller holds the keys' lock, and has just missed again.
     """
+    # An entry may be deleted between the two steps, so they may have to be repeated.
     for _ in range(CLAIM_TRIES):
         pending = _in_state(State.REQUESTED, claims)
         if not pending:
             return
-        yield from _write_claim_entries(Mode.ADD, pending)
 
+        # 1. An empty key has no version, so add a placeholder. This fails if an entry exists.
+        yield from _write_placeholders(Mode.ADD, pending)
         with_existing_entry = _in_state(State.REQUESTED, pending)
         if not with_existing_entry:
             return
 
-        if is_exclusive:
-            # The caller holds the lock and has just missed, so these entries are unusable to it.
+        # 2. Use the versions of the existing entries.
+        if is_exclusive:  # the miss has shown that these entries are not usable results
             yield from _claim_unusable_entries(with_existing_entry)
         else:
-            yield from _share_existing_entries(api, with_existing_entry)
+            yield from _claim_existing_entries(api, with_existing_entry)
 
 
 class EarlyClaims:
@@ -280,22 +285,26 @@ def take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
 
 
 def _take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
-    """Store a claim entry for each claim under one of the unused keys that its call can have."""
+    """Move each claim to an unused key of its call, and reserve that key with a placeholder.
+
+    A call has a few alternative keys ("variants"), so that it can keep several results. A claim
+    stays UNCLAIMED if all keys of its call are in use.
+    """
     remaining = claims
     for _ in range(CLAIM_TRIES):
-        yield from _request_free_variants(api, remaining)
+        yield from _choose_free_variants(api, remaining)  # sets REQUESTED if a key is free
         with_free_key = _in_state(State.REQUESTED, remaining)
         if with_free_key:
-            yield from _write_claim_entries(Mode.ADD, with_free_key)
+            yield from _write_placeholders(Mode.ADD, with_free_key)  # sets OWNED if it succeeds
 
-        # A claim is still REQUESTED if another caller has taken its free key first. Try another.
+        # Try again for the claims whose chosen key another caller has taken first.
         remaining = _in_state(State.REQUESTED, remaining)
         if not remaining:
             return
         _set_state(State.UNCLAIMED, remaining)
 
 
-def _request_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
+def _choose_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
     """Point each claim at the first unused key of its call, if there is one."""
     peek = PeekOp([key for claim in claims for key in variant_keys(claim.encoded_key)])
     yield peek
@@ -322,15 +331,15 @@ def find_intact(claims: Sequence[Claim]) -> Procedure[set[Claim]]:
 
 
 def _build_claim_write(mode: Mode, claims: Sequence[Claim], ttl_s: float) -> OnceStoreOp:
-    claim_entries = [claim_placeholder(claim.token) for claim in claims]
-    write = OnceStoreOp(mode, _keys_of(claims), claim_entries, _FLAGS * len(claims), ttl_s)
+    placeholders = [claim_placeholder(claim.token) for claim in claims]
+    write = OnceStoreOp(mode, _keys_of(claims), placeholders, _FLAGS * len(claims), ttl_s)
     write.each_expected = [claim.version for claim in claims]
     write.is_fill = True
     return write
 
 
-def _write_claim_entries(mode: Mode, claims: Sequence[Claim]) -> Procedure[None]:
-    """Write a claim entry under each key, by add or compare-and-set (``mode``).
+def _write_placeholders(mode: Mode, claims: Sequence[Claim]) -> Procedure[None]:
+    """Write a placeholder under each key, by add or compare-and-set (``mode``).
 
     A claim whose conditional write is refused stays in the state REQUESTED.
     """
@@ -344,7 +353,7 @@ def _write_claim_entries(mode: Mode, claims: Sequence[Claim]) -> Procedure[None]
 def _record_claimed_versions(
     claims: Sequence[Claim], operation: Operation, versions: Sequence[int]
 ) -> None:
-    """Update claims from their claim entries' versions: 0 if refused, UNSTORED for lack of room."""
+    """Update claims from their placeholders' versions: 0 if refused, UNSTORED for lack of room."""
     owned = State.OWNED  # Hot path: looking up a member of an enum is slow.
     for claim, version in zip(claims, versions, strict=True):
         claim.store_id = operation.store_id
@@ -355,13 +364,13 @@ def _record_claimed_versions(
             claim.state = owned
 
 
-def _share_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
-    """Claim keys by noting the versions of their entries, for a later compare-and-set.
+def _claim_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
+    """Claim keys that already have an entry, by remembering the version of that entry.
 
-    The entry of a large result whose parts have been evicted is handled as an unusable one. If an
-    entry has been deleted meanwhile, its claim is left as it is, and the caller tries again.
+    The entry is either an earlier result, or the placeholder of another caller that is computing.
+    Our result will replace it by compare-and-set on that version.
     """
-    peek = PeekOp(_keys_of(claims), with_heads=True)
+    peek = PeekOp(_keys_of(claims), with_heads=True)  # reads the headers, but not the values
     yield peek
 
     evicted_large_results = []
@@ -372,12 +381,14 @@ def _share_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None
             continue
 
         version = peek.versions[index]
-        still_exists = version != 0
-        if still_exists:
-            claim.version = version
-            claim.is_contended = is_claim(peek.heads[index], peek.flags[index])
-            claim.state = State.SHARED
+        if version == 0:  # the entry was deleted meanwhile, and the caller will try again
+            continue
+        claim.version = version
+        claim.is_contended = is_claim(peek.heads[index], peek.flags[index])
+        claim.state = State.SHARED
 
+    # What is left of an evicted large result may expire before our compare-and-set, which would
+    # then fail. So such an entry is replaced with a placeholder.
     if evicted_large_results:
         yield from _claim_unusable_entries(evicted_large_results)
 
@@ -399,9 +410,9 @@ def _is_expiring_with_lost_parts(api: Api, key: Key, peek: PeekOp, index: int) -
 def _claim_unusable_entries(claims: Sequence[Claim]) -> Procedure[None]:
     """Claim keys that hold an entry which we cannot use, such as one with an invalidated tag.
 
-    Our result will be stored by compare-and-set on the version of that entry, so the entry has to
-    exist until then. If it may expire earlier, it is replaced with our own claim entry. Otherwise
-    it stays, because other clients may still be able to use it.
+    Our result will replace that entry by compare-and-set, which fails if the entry has expired by
+    then. So an entry that expires soon is replaced now, with a placeholder that lasts long enough.
+    Any other entry is left alone, because other clients may still be able to use it.
     """
     read = GetOp(_keys_of(claims), meta=True)
     yield read
@@ -413,19 +424,20 @@ def _claim_unusable_entries(claims: Sequence[Claim]) -> Procedure[None]:
             continue
 
         claim.version = entry.version
-        if _may_stay_in_place(entry.ttl, is_claim_entry=is_claim(entry.data, entry.flags)):
-            claim.state = State.SHARED  # claimed by its version, without a claim entry of ours
+        is_placeholder = is_claim(entry.data, entry.flags)  # of another caller that is computing
+        if _lasts_long_enough(entry.ttl, is_placeholder=is_placeholder):
+            claim.state = State.SHARED  # knowing the entry's version is all that we need
         else:
             expiring_soon.append(claim)
 
     if expiring_soon:
-        yield from _write_claim_entries(Mode.CAS, expiring_soon)
+        yield from _write_placeholders(Mode.CAS, expiring_soon)
 
 
-def _may_stay_in_place(ttl_s: float | None, *, is_claim_entry: bool) -> bool:
+def _lasts_long_enough(ttl_s: float | None, *, is_placeholder: bool) -> bool:
     """Return whether an entry with this remaining TTL lasts long enough to serve as a claim."""
-    if is_claim_entry:
-        # Another caller is computing, and began before us. Replacing its claim entry would stop it
+    if is_placeholder:
+        # Another caller is computing, and began before us. Replacing its placeholder would stop it
         # from storing its result, so less time is enough here.
         return _outlasts_computation(ttl_s)
     return ttl_s is None or ttl_s >= CLAIM_S
@@ -451,8 +463,8 @@ class Entry(NamedTuple):
 def group_into_requests(entries: Sequence[Entry]) -> Iterator[list[int]]:
     """Split entries into groups that each fit into one request, and yield their indexes.
 
-    Each large entry gets a request of its own, after all the others. In one request, either all
-    entries have a record or none has.
+    An entry may come with a record, which describes the result in listings. In one request, either
+    all entries have a record or none has. Each large entry gets a request of its own.
     """
     with_record = []
     without_record = []
@@ -465,7 +477,8 @@ def group_into_requests(entries: Sequence[Entry]) -> Iterator[list[int]]:
         else:
             with_record.append(index)
 
-    # The records go first, so that listings know the function of whatever has been stored.
+    # Entries with records go first. If we are interrupted, listings can then still tell which
+    # function the stored results belong to.
     yield from _split_by_size(entries, with_record)
     yield from _split_by_size(entries, without_record)
     for index in large:
@@ -505,19 +518,18 @@ def store(
     may_sync_later: bool = False,
     may_suspend: bool = False,
 ) -> Procedure[None]:
-    """Store the entries of one request, which leaves each claim STORED or REJECTED.
+    """Store results under their claimed keys, in one request.
 
-    After an error, this may be repeated for the claims that are still taken, because it cannot
-    overwrite a newer value.
+    Each write is a compare-and-set. The claim becomes STORED, or REJECTED if its key has changed
+    since it was claimed. So a retry after an error cannot overwrite a newer value.
 
     Args:
         api: The client's operations.
-        entries: One group from `group_into_requests`.
+        entries: Several small results, or a single large one.
         ttl_s: The TTL of the results.
         cost_s: The time that each result took to compute.
-        may_sync_later: See `StoreOp`.
-        may_suspend: Yield `Suspend` between sending the request and reading its reply, if the
-            connection can separate the two.
+        may_sync_later: The store may reply before the results have reached its disk.
+        may_suspend: The caller may do other work between the request and its reply.
 
     Raises:
         Unavailable: The store has no room, or cannot be reached.
@@ -556,12 +568,13 @@ def _build_result_write(entries: Sequence[Entry], ttl_s: float | None) -> FillOp
 
 
 def _send_results(write: FillOp, claims: Sequence[Claim]) -> Procedure[None]:
-    """Carry out a write of results, and update their claims."""
+    """Send a write of results, and mark each of their claims as stored or rejected."""
     have_all_nodes_answered = False
     try:
         yield write
         if write.in_flight is not None:
-            # The request is sent, but its reply is unread. Let the next batch run meanwhile.
+            # The request is sent, but its reply is unread. Suspend, so that the caller can compute
+            # its next batch of results meanwhile.
             yield Suspend(0.0)
             yield write  # Yielding the same write again reads the reply.
         have_all_nodes_answered = True
@@ -608,19 +621,19 @@ def withdraw_on_error(claims: Sequence[Claim], procedure: Procedure[T]) -> Proce
 
 
 def withdraw(claims: Sequence[Claim]) -> Procedure[None]:
-    """Remove our claim entries that no result has replaced; otherwise they would stay for CLAIM_S.
+    """Remove our placeholders that no result has replaced; otherwise they would stay for CLAIM_S.
 
     The store's errors are ignored, so that they cannot hide the function's result or exception.
     """
-    ours = [claim for claim in claims if claim.state in _MAY_HAVE_CLAIM_ENTRY]
+    ours = [claim for claim in claims if claim.state in _MAY_HAVE_PLACEHOLDER]
     for chunk in in_chunks(ours):
         with suppress(TierclusterError):  # the claims will expire
-            yield from with_one_timeout(_remove_claim_entries(chunk))
+            yield from with_one_timeout(_remove_placeholders(chunk))
         _set_state(State.UNCLAIMED, chunk)
 
 
-def _find_own_claim_entries(claims: Sequence[Claim]) -> Procedure[None]:
-    """After an interrupted request, mark the claims as OWNED whose claim entries it did store."""
+def _find_own_placeholders(claims: Sequence[Claim]) -> Procedure[None]:
+    """After an interrupted request, mark the claims as OWNED whose placeholders it did store."""
     peek = PeekOp(_keys_of(claims), with_heads=True)
     yield peek
     for claim, header, version in zip(claims, peek.heads, peek.versions, strict=True):
@@ -629,13 +642,13 @@ def _find_own_claim_entries(claims: Sequence[Claim]) -> Procedure[None]:
             claim.state = State.OWNED
 
 
-def _remove_claim_entries(claims: Sequence[Claim]) -> Procedure[None]:
-    """Remove our claim entries, unless a result has replaced them."""
+def _remove_placeholders(claims: Sequence[Claim]) -> Procedure[None]:
+    """Remove our placeholders, unless a result has replaced them."""
     interrupted = _in_state(State.REQUESTED, claims)
     if interrupted:
-        yield from _find_own_claim_entries(interrupted)
+        yield from _find_own_placeholders(interrupted)
 
-    # Overwrite the claim entries with a TTL of 0 instead of deleting them. A bulk delete cannot
+    # Overwrite the placeholders with a TTL of 0 instead of deleting them. A bulk delete cannot
     # check each key's version, so it might remove a result. Also, a delete makes a node with a
     # failing disk discard all the persistent entries on that disk.
     owned = _in_state(State.OWNED, claims)

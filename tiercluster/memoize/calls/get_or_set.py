@@ -25,7 +25,7 @@ from tiercluster.values.serialization import TTL, Default
 
 from . import claims
 from .claims import Claim, Entry, State
-from .inheritance import Heir, Source, SourceApi, add_inherited, current_heir
+from .inheritance import Inheritance, Source, SourceApi, add_inherited, current_inheritance
 from .single_flight import (
     LockState,
     Outcome,
@@ -77,7 +77,7 @@ class ValueLoader:
         persist: bool | None,
     ) -> None:
         self._source = Source(api, "get_or_set", api.ttl_of(ttl))
-        self._caller = current_heir()
+        self._caller = current_inheritance()
         self.api = api if self._caller is None else SourceApi(api, self._source)
 
         self._claim = Claim(self.api, key)
@@ -131,7 +131,7 @@ class ValueLoader:
         metadata = yield from self._prepare(lock_state)  # None if the cluster has failed
 
         # The value inherits the tags and the TTLs of any cached results that the function uses.
-        inheritance = Heir(self._source, is_declared=None)
+        inheritance = Inheritance(self._source, is_untracked=None)
         value = self._value_or_function
         cost_s = 0.0
         if callable(value):
@@ -140,7 +140,7 @@ class ValueLoader:
         # Without our own tags and the inherited ones, an invalidation could go unnoticed.
         if metadata is None:
             return Outcome(value, Status.UNPREPARED)
-        inherited_tokens = yield from inheritance.settle(own_tag_count=len(metadata.tokens))
+        inherited_tokens = yield from inheritance.finish(own_tag_count=len(metadata.tokens))
         if not inheritance.is_complete:
             return Outcome(value, Status.UNPREPARED)
 

@@ -1,9 +1,9 @@
 """Passes the expiry, tags and invalidation of a cached result on to the results that use it.
 
 A result is stored with a random *token* for each of its tags, and is invalid once a token changes.
-Cached calls have automatic tags, too (`CallTags`). A `Heir` collects all this for one run.
+Cached calls have automatic tags, too (`CallTags`). An `Inheritance` collects this for a run.
 
-Each run has a `Heir`. A cached function that is called during the run is a `Source`, and reports:
+Each run has an `Inheritance`. A cached function that the run calls is a `Source`, and reports:
 
     before its lookup --> the tokens of its tags, and of its `CallTags`
     on a hit -----------> the tokens that the result was stored with, and its remaining TTL
@@ -44,8 +44,8 @@ MAX_SINGLE_CALLS: Final = 8  # of one function in one run, that get a token of t
 _OPTIONAL = Metadata(is_optional=True)
 _REMEDY = "Give this function a ttl= or tags= that fit its data"
 
-_current = ContextVar["Heir | None"]("tiercluster_heir", default=None)
-_heir_of_watch = WeakKeyDictionary[Watch, "Heir"]()
+_current = ContextVar["Inheritance | None"]("tiercluster_inheritance", default=None)
+_inheritance_of_watch = WeakKeyDictionary[Watch, "Inheritance"]()
 
 
 class Source:
@@ -87,12 +87,12 @@ class Source:
         )
 
 
-class Heir:
+class Inheritance:
     """Collects what one run inherits from the cached results that it uses, in any thread.
 
     Args:
         source: The function that runs.
-        is_declared: Tells whether that function has a name in its ``untracked`` option. None if it
+        is_untracked: Tells whether that function has a name in its ``untracked`` option. None if it
             has a key of the user's, which is trusted to cover what the run cannot inherit.
 
     Attributes:
@@ -100,11 +100,11 @@ class Heir:
         is_complete: False if some tokens could not be read.
     """
 
-    def __init__(self, source: Source, is_declared: Callable[[str], bool] | None) -> None:
+    def __init__(self, source: Source, is_untracked: Callable[[str], bool] | None) -> None:
         """Start with nothing inherited: no tokens, and no expiry."""
         self._source = source
-        self._has_default_key = is_declared is not None
-        self._is_declared = is_declared or (lambda name: False)
+        self._has_default_key = is_untracked is not None
+        self._is_untracked = is_untracked or (lambda name: False)
         self._is_running = False
 
         # The first token that was seen for each tag, and the calls that are tracked one by one.
@@ -134,7 +134,7 @@ class Heir:
         If another cached function is running around this one, it then inherits all of that, and
         this function's own TTL.
         """
-        outer = current_heir()
+        outer = current_inheritance()
         token = _current.set(self)
         self._is_running = True
         try:
@@ -190,7 +190,7 @@ class Heir:
 
     def add_expiry(self, source: Source, ttl_s: float | None) -> None:
         """Make the run's result expire in ``ttl_s`` from now at the latest."""
-        if ttl_s is None or ttl_s == inf or self._is_declared(f"expiry:{source.name}"):
+        if ttl_s is None or ttl_s == inf or self._is_untracked(f"expiry:{source.name}"):
             return
         with fork_lock():
             expires_at = monotonic() + ttl_s
@@ -222,13 +222,13 @@ class Heir:
             self.add_expiry(source, inherited.expires_at - monotonic())
 
     def add_hidden_input(self, hidden: HiddenInput) -> None:
-        is_declared = hidden.name is not None and self._is_declared(hidden.name)
-        if self._has_default_key and not is_declared and hidden not in self.hidden_inputs:
+        is_untracked = hidden.name is not None and self._is_untracked(hidden.name)
+        if self._has_default_key and not is_untracked and hidden not in self.hidden_inputs:
             self.hidden_inputs.append(hidden)
 
     def _takes_tokens_of(self, source: Source) -> bool:
         name = f"expiry:{source.name}"
-        if self._is_declared(name):
+        if self._is_untracked(name):
             return False
         if source.shares_tags_with(self._source):
             return True
@@ -268,7 +268,7 @@ class Heir:
 
     # --- after the run ----------------------------------------------------------------------------
 
-    def settle(self, own_tag_count: int) -> Procedure[Tokens]:
+    def finish(self, own_tag_count: int) -> Procedure[Tokens]:
         """Return the inherited tokens that fit into the result, beside its own tags.
 
         If there are too many, or if a result that the run used has already expired, the reason is
@@ -341,20 +341,20 @@ class Heir:
                 inherited.tokens = dict(new_tokens) | kept_tokens
 
 
-def current_heir() -> Heir | None:
-    """Return the heir of the innermost run that this thread or task works for, if any."""
-    heir = _current.get()
-    if heir is None or not heir._is_running:
+def current_inheritance() -> Inheritance | None:
+    """Return the `Inheritance` of the innermost cached function that this thread or task runs."""
+    inheritance = _current.get()
+    if inheritance is None or not inheritance._is_running:
         watch = innermost_watch()
-        heir = None if watch is None else _heir_of_watch.get(watch)
-    return heir
+        inheritance = None if watch is None else _inheritance_of_watch.get(watch)
+    return inheritance
 
 
 def follow_into_threads(watch: Watch) -> None:
-    """Let the current heir also collect in the threads and greenlets that ``watch`` sees."""
-    heir = _current.get()
-    if heir is not None:
-        _heir_of_watch[watch] = heir
+    """Let the current run also collect in the threads and greenlets that ``watch`` sees."""
+    inheritance = _current.get()
+    if inheritance is not None:
+        _inheritance_of_watch[watch] = inheritance
 
 
 def add_inherited(inherited: Tokens, metadata: Metadata) -> Metadata:
@@ -380,25 +380,27 @@ class SourceApi(Api):
         self._find_expired = find_expired
 
     def fetch(self, operation: GetOp) -> Procedure[dict[int, Metadata]]:
-        heir = current_heir()
-        if heir is None and self._find_expired is None:
+        inheritance = current_inheritance()
+        if inheritance is None and self._find_expired is None:
             return super().fetch(operation)
-        return self._fetch_for(heir, operation)
+        return self._fetch_for(inheritance, operation)
 
     def load(self, entry: Envelope, read: GetOp, index: int) -> Procedure[Just | None]:
         loaded = yield from super().load(entry, read, index)
-        heir = current_heir()
-        if heir is not None:
-            self._report(heir, read, [index], {index: entry.metadata})
+        inheritance = current_inheritance()
+        if inheritance is not None:
+            self._report(inheritance, read, [index], {index: entry.metadata})
         return loaded
 
-    def _fetch_for(self, heir: Heir | None, read: GetOp) -> Procedure[dict[int, Metadata]]:
+    def _fetch_for(
+        self, inheritance: Inheritance | None, read: GetOp
+    ) -> Procedure[dict[int, Metadata]]:
         """Read cached results, and pass their tags and TTLs on to the calling run, if any.
 
         The values are left in ``read``. Return the metadata of those that have any, by their
         indexes.
         """
-        if heir is not None:
+        if inheritance is not None:
             read.meta = True  # asks for the remaining TTLs
         try:
             metadata = yield from super().fetch(read)
@@ -409,8 +411,8 @@ class SourceApi(Api):
             read.datas = [None] * len(read.keys)
             raise
 
-        if heir is not None:
-            self._report(heir, read, range(len(read.keys)), metadata)
+        if inheritance is not None:
+            self._report(inheritance, read, range(len(read.keys)), metadata)
         return metadata
 
     def _drop_expired_without_metadata(
@@ -428,7 +430,11 @@ class SourceApi(Api):
                 read.datas[unchecked[encoded_key]] = None
 
     def _report(
-        self, heir: Heir, read: GetOp, indexes: Iterable[int], metadata: Mapping[int, Metadata]
+        self,
+        inheritance: Inheritance,
+        read: GetOp,
+        indexes: Iterable[int],
+        metadata: Mapping[int, Metadata],
     ) -> None:
         source = self._source
         for index in indexes:
@@ -436,7 +442,7 @@ class SourceApi(Api):
             if found is None:
                 continue
             if index in metadata:
-                heir.add_tokens(source, metadata[index].tokens)
+                inheritance.add_tokens(source, metadata[index].tokens)
             # A result that is past its TTL may yet be renewed. Otherwise its function reports it.
             if found.ttl is not None and found.ttl > source.stale_s:
-                heir.add_expiry(source, found.ttl - source.stale_s)
+                inheritance.add_expiry(source, found.ttl - source.stale_s)

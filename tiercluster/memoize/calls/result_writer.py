@@ -1,4 +1,4 @@
-"""Stores encoded results under their claims, at once or after an outage.
+"""Stores the serialized results of a cached function, at once or after an outage.
 
 A key is *claimed* before its result is computed, and an invalidation meanwhile ends the claim.
 """
@@ -55,7 +55,13 @@ class ResultWriter(NamedTuple):
         may_sync_later: bool = False,
         may_suspend: bool = False,
     ) -> Procedure[None]:
-        """Store the results of one request, each only if its key is still claimed for it."""
+        """Store results in one request, except those whose keys were invalidated during the run.
+
+        Args:
+            writes: The serialized results.
+            may_sync_later: The store may reply before the results have reached its disk.
+            may_suspend: The caller may do other work between the request and its reply.
+        """
         yield from self._persist_tag_tokens(writes)
 
         entries = [write.entry for write in writes]
@@ -96,11 +102,14 @@ class ResultWriter(NamedTuple):
             yield from self.explainer.remember_stored(records, self.symbols, stored[0].entry.flags)
 
     def defer(self, write: EncodedResult, on_done: Callable[[], None]) -> bool:
-        """Queue a costly result to be stored after an outage, and return whether it was queued.
+        """Keep a costly result in memory during an outage, to store it when the cluster is back.
 
         Args:
             write: The result. The client's circuit breaker keeps a copy, if it has room.
             on_done: Called once the result has been stored or given up.
+
+        Returns:
+            Whether the result was queued.
         """
         breaker = self.api.circuit_breaker
         is_in_outage = breaker.is_open

@@ -1,4 +1,4 @@
-"""Fills the cache after a miss: claims keys, runs the function, and stores results.
+"""Fills the cache after a miss: reserves (*claims*) keys, runs the function, and stores results.
 
 An invalidation ends a key's *claim*, so that no outdated result is stored. A result's *trace* lists
 the inputs that a later hit must check, such as files.
@@ -39,13 +39,13 @@ from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import draft_of
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.encodings import COSTLY_S
-from tiercluster.values.envelopes import Large, Metadata
+from tiercluster.values.envelopes import Large, Metadata, Tokens
 from tiercluster.values.result_keys import ResultKey
 
 from . import claims, rows
 from .claims import Claim, Entry
 from .explanations import Explainer
-from .inheritance import Heir, Source, add_inherited
+from .inheritance import Inheritance, Source, add_inherited
 from .previews import preview_arguments
 from .result_writer import EncodedResult, ResultWriter, select_stored
 from .runs import Exclusions
@@ -88,7 +88,7 @@ Computation = Callable[[Sequence[Metadata | None]], Procedure[RunResults]]
 _TraceSources = tuple[Metadata, tuple[Input, ...], bool]
 
 
-class _Frame(NamedTuple):
+class _RowTemplate(NamedTuple):
     """What surrounds a packed row in its entry. Rows of the same size and metadata share it."""
 
     metadata: Metadata
@@ -166,27 +166,30 @@ class CacheFill:
         mode: str = switches.ON,
         before_store: Callable[[], Procedure[None]] | None = None,
     ) -> None:
-        """Set up a fill. Nothing is claimed or computed until `run`."""
+        """Prepare to compute and store the results of these calls. Nothing happens until `run`."""
         self._context = context
         self._api = context.api
         self._calls = calls
         self._lock_state = lock_state
         self._ttl_s = ttl_s
-        self._is_miss = mode == switches.ON
+        self._is_miss = mode == switches.ON  # as opposed to a refresh
         self._before_store = before_store
 
         self._claims = list(existing_claims) or [Claim(context.api, call.key) for call in calls]
-        # Second keys for the calls that another caller is computing too, by the call's index.
+
+        # If another caller is computing the same call, our result may need a second key. These are
+        # the claims of such keys, by the index of the call.
         self._backup_claims: dict[int, Claim] = {}
 
-        # A result that contains one of these paths is valid only in this copy of the project.
-        self._checkout_paths = context.keys.scheme.input_checker.private_path_prefixes()
-        # The inputs for every trace. At first, these are the mocks that a test has put in place.
+        # A result that contains a path in the project's folder would be wrong for a colleague.
+        self._project_paths = context.keys.scheme.input_checker.private_path_prefixes()
+
+        # A result that was computed with a test's mocks may only be used with the same mocks.
         self._extra_inputs = double_inputs()
 
-        # The rows of a batch are mostly alike, so parts of their encoding are reused.
-        self._shared_metadata: dict[_TraceSources, Metadata] = {}
-        self._frame: _Frame | None = None
+        # The results in a batch are mostly alike, so parts of their encoding are kept and reused.
+        self._completed_metadata: dict[_TraceSources, Metadata] = {}
+        self._row_template: _RowTemplate | None = None
 
     def run(self, compute: Computation) -> Procedure[list[Outcome]]:
         """Claim the keys, compute the results, and store those that were not invalidated."""
@@ -238,58 +241,57 @@ class CacheFill:
     ) -> Procedure[RunResults]:
         """Run the function, and let its results inherit from the cached results that it has used.
 
-        If ``report()`` calls a cached ``price()``, its result gets the tags of that price, and
-        expires no later. A result that cannot inherit all this is not stored.
+        If ``report()`` calls a cached ``price()``, the report gets the tags of that price, and
+        expires no later. So invalidating the price also invalidates the report.
         """
         context = self._context
 
-        # With a default key, the user can exempt a called function by the ``untracked`` option.
+        # The user can name called functions in ``untracked=``, to inherit nothing from them. That
+        # option does not exist for a function with a custom key.
         untracked = Exclusions(context.keys.scheme.input_checker, ignored_paths=())
         has_default_key = context.keys.scheme.has_variants
         is_untracked = untracked.excludes_name if has_default_key else None
 
-        heir = Heir(context.source, is_declared=is_untracked)
-        results = yield from heir.run(compute(metadata))
+        inheritance = Inheritance(context.source, is_untracked=is_untracked)
+        results = yield from inheritance.run(compute(metadata))
 
         storable = [result for result in results if isinstance(result, Storable)]
         if not storable:
             return results
 
         own_tag_count = max(len(result.metadata.tokens) for result in storable)
-        inherited_tags = yield from heir.settle(own_tag_count)
-        refusal = yield from self._check_inheritance(heir)  # None if the results may be stored
-        self._ttl_s = heir.limit_ttl(self._ttl_s)
+        inherited_tags = yield from inheritance.finish(own_tag_count)
+        failure = yield from self._check_inheritance(inheritance)  # for example, too many tags
+        self._ttl_s = inheritance.limit_ttl(self._ttl_s)
         self._extra_inputs += tuple(untracked.used_patterns_as_inputs())
-        if not inherited_tags and refusal is None:
-            return results
 
-        def with_inheritance(result: Storable | Outcome) -> Storable | Outcome:
-            if isinstance(result, Outcome):  # it is not to be stored anyway
-                return result
-            if refusal is not None:
-                return refusal._replace(value=result.value)
-            return result._replace(metadata=add_inherited(inherited_tags, result.metadata))
+        if failure is not None:
+            return [_mark_as_not_stored(result, failure) for result in results]
+        if inherited_tags:
+            return [_with_inherited_tags(result, inherited_tags) for result in results]
+        return results
 
-        return [with_inheritance(result) for result in results]
-
-    def _check_inheritance(self, heir: Heir) -> Procedure[Outcome | None]:
+    def _check_inheritance(self, inheritance: Inheritance) -> Procedure[Outcome | None]:
         """Return the outcome for all results of a run if they cannot inherit what they must."""
-        if heir.hidden_inputs:
-            error = HasHiddenInputs(self._context.keys.name, heir.hidden_inputs)
+        if inheritance.hidden_inputs:
+            error = HasHiddenInputs(self._context.keys.name, inheritance.hidden_inputs)
             reason = yield from self._context.report_refusal(error)
             return Outcome(None, Status.NOT_STORED, reason)
-        return None if heir.is_complete else Outcome(None, Status.UNPREPARED)
+        return None if inheritance.is_complete else Outcome(None, Status.UNPREPARED)
 
     # --- before the run ---------------------------------------------------------------------------
 
     def _prepare(self) -> Procedure[list[Metadata | None]]:
-        """Claim the keys and read their tags, so that an invalidation during the run is noticed.
+        """Claim the keys, and read the current state of their tags, before the function runs.
 
-        Return the metadata to store with each call's result, or None where either step failed.
+        If a key or a tag is invalidated during the run, the result will then not be served.
+
+        Returns:
+            The metadata to store with each call's result, or None where either step has failed.
         """
         if self._context.source.has_tags:
             tags = [self._context.keys.tags(call.args, call.kwargs) for call in self._calls]
-        else:  # at most the function's own tag, which does not depend on the arguments
+        else:  # without ``tags=``, all calls have the same tags, if any
             tags = [self._context.keys.tags((), {})] * len(self._calls)
         claimed_indexes = yield from self._take_claims()
 
@@ -304,20 +306,25 @@ class CacheFill:
         return [metadata_by_index.get(index) for index in range(len(self._calls))]
 
     def _take_claims(self) -> Procedure[list[int]]:
-        """Claim the calls' keys, and return the indexes of the calls for which that worked."""
+        """Claim the calls' keys, and return the indexes of the calls for which that worked.
+
+        A claim puts a placeholder under an empty key, and the result later replaces it. If another
+        caller has put its placeholder there first, both callers are computing the same call.
+        """
         holds_lock = self._lock_state.is_exclusive
         yield from claims.take(self._api, self._claims, is_exclusive=holds_lock)
 
         claimed_indexes = [index for index, claim in enumerate(self._claims) if claim.is_taken]
-        can_use_other_keys = self._is_miss and self._context.keys.scheme.has_variants
+        can_use_second_key = self._is_miss and self._context.keys.scheme.has_variants
 
         for index in claimed_indexes:
             claim = self._claims[index]
-            if holds_lock or claim.is_owned:
-                # If the claimed entry were evicted during the run, we could not store the result.
+            is_only_ours = holds_lock or claim.is_owned
+            if is_only_ours:
+                # If the placeholder were evicted during the run, we could not store the result.
                 self._lock_state.keys_to_keep_alive.append(claim.encoded_key)
-            elif claim.is_contended and can_use_other_keys:
-                # Another caller is computing under this key, so our result may need another one.
+            elif claim.is_contended and can_use_second_key:
+                # The other caller may read different files, so our result may need its own key.
                 self._backup_claims[index] = Claim(self._api, self._calls[index].key)
         return claimed_indexes
 
@@ -341,23 +348,25 @@ class CacheFill:
         return results
 
     def _move_to_backup_keys(self, results: RunResults) -> Procedure[RunResults]:
-        """Avoid overwriting the result of another caller that is computing the same calls.
+        """Move results to a second key, so that they do not displace those of another caller.
 
-        Each such call has claimed a second key as a backup. A result that may not suit the other
-        caller is moved to that key, or dropped if a usable result has been stored meanwhile.
+        Two colleagues may compute the same call at once, but from different versions of an input
+        file. Both results should be kept. So the caller that came second has reserved a backup key
+        before its run, and now switches to that key where necessary.
         """
-        movable = self._results_with_backup_key(results)
+        with_backup_key = self._results_with_backup_key(results)
 
-        # If the cluster cannot tell which results need their backup keys, they all use them.
-        to_move = movable
+        # If the cluster cannot answer these questions, it is safe to move all results.
+        to_move = with_backup_key
         already_cached = set[int]()
         with suppress(TierclusterError):
-            to_move = yield from self._select_needing_backup(movable)
+            to_move = yield from self._select_needing_backup(with_backup_key)
             already_cached = yield from self._find_already_cached(to_move)
 
         updated_results = list(results)
         for index, result in to_move.items():
-            if index in already_cached:  # the other caller's result is good for us, too
+            if index in already_cached:
+                # The other caller has stored a result that is valid for our files, so drop ours.
                 updated_results[index] = Outcome(result.value, Status.SUPERSEDED)
             else:
                 updated_results[index] = self._switch_to_backup_claim(index, result)
@@ -375,18 +384,20 @@ class CacheFill:
     def _select_needing_backup(
         self, results: dict[int, Storable]
     ) -> Procedure[dict[int, Storable]]:
-        """Select the results that need a backup key, because another caller has claimed theirs.
+        """Select the results that cannot use their normal key, and need a second (backup) key.
 
-        A result may stay under the shared key only if that key has not been invalidated, and the
-        result is right for the other caller, too. The latter is certain only if the result depends
-        on no files or variables, which may differ there.
+        Another caller is computing the same calls, and wants to store under the same keys.
         """
-        claims_of_shareable_results = [
+        # A result that has read no files or variables is the same for both callers. Any other
+        # result may differ, because the other caller may have different files.
+        claims_of_identical_results = [
             self._claims[index]
             for index, result in results.items()
             if not self._has_recorded_inputs(result)
         ]
-        usable_claims = yield from claims.find_intact(claims_of_shareable_results)
+
+        # Even an identical result can use the normal key only if nobody has changed that key.
+        usable_claims = yield from claims.find_intact(claims_of_identical_results)
         return {
             index: result
             for index, result in results.items()
@@ -420,36 +431,37 @@ class CacheFill:
         """Serialize the results that are to be stored.
 
         Returns:
-            The serialized results, and the final outcome of each of the others by its index.
+            The serialized results, and the outcome of each result that is not stored, by index.
         """
         writes = []
-        outcomes = {}
+        not_stored = {}
         for index, result in enumerate(results):
             if isinstance(result, Outcome):  # it has already been decided not to store this one
-                outcomes[index] = result
+                not_stored[index] = result
                 continue
 
             claim = self._claims[index]
+            to_encode = result
+            write = None
             try:
                 if result.call.key == claim.key:
-                    write = self._reuse_frame(index, result)
-                    if write is None:
-                        write = yield from self._encode(index, result)
-                    writes.append(write)
-                    continue
-
-                # The key is no longer the one that we claimed, because the function wrote a file
-                # that is part of it. The result can be stored only if the new key can be claimed.
-                moved_call = yield from self._move_claim(claim, result.call)
-                if moved_call is None:
-                    outcomes[index] = Outcome(result.value, Status.NOT_STORED)
+                    write = self._encode_like_previous_row(index, result)  # a shortcut for batches
                 else:
-                    moved_result = result._replace(call=moved_call)
-                    writes.append((yield from self._encode(index, moved_result)))
-            except TierclusterError as error:
-                outcomes[index] = self._context.report_not_stored(result.value, error)
+                    # The function has written one of its own input files, which has changed the
+                    # key. The result can be stored only if the new key can be claimed, too.
+                    call_with_new_key = yield from self._move_claim(claim, result.call)
+                    if call_with_new_key is None:
+                        not_stored[index] = Outcome(result.value, Status.NOT_STORED)
+                        continue
+                    to_encode = result._replace(call=call_with_new_key)
 
-        return writes, outcomes
+                if write is None:
+                    write = yield from self._encode(index, to_encode)
+                writes.append(write)
+            except TierclusterError as error:
+                not_stored[index] = self._context.report_not_stored(result.value, error)
+
+        return writes, not_stored
 
     def _move_claim(self, claim: Claim, changed_call: Call) -> Procedure[Call | None]:
         """Move a claim to the call's new key, after the function wrote files that the key covers.
@@ -467,49 +479,57 @@ class CacheFill:
         return choice.call if has_moved else None
 
     def _encode(self, index: int, result: Storable) -> Procedure[EncodedResult]:
-        """Serialize and compress a result and its trace into the entry that is to be stored."""
+        """Serialize and compress a result into the entry that is to be stored.
+
+        The entry also holds the result's trace: the list of inputs that a later hit must check.
+        """
         codec = self._api.values
-        value = result.value  # what is serialized
-        content = result.value  # what the user's function has returned for this call
+        value_to_encode = result.value
+        users_value = result.value
         is_row_of_batch = result.batch_size is not None
-        if is_row_of_batch:
-            content = rows.part_of(result.value)
-            if not codec.is_built_in:  # the user's own serializer may not accept bytes
-                value = rows.as_pair(result.value)
+        if is_row_of_batch:  # a row wraps the user's value, or holds it as raw bytes
+            users_value = rows.part_of(result.value)
+            if not codec.is_built_in:  # the user's own serializer may not accept raw bytes
+                value_to_encode = rows.as_pair(result.value)
 
-        # Serializing takes two steps, because the first reveals further inputs for the trace.
+        # 1. Serialize the value. That may reveal more inputs, such as the libraries in a pickle.
         encoded_key = self._claims[index].encoded_key
-        buffers, pickle_inputs, finish_payload = draft_of(codec, value, encoded_key)
+        buffers, pickle_inputs, finish_payload = draft_of(codec, value_to_encode, encoded_key)
 
-        has_project_path = contains_path(self._checkout_paths, content, buffers)
+        # 2. Add those inputs to the trace.
+        has_project_path = contains_path(self._project_paths, users_value, buffers)
         metadata = self._complete_trace(result, pickle_inputs, has_project_path=has_project_path)
 
+        # 3. Sign a pickle together with the trace, compress it, and add the entry's header.
         payload, payload_flags = finish_payload(metadata.trace)
         payload, payload_flags = yield from self._api.compress(payload, payload_flags, metadata)
         is_batch = len(self._calls) > 1
         data, flags = self._api.build_entry(payload, payload_flags, metadata, is_bulk=is_batch)
 
-        if is_batch and type(value) is bytes and type(data) is bytes:
-            self._remember_frame(result, metadata, row=value, entry=data, flags=flags)
+        # The next row of raw bytes can probably reuse this header, and skip the steps above.
+        if is_batch and type(value_to_encode) is bytes and type(data) is bytes:
+            self._remember_row_template(
+                result, metadata, row=value_to_encode, entry=data, flags=flags
+            )
         return self._build_write(index, result, data, flags, size_bytes=sum(map(len, buffers)))
 
-    def _reuse_frame(self, index: int, result: Storable) -> EncodedResult | None:
+    def _encode_like_previous_row(self, index: int, result: Storable) -> EncodedResult | None:
         """Serialize a packed row like the one before. Return None for any other result."""
-        frame = self._frame
+        template = self._row_template
         row = result.value
-        if frame is None or type(row) is not bytes:
+        if template is None or type(row) is not bytes:
             return None
-        if result.metadata is not frame.metadata or len(row) != frame.row_bytes:
+        if result.metadata is not template.metadata or len(row) != template.row_bytes:
             return None
-        data = frame.before + row + frame.after
-        return self._build_write(index, result, data, frame.flags, size_bytes=len(row))
+        data = template.before + row + template.after
+        return self._build_write(index, result, data, template.flags, size_bytes=len(row))
 
-    def _remember_frame(
+    def _remember_row_template(
         self, result: Storable, metadata: Metadata, *, row: bytes, entry: bytes, flags: int
     ) -> None:
-        """Keep the bytes around a row in its entry, so that `_reuse_frame` can encode the next."""
+        """Keep the bytes around a row in its entry, so that the next row can be encoded quickly."""
         is_metadata_shared_by_rows = (
-            metadata is result.metadata or metadata in self._shared_metadata.values()
+            metadata is result.metadata or metadata in self._completed_metadata.values()
         )
         if not is_metadata_shared_by_rows:
             return
@@ -517,23 +537,26 @@ class CacheFill:
         before, found_row, after = entry.partition(row)
         is_uncompressed = found_row and after == metadata.trace
         if is_uncompressed:
-            self._frame = _Frame(result.metadata, len(row), before, after, flags)
+            self._row_template = _RowTemplate(result.metadata, len(row), before, after, flags)
 
     def _complete_trace(
         self, result: Storable, pickle_inputs: tuple[Input, ...], *, has_project_path: bool
     ) -> Metadata:
-        """Return a result's metadata with its final, signed trace.
+        """Complete and sign a result's trace: the list of inputs that a later hit must check.
 
         Args:
             result: The result, with the inputs that were recorded during its run.
             pickle_inputs: The libraries whose objects are in the pickled result.
-            has_project_path: Whether the result contains a path into this copy of the project.
+            has_project_path: Whether the result contains a path in the project's folder.
+
+        Returns:
+            The result's metadata, with the new trace.
         """
         # The rows of a batch mostly have the same metadata, which is then completed only once.
         sources = (result.metadata, pickle_inputs, has_project_path)
-        shared_metadata = self._shared_metadata.get(sources)
-        if shared_metadata is not None:
-            return shared_metadata
+        completed_metadata = self._completed_metadata.get(sources)
+        if completed_metadata is not None:
+            return completed_metadata
 
         input_checker = self._context.keys.scheme.input_checker
         trace = result.metadata.trace
@@ -543,7 +566,7 @@ class CacheFill:
         if extra_inputs:
             trace = input_checker.add_inputs(trace, extra_inputs)
 
-        # Such a path would be wrong in another copy of the project, so only this one may hit.
+        # The path would be wrong in another checkout of the project, so only this one may hit.
         if has_project_path:
             trace = input_checker.tie_to_checkout(trace)
 
@@ -556,9 +579,11 @@ class CacheFill:
         # Readers open the files that a trace names, so they must be able to tell who wrote it.
         trust = self._context.trust
         metadata = result.metadata._replace(trace=trust.sign(result.call, trace))
-        fits_other_rows = result.batch_size is not None and not trust.needs_signature(trace)
-        if fits_other_rows:
-            self._shared_metadata[sources] = metadata
+
+        # A signature covers the key, so only a trace that needs none can serve other rows.
+        is_row_of_batch = result.batch_size is not None
+        if is_row_of_batch and not trust.needs_signature(trace):
+            self._completed_metadata[sources] = metadata
         return metadata
 
     def _build_write(
@@ -600,13 +625,7 @@ class CacheFill:
 
         # Results that were quick to compute need not reach the disk before the reply is sent.
         is_quick = first.metadata.cost_s * len(self._calls) < COSTLY_S
-
-        # The next batch may then even run before the reply is read. But it must not delay a further
-        # request, and it has to know whether records (descriptions for listings) were stored.
-        is_only_request = len(writes) == len(results)
-        has_records = writes[0].record is not None
-        can_overlap_batches = self._before_store is not None
-        may_suspend = can_overlap_batches and is_quick and is_only_request and not has_records
+        may_suspend = is_quick and self._may_read_reply_later(writes, results)
         store_once = partial(writer.store, writes, may_sync_later=is_quick, may_suspend=may_suspend)
 
         outcomes = {}
@@ -618,8 +637,8 @@ class CacheFill:
             outcomes = self._handle_failed_store(error, writer, writes, results)
         yield from writer.record_stored(writes)
 
-        # The other results have met no error: each was stored, or refused because its entry was
-        # changed or deleted during the run.
+        # Each result without an error was either stored, or refused ("superseded") because its key
+        # was changed or invalidated during the run.
         stored_indexes = {write.call_index for write in select_stored(writes)}
         stored = Status.STORED  # Hot path: looking up a member of an enum is slow.
         for write in writes:
@@ -628,6 +647,13 @@ class CacheFill:
                 status = stored if index in stored_indexes else Status.SUPERSEDED
                 outcomes[index] = Outcome(results[index].value, status)
         return outcomes
+
+    def _may_read_reply_later(self, writes: Sequence[EncodedResult], results: RunResults) -> bool:
+        """Return whether the next batch may run before the reply to these writes has been read."""
+        can_overlap_batches = self._before_store is not None
+        is_only_request = len(writes) == len(results)  # a further request would be held up
+        has_records = writes[0].record is not None  # the next batch must know if they were stored
+        return can_overlap_batches and is_only_request and not has_records
 
     def _handle_failed_store(
         self,
@@ -654,3 +680,14 @@ class CacheFill:
             else:
                 outcomes[write.call_index] = self._context.report_not_stored(value, error)
         return outcomes
+
+
+def _mark_as_not_stored(result: Storable | Outcome, failure: Outcome) -> Outcome:
+    """Give a result the status and the reason of ``failure``, unless it has failed already."""
+    return result if isinstance(result, Outcome) else failure._replace(value=result.value)
+
+
+def _with_inherited_tags(result: Storable | Outcome, tags: Tokens) -> Storable | Outcome:
+    if isinstance(result, Outcome):  # it is not to be stored anyway
+        return result
+    return result._replace(metadata=add_inherited(tags, result.metadata))

@@ -103,12 +103,14 @@ def split(
     if _may_be_tuple_of_columns(result):
         raise Unsplittable("returns a tuple that may hold columns instead of rows", result)
 
-    # The type's name tells `join` whether to keep a pandas index, or to number the rows again.
+    # A pandas index may identify the items, or merely count the rows of this batch. Mark the first
+    # kind, so that `join` keeps that index instead of numbering the rows again.
     if library == "pandas" and _index_identifies_items(result, items, split_arguments):
         type_name += _WITH_LABELS
     if library == "scipy":
         result = result.tocsr()  # not all sparse formats can be sliced
 
+    # The rows of a numeric array are stored as raw bytes if they are small, which is quicker.
     if type_name == _ARRAY:
         packed_rows = _pack_rows(result)
         if packed_rows is not None:
@@ -257,10 +259,13 @@ def _fields_of(record: Any, depth: int = 0) -> Iterator[Any]:
 
 
 def select_rows(values: Mapping[K, Any]) -> dict[K, Row]:
-    """Return those cached values that are rows. A custom key may hold any other value."""
+    """Keep the cached values that are valid rows. With ``key=``, a key may hold something else.
+
+    A row is either a ``[type name, data]`` pair, or a small array that is "packed" as .npy bytes.
+    """
     rows = {}
 
-    # To save time, a packed row is accepted if it has the header and size of the last valid one.
+    # Parsing each packed row would be slow, so first compare it with the last valid one.
     valid_header = b""
     valid_size = None
     for key, value in values.items():
@@ -336,10 +341,11 @@ def join(rows: Sequence[Row]) -> Any:
     Raises:
         Unsplittable: The rows differ in type, shape, columns or dtypes.
     """
-    array = _join_packed(rows)
+    array = _join_packed(rows)  # a shortcut for the rows of a numeric array
     if array is not None:
         return array
 
+    # Each row has the name of the result's type, and one item's part of that result.
     pairs = [as_pair(row) for row in rows]
     type_names = {type_name for type_name, _ in pairs}
     if len(type_names) > 1:
@@ -361,7 +367,10 @@ def join(rows: Sequence[Row]) -> Any:
 
 
 def _join_packed(rows: Sequence[Row]) -> Any:
-    """Join packed rows of the same dtype and shape into an array. Return None for other rows."""
+    """Join rows that are "packed" as .npy bytes into one array, without parsing each of them.
+
+    Return None unless all rows are packed, and have the same dtype and shape.
+    """
     packed_rows = [row for row in rows if isinstance(row, bytes)]
     if len(packed_rows) < len(rows):
         return None
@@ -378,8 +387,8 @@ def _join_packed(rows: Sequence[Row]) -> Any:
     for start in range(0, len(rows), _ROWS_PER_COPY):
         block = packed_rows[start : start + _ROWS_PER_COPY]
 
-        # The buffer alternates between headers and numbers. View it as an array that starts after
-        # the first header, and advances by a whole packed row, so that it skips the others.
+        # The joined bytes are: header, numbers, header, numbers, ... The offset skips the first
+        # header. Each step along the first axis is a whole packed row, which skips the others.
         joined[start : start + len(block)] = numpy.ndarray(
             shape=(len(block), *row_shape),
             dtype=first_array.dtype,

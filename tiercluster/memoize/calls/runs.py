@@ -64,7 +64,7 @@ from tiercluster.values.classes import current_scope
 
 from . import flights
 from .draws import DrawDetector
-from .inheritance import current_heir, follow_into_threads
+from .inheritance import current_inheritance, follow_into_threads
 from .payoff import NOTICEABLE_CHECK_S
 from .plugins import PluginInputs
 
@@ -180,7 +180,7 @@ class DefaultKeyRun:
         self._watch = Watch(self._exclusions)
         follow_into_threads(self._watch)
         flights.follow_into_threads(self._watch)
-        self._loaders = Loaders(call, self._watch, current_heir())
+        self._loaders = Loaders(call, self._watch, current_inheritance())
         self._plugins = PluginInputs(scheme, call, self._watch)
 
         # A path that is not in the key is a folder or does not exist. The run may add files there.
@@ -481,13 +481,13 @@ class DefaultKeyRun:
         callees = [
             each for code in call.reachable_code for each in code.definitions.cached_functions
         ]
-        heir = current_heir()
-        if not callees or heir is None:
+        inheritance = current_inheritance()
+        if not callees or inheritance is None:
             return
 
         if self._watch.has_workers or not call.library_packages.isdisjoint(REMOTE_EXECUTORS):
             for source in filter(None, (callee._as_source() for callee in callees)):
-                yield from heir.add_calls_in_workers(source)
+                yield from inheritance.add_calls_in_workers(source)
 
     def _has_used_network(self, call: Call) -> bool:
         """Return whether the run has talked to a server, as far as Python can tell.

@@ -335,17 +335,17 @@ def load_missing(
 
 
 def _load_once_in_process(loader: Loader, started_at: float) -> Procedure[Outcome]:
-    """Wait for a caller in this process that computes the same value, or else compute it.
+    """Compute a missing value, unless another thread or task of this process is doing so already.
 
-    A computation in progress is a *flight*, and the caller that performs it is its leader. If
-    several leaders fail in a row, this caller stops waiting and computes the value itself.
+    The first caller is the *leader*, and its computation is a *flight*. The other callers wait for
+    the flight to end, and then read the cache. If the leader has failed, one of them leads next.
     ``started_at`` is the monotonic time before the read that has missed.
     """
     key = (id(loader.api.store), loader.encoded_key)
     lock_state = LockState()
     failures = 0
 
-    # Waiting is pointless during an outage, because we get the other caller's value from the cache.
+    # Waiting is pointless during an outage, because we get the leader's value from the cache.
     while failures < MAX_FAILED_FLIGHTS and not loader.api.circuit_breaker.is_open:
         flight, is_leader = flights.begin_or_find(key, owns_claim=loader.owns_claim)
         if is_leader:
@@ -357,23 +357,30 @@ def _load_once_in_process(loader: Loader, started_at: float) -> Procedure[Outcom
 
         ending = yield from flight.wait()
         lock_state = LockState(has_waited=True)
-        if ending is None or ending is Ending.UNCACHEABLE:
-            break  # no value can be expected from the other callers
+        has_given_up_waiting = ending is None
+        if has_given_up_waiting or ending is Ending.UNCACHEABLE:
+            break
 
         started_at = monotonic()
         cached = yield from loader.read()
         if cached is not None:
             return Outcome(cached.value, Status.ALREADY_CACHED)
-        if ending is not Ending.ABANDONED:  # a cancelled leader does not count
+
+        was_leader_cancelled = ending is Ending.ABANDONED
+        if not was_leader_cancelled:
             failures += 1
 
+    # No value can be expected from the other callers, so compute it without them.
     return (yield from loader.compute_and_store(lock_state))
 
 
 def _lead(
     flight: Flight, loader: Loader, lock_state: LockState, *, read_first: bool
 ) -> Procedure[Outcome]:
-    """Compute a value that others may wait for, and tell them what has become of it."""
+    """Compute and store a value, and then wake the callers that are waiting for this ``flight``.
+
+    With ``read_first``, another caller may have just stored the value, so the cache is read again.
+    """
     try:
         cached = (yield from loader.read()) if read_first else None
         if cached is None:
@@ -415,6 +422,7 @@ class SingleFlight:
     """
 
     def __init__(self, loader: Loader, lock: SingleFlightLock, deadline: float) -> None:
+        """Prepare one caller's attempt to get a value, by taking the lock or by waiting."""
         self._loader = loader
         self._api = loader.api
         self._encoded_key = loader.encoded_key
@@ -425,7 +433,8 @@ class SingleFlight:
         self._wait_deadline = deadline
         self._has_stopped_waiting = False
 
-        # The version of the lock's entry tells one holder from the next.
+        # The lock is an entry in the cache, and gets a new version with each holder. The second
+        # attribute lets us warn only once about each holder that seems to be stuck.
         self._last_seen_lock_version = ABSENT_VERSION
         self._last_warned_lock_version = ABSENT_VERSION
 
@@ -481,10 +490,11 @@ class SingleFlight:
             self._has_stopped_waiting = True
             return None
         except TierclusterError as error:
-            if not self._should_retry_after_failure():
-                if not self._api.errors.computes_despite(error):
-                    raise
-                self._has_stopped_waiting = True
+            if self._should_retry_after_failure():
+                return None
+            if not self._api.errors.computes_despite(error):
+                raise
+            self._has_stopped_waiting = True
             return None
 
         self._reset_outage_tolerance()
@@ -507,12 +517,15 @@ class SingleFlight:
         return has_time_left and not self._api.is_closed
 
     def _poll(self) -> Procedure[Just | None]:
-        """Return the value if it has been stored by now. Otherwise check on the lock's holder."""
+        """Return the value if it has been stored by now. Otherwise check on the lock's holder.
+
+        If the holder is not going to deliver a value, this ends the wait.
+        """
         cached = yield from self._loader.read()
         if cached is not None:
             return cached
 
-        # Look at the lock, and for the marker entry that its holder leaves if it fails.
+        # A holder whose function fails leaves a marker entry. Look at the lock and that marker.
         lock_key = lock_name(self._api, self._encoded_key)
         marker_key = _failure_marker_name(
             self._api, self._encoded_key, self._last_seen_lock_version

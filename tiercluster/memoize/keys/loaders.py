@@ -72,7 +72,7 @@ _histories = WeakKeyDictionary[Any, _History]()
 
 
 class Inheriting(Protocol):
-    """The part of a run's `inheritance.Heir` that loaders need."""
+    """The part of a run's `inheritance.Inheritance` that loaders need."""
 
     def pass_on_to_loader(self, inherited_by_function: InheritedByFunction) -> None:
         """Add what the run has inherited to what a loader passes on."""
@@ -84,10 +84,10 @@ class Inheriting(Protocol):
 class Loaders:
     """The loaders that one run may use. Create this right before the run."""
 
-    def __init__(self, call: Call, watch: Watch, heir: Inheriting | None) -> None:
+    def __init__(self, call: Call, watch: Watch, inheritance: Inheriting | None) -> None:
         """Note the state of each memoized function, to tell afterwards how the run has used it."""
         self._watch = watch
-        self._heir = heir
+        self._inheritance = inheritance
         self._hits_before: dict[Any, int] = {}
         self._changes_before: dict[Any, int] = {}
 
@@ -205,8 +205,8 @@ class Loaders:
                 history.stringified_paths |= watch.stringified_paths_by_code.get(code, set())
 
         has_called_cached_function = not watch.cached_callers.isdisjoint(codes)
-        if has_called_cached_function and self._heir is not None:
-            self._heir.pass_on_to_loader(history.inherited_by_function)
+        if has_called_cached_function and self._inheritance is not None:
+            self._inheritance.pass_on_to_loader(history.inherited_by_function)
 
         if opened_files:
             self._remember_files(history, opened_files, arguments)
@@ -228,8 +228,8 @@ class Loaders:
             self._watch.record_earlier_read(name, caller)
         for name in list(history.stringified_paths):
             self._watch.record_stringified_path(name, Caller.LIBRARY)
-        if self._heir is not None:
-            self._heir.inherit(history.inherited_by_function)
+        if self._inheritance is not None:
+            self._inheritance.inherit(history.inherited_by_function)
 
     def _record_values(
         self, memoized: Any, values: memo_values.MemoValues, history: _History
