@@ -768,7 +768,7 @@ class ShardCore:
             version=self.view.version,
             fully_synced=self._is_fully_synced(now),
             unreachable=self._sender.unreachable(now, unreachable_after_s),
-            is_full=engine.receiver.waits_for_room,
+            is_full=engine.backfill_requests.waits_for_room,
             timeout_multiplier=timeout_multiplier,
             sole_parts=engine.parts.sole_parts + engine.reconciler.rows_to_copy,
             has_ledger=engine.store.ledger_index.is_used,

@@ -63,6 +63,7 @@ from tiercluster.node.maintenance.restart import Startup
 from tiercluster.node.maintenance.shutdown import Shutdown
 from tiercluster.node.peers.replication.auditor import Auditor
 from tiercluster.node.peers.replication.backfill import Backfill
+from tiercluster.node.peers.replication.backfill_requests import BackfillRequests
 from tiercluster.node.peers.replication.check import DiskComparisons
 from tiercluster.node.peers.replication.guest_slots import GuestSlots
 from tiercluster.node.peers.replication.intake import CopyAdmission
@@ -73,6 +74,7 @@ from tiercluster.node.peers.replication.replica_reads import ReplicaAnswers, Rep
 from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.peers.replication.returns import ReturnNotices
 from tiercluster.node.peers.replication.sender import ReplicationSender
+from tiercluster.node.peers.replication.unchecked_entries import UncheckedEntries
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.background import BackgroundBudget
 from tiercluster.node.store.entries.block_reads import BlockReads
@@ -244,6 +246,7 @@ class ShardEngine:
 
     def _build_receiving(self) -> None:
         """Build the components with which a replica takes an owner's changes and answers reads."""
+        self.unchecked_entries = UncheckedEntries(self.view, self.store, self.guest_slots)
         self.receiver = ReplicationReceiver(
             view=self.view,
             store=self.store,
@@ -251,14 +254,24 @@ class ShardEngine:
             replica_state=self.replica_state,
             outbox=self.outbox,
             purge=self._purge,
-            backfill=self.backfill,
             contact=self.sender.contact,
             uncommitted=self.sender.uncommitted,
             checks=self._checks,
             intake=self._intake,
             background=self.background,
             peering=self.peering,
-            guest_slots=self.guest_slots,
+            unchecked_entries=self.unchecked_entries,
+        )
+
+        self.backfill_requests = BackfillRequests(
+            view=self.view,
+            store=self.store,
+            tiering=self.tiering,
+            replica_state=self.replica_state,
+            outbox=self.outbox,
+            backfill=self.backfill,
+            contact=self.sender.contact,
+            receiver=self.receiver,
         )
 
         self._replica_answers = ReplicaAnswers(
@@ -287,7 +300,7 @@ class ShardEngine:
             peers=self.peers,
             outbox=self.outbox,
             background=self.background,
-            postponed_slots=self.receiver.postponed_slots,
+            postponed_slots=self.backfill_requests.postponed_slots,
         )
         self.auditor = Auditor(self.view, self.store, self.replica_state, self.peers)
 
@@ -342,6 +355,7 @@ class ShardEngine:
     def _build_large_values(self) -> None:
         """Build the components that store large values in parts, and find broken or lost values."""
         view = self.view
+        temporary_replicas = self.backfill_requests.temporary_replicas
         self.files = PartFiles(
             view=view,
             store=self.store,
@@ -357,7 +371,7 @@ class ShardEngine:
             peers=self.peers,
             outbox=self.outbox,
             owner_of=self.replica_state.owner_of,
-            usual_holders=lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
+            usual_holders=lambda now: temporary_replicas.usual_holders(view.map, now),
             copy_rules=self.second_copies,
             background=self.background,
         )
@@ -490,7 +504,7 @@ class ShardEngine:
             case StartBackfill(has_more=True):  # a returning node has entries to offer
                 return self.returns.handle_notice(fields, map_version)
             case StartBackfill():
-                return self.receiver.start_backfill(fields)
+                return self.backfill_requests.start_backfill(fields)
             case HasFetched():
                 return self.guest_slots.answer(fields, map_version)
             case NoteReads() | RowsEvicted() | OfferRows() | WantRows():
@@ -617,7 +631,9 @@ class ShardEngine:
             # Peering chooses the hidden persistent entries that the restorer then unhides.
             ScheduledJob(self.peering),
             ScheduledJob(self._restorer),
-            ScheduledJob(self.receiver, Work.REPAIR),
+            ScheduledJob(self.receiver),
+            ScheduledJob(self.unchecked_entries),
+            ScheduledJob(self.backfill_requests, Work.REPAIR),
             ScheduledJob(self.reconciler, Work.REPAIR, is_brief=True),
             ScheduledJob(self.backfill, Work.REPAIR, is_brief=True),
             # Other nodes are told of restored entries before we ask if they have fetched them.

@@ -115,8 +115,9 @@ class MapSteps:
             # would count as newly gained, and as incomplete.
             self.adopt_or_wipe_disk,
             #
-            # Replication. The first step needs only the map. All others need the new holders.
+            # Replication. The first two steps need only the map. All others need the new holders.
             self.forget_departed_owners,
+            self.schedule_backfill_requests,
             self.update_holders,
             self.update_stored_slots,
             # After the store knows which slots it owns, and before the streams change: a stream
@@ -280,7 +281,11 @@ class MapSteps:
 
     def forget_departed_owners(self, change: MapChange) -> None:
         """Forget the incoming replication streams of owners that are gone or have restarted."""
-        self.engine.receiver.use_map(change.now)
+        self.engine.receiver.use_map()
+
+    def schedule_backfill_requests(self, change: MapChange) -> None:
+        """Have the next tick ask the owners for any entries that this node is missing."""
+        self.engine.backfill_requests.use_map(change.now)
 
     def update_holders(self, change: MapChange) -> None:
         """Work out each slot's owner and replicas, and in which slots this node may miss writes."""
@@ -341,7 +346,7 @@ class MapSteps:
 
     def discard_unchecked_entries(self, change: MapChange) -> None:
         """Free the space of hidden, possibly stale entries that no owner is going to confirm."""
-        self.engine.receiver.release_unchecked(change.now)
+        self.engine.unchecked_entries.release(change.now)
 
     def restart_copying(self, change: MapChange) -> None:
         """If slots have other holders, cancel the backfills and ask anew who has our entries.

@@ -18,8 +18,8 @@ def test_a_repair_beside_clients_runs_the_other_timers_rarely(
     world = CoreWorld()
     world.pass_by(TIDY_INTERVAL_S)
     engine = world.core.engine
-    engine.receiver.use_map(world.now)  # it is busy until its next tick
-    assert engine.receiver.is_busy
+    engine.backfill_requests.use_map(world.now)  # it is busy until its next tick
+    assert engine.backfill_requests.is_busy
     if has_clients:
         world.value("key")
     with patch.object(engine.jobs, "tick") as tick:

@@ -8,12 +8,7 @@ An owner's messages are applied in order, each once (`sender`), and only if both
 on the holders. The changes are stored like this node's own entries, but clients cannot read them
 until this node owns the slot.
 
-The receiver also asks the owners for a `backfill` of incomplete slots, except where this node only
-replaces a restarting member (`TemporaryReplicas`). Packed entries from before a gap stay
-*unchecked* until that backfill, which may `check` them:
-
-    unchecked --the owner says that it is current--> visible
-        '--its slot is complete, or is not to be held, or UNCHECKED_TIMEOUT_S passes--> removed
+`backfill_requests.py` asks the owners for the backfills that arrive in these streams.
 """
 
 from __future__ import annotations
@@ -37,19 +32,14 @@ from tiercluster.cluster.protocol.messages import (
     Confirmed,
     Counter,
     Flags,
-    Kind,
-    Pressure,
-    Refusal,
     Replicate,
     Request,
     Result,
-    StartBackfill,
-    Status,
     Stored,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slots_of
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.common.effects import ACK, Answer, Origin, Outbox, Remembered, ToPeer
+from tiercluster.node.common.effects import Answer, Origin, Outbox, Remembered
 from tiercluster.node.common.invariants import InvariantError, require
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
@@ -61,36 +51,30 @@ from tiercluster.node.store.changes import (
     read_idempotency_key,
     sets_in,
 )
-from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT, EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.sweep import Purge
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import integer_of
 from tiercluster.node.store.tiers.entry import NEVER
-from tiercluster.tiermap import Member, NodeState
+from tiercluster.tiermap import NodeState
 
-from .backfill import Backfill
 from .check import DiskComparisons
 from .contact import Contact
-from .guest_slots import GuestSlots
 from .intake import CopyAdmission
 from .lag import CommitLag, is_change
 from .peering import Peering
 from .replica_state import ReplicaState
 from .stream import Clear, Op, keeps_in
-from .temporary_replicas import TemporaryReplicas
+from .unchecked_entries import UncheckedEntries
 from .uncommitted_suffix import UncommittedSuffix
 
-REQUEST_AGAIN_S = 1.0  # for slots that are still incomplete
-REQUEST_SOON_S = 0.1  # while no messages arrive
-UNCHECKED_TIMEOUT_S = 900.0  # without a step of any backfill; then unchecked entries are given up
+OTHER_INCARNATION = "the message is from or for an earlier or later run of a node"
 
 _CHANGING_KINDS = OP_PUT, OP_DROP, OP_TOUCH, OP_RESENT
 _BEHIND = "this node has not applied that map yet"
 _OLD_MAP = "the slot assignment has changed since this was sent"
-_OTHER_INCARNATION = "the message is from or for an earlier or later run of a node"
 _CLOSING = "this node is stopping, and its store is closed"
 _GAP = "messages before this one are missing"
-_STALE_BACKFILL = Status.REFUSED, Refusal(_OTHER_INCARNATION), b""
 
 
 @dataclass(slots=True)
@@ -106,10 +90,10 @@ class _Source:
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class ReplicationReceiver(Job):
-    """The replica's side of replication: applies owners' changes, and requests missing entries.
+    """The replica's side of replication: applies the owners' changes, and confirms them.
 
-    - ``is_backfill_postponed``: some incomplete slots are not being copied, because the member that
-      usually stores them is only restarting.
+    Attributes:
+        applied_messages: How many messages this process has applied, from all owners together.
     """
 
     view: MapView
@@ -118,40 +102,28 @@ class ReplicationReceiver(Job):
     replica_state: ReplicaState
     outbox: Outbox
     purge: Purge
-    backfill: Backfill
     contact: Contact
     uncommitted: UncommittedSuffix
     checks: DiskComparisons
     intake: CopyAdmission
     background: BackgroundBudget
     peering: Peering
-    guest_slots: GuestSlots
+    unchecked_entries: UncheckedEntries
 
     def __post_init__(self) -> None:
         self._node = self.view.node
         self._throttle = self.background.throttle()
-        # When to discard the possibly stale entries that no owner has validated.
-        self._unchecked_deadline = math.inf
         self._min_epochs = list(self.replica_state.min_epochs)  # as of the last `use_min_epochs`
-        self.temporary_replicas = TemporaryReplicas(self.view.node)
         # By owner, how far its stream has been applied. Only current incarnations are listed.
         self._sources: dict[str, _Source] = {}
         # The last commit for which an owner waited when the holders last changed.
         self._commit_awaited_at_holder_change = 0
-        # When backfills may next be requested.
-        self._request_at = 0.0
-        self._is_requesting_backfill = False
-        self.is_backfill_postponed = False
-        self._messages_at_last_request = 0  # `_applied_messages` at the last request for a backfill
-        self._applied_messages = 0
+        self.applied_messages = 0
         self._applied_ops = 0
         self._refused = 0
 
-    def use_map(self, now: float) -> None:
-        """Forget the streams of owners that are gone or have restarted.
-
-        The next tick asks for any needed backfills at once.
-        """
+    def use_map(self) -> None:
+        """Forget the streams of owners that are gone or have restarted."""
         live_incarnations = {
             member.id: member.incarnation
             for member in self.view.map.members
@@ -160,10 +132,6 @@ class ReplicationReceiver(Job):
         for node, source in list(self._sources.items()):
             if live_incarnations.get(node) != source.incarnation:
                 del self._sources[node]
-
-        self.temporary_replicas.use_map(self.view.map, now)
-        self._request_at = 0.0
-        self._is_requesting_backfill = True
 
     def use_min_epochs(self) -> None:
         """Forget the changes kept for resending in slots whose local copy was invalidated.
@@ -205,61 +173,6 @@ class ReplicationReceiver(Job):
         if divergent_slots:
             state.mark_slots_divergent(divergent_slots, now)
             self.store.set_min_epochs(state.min_epochs, state.epoch)
-
-    def release_unchecked(self, now: float) -> None:
-        """Free the space of unchecked (possibly stale) entries that no owner is going to validate.
-
-        They are dropped if their slot has moved away or is complete, or if the wait times out.
-        """
-        store = self.store
-        if not store.unchecked or store.is_frozen_for_shutdown:
-            self._unchecked_deadline = math.inf
-            return
-
-        self._unchecked_deadline = min(self._unchecked_deadline, now + UNCHECKED_TIMEOUT_S)
-        is_overdue = now > self._unchecked_deadline
-
-        # Drop the entries of slots that have moved away, unless they may still be needed.
-        slots_not_held = {
-            slot for slot in store.unchecked if store.min_epochs[slot] == EPOCH_NOT_KEPT
-        }
-        reserved_slots = self._reserve_slots_for_later(slots_not_held, is_overdue=is_overdue)
-        store.forget_packed(slots_not_held - reserved_slots)
-
-        if is_overdue:
-            slots_to_keep = reserved_slots
-        else:
-            # The backfill of an incomplete slot may still validate its entries.
-            slots_to_keep = reserved_slots | store.completeness.incomplete
-        store.end_checks(store.unchecked - slots_to_keep)  # This removes the unchecked entries.
-
-        if is_overdue:
-            self._unchecked_deadline = math.inf
-
-    def _reserve_slots_for_later(self, slots: set[int], *, is_overdue: bool) -> set[int]:
-        """Return those of these slots whose unchecked entries must not be dropped yet.
-
-        A node that is rejoining will probably get its slots back, so it keeps them all until the
-        wait is overdue. Beyond that, it keeps the slots with persistent values that other nodes may
-        be missing. This method also passes those to `guest_slots`, which hands the values over.
-
-        Args:
-            slots: The slots that have unchecked entries here, but that this node does not hold.
-            is_overdue: Whether the time to wait for a backfill has run out.
-        """
-        me = self.view.me
-        expects_slots_back = (
-            me is not None and _expects_slots(me) and not self.view.is_of_predecessor
-        )
-
-        # A change log can validate persistent entries after any absence, so they have no deadline.
-        # That includes the entries that were still waiting when the cluster stopped.
-        if expects_slots_back or self.view.previous.is_stopped:
-            self.guest_slots.add_slots_to_share(self.store.ledger_index.suspended_slots)
-
-        if expects_slots_back and not is_overdue:
-            return slots
-        return slots & self.guest_slots.slots_to_share
 
     # --- messages from owners -------------------------------------------------------------------
 
@@ -364,7 +277,7 @@ class ReplicationReceiver(Job):
 
         Return for how many milliseconds the owner should pause before it copies more.
         """
-        self._unchecked_deadline = now + UNCHECKED_TIMEOUT_S
+        self.unchecked_entries.note_backfill_progress(now)
         ops = zip(message.kinds, message.sizes, strict=True)
         sizes = [size for kind, size in ops if kind == OP_COPY]
         return self._throttle.spend_for_peer(estimate_work_s(sum(sizes), len(sizes)), now)
@@ -402,15 +315,15 @@ class ReplicationReceiver(Job):
 
         sender = self.view.map.member(message.node)
         if sender is None or sender.state is not NodeState.UP:
-            return _OTHER_INCARNATION
+            return OTHER_INCARNATION
         if sender.incarnation != message.incarnation:
-            return _OTHER_INCARNATION
+            return OTHER_INCARNATION
         if not own_incarnation or message.to != own_incarnation:
-            return _OTHER_INCARNATION
+            return OTHER_INCARNATION
 
         current_stream = self._sources.get(message.node)
         if current_stream is not None and message.epoch < current_stream.epoch:
-            return _OTHER_INCARNATION
+            return OTHER_INCARNATION
 
         # Refuse a message that was sent before the holders last changed. Otherwise:
         # 1. A sends x = 1, and the message is delayed.
@@ -435,7 +348,7 @@ class ReplicationReceiver(Job):
         if message.seq != source.applied + 1:  # `replicate` has refused or skipped any other
             raise InvariantError("a stream is applied in order, each message once")
         source.applied = message.seq
-        self._applied_messages += 1
+        self.applied_messages += 1
 
         if message.durable:
             self.contact.note_commit(message.node, message.durable)
@@ -458,7 +371,7 @@ class ReplicationReceiver(Job):
             self._apply_keeps(message, sent_at)
         # The backfill is making progress, so keep waiting for it to validate the hidden entries.
         if message.kept or message.backfilled:
-            self._unchecked_deadline = now + UNCHECKED_TIMEOUT_S
+            self.unchecked_entries.note_backfill_progress(now)
         clear = None
         if message.cleared and message.prefix:
             clear = self._apply_clear(message, now)
@@ -675,100 +588,6 @@ class ReplicationReceiver(Job):
 
         self.outbox.append(Remembered(client_id, request_id, remember_for_s, result, slot))
 
-    # --- missing entries ------------------------------------------------------------------------
-
-    @property
-    def is_busy(self) -> bool:
-        """Whether a backfill was due at the last tick, or the map has changed since."""
-        return self._is_requesting_backfill
-
-    def tick(self, now: float) -> None:
-        """Ask the owners for the entries of incomplete slots, if there is room for them."""
-        me = self.view.me
-        self.release_unchecked(now)
-
-        if self.replica_state.is_fully_synced or me is None:
-            self._is_requesting_backfill = False
-            self.is_backfill_postponed = False
-            return
-        if now < self._request_at:
-            return
-
-        # Repeat the request less often while messages are arriving.
-        are_messages_arriving = self._applied_messages > self._messages_at_last_request
-        interval_s = REQUEST_AGAIN_S if are_messages_arriving else REQUEST_SOON_S
-        self._request_at = now + interval_s
-        self._messages_at_last_request = self._applied_messages
-
-        # `_request_backfills` sets these two again if they still apply.
-        self._is_requesting_backfill = False
-        self.is_backfill_postponed = False
-        is_out_of_room = self.tiering.pressure & Pressure.NO_ROOM
-        if not is_out_of_room:
-            self._request_backfills(me, now)
-
-    def _request_backfills(self, me: Member, now: float) -> None:
-        """Ask each owner to backfill the slots in which this node is missing entries.
-
-        Slots are postponed if this node stores them only while another member restarts.
-        """
-        postponed_slots = self.postponed_slots(now)
-
-        incomplete_slots_by_owner = self.replica_state.slots_to_backfill_by_owner(now)
-        for owner_id, incomplete_slots in incomplete_slots_by_owner.items():
-            slots = tuple(slot for slot in incomplete_slots if slot not in postponed_slots)
-            if len(slots) < len(incomplete_slots):
-                self.is_backfill_postponed = True
-
-            owner = self.view.map.member(owner_id)
-            if owner is None or not slots:
-                continue
-
-            self._is_requesting_backfill = True
-            request = StartBackfill(
-                node=self._node,
-                incarnation=me.incarnation,
-                to=owner.incarnation,
-                slots=slots,
-                loss_number=self.store.completeness.loss_number,
-            )
-            self.outbox.append(ToPeer(owner_id, Kind.BACKFILL, request, b"", 0))
-
-    def postponed_slots(self, now: float) -> set[int]:
-        """Return the slots not worth copying here, as their usual node is only restarting."""
-        return self.temporary_replicas.slots(self.view.map, self.contact.handing_over, now)
-
-    @property
-    def waits_for_room(self) -> bool:
-        """Whether slots are incomplete only because this node has no room for the rest."""
-        state = self.store.completeness
-        is_full = bool(self.tiering.pressure & Pressure.NO_ROOM)
-        return bool(state.incomplete) and (is_full or not state.backfillable)
-
-    def start_backfill(self, message: StartBackfill) -> Answer:
-        """As the owner, start the backfill that a replica has asked for.
-
-        The request is refused if either node has restarted since it was sent. Slots that this node
-        does not own, or that the sender does not store, are ignored.
-        """
-        me = self.view.me
-        sender = self.view.map.member(message.node)
-        is_for_this_incarnation = me is not None and me.incarnation == message.to
-        is_sender_current = sender is not None and sender.incarnation == message.incarnation
-        if not is_for_this_incarnation or not is_sender_current:
-            return _STALE_BACKFILL
-
-        table = self.replica_state.table
-        valid_slots = []
-        for slot in message.slots:
-            is_held_by_sender = 0 <= slot < len(table) and message.node in table[slot]
-            if is_held_by_sender and self.replica_state.owner_of(slot) == self._node:
-                valid_slots.append(slot)
-
-        if valid_slots:
-            self.backfill.begin(message.node, tuple(valid_slots), message.loss_number)
-        return ACK
-
     def counters(self) -> Counters:
         """Return the receiver's metrics, as pairs of a name and a value."""
         return (
@@ -777,11 +596,4 @@ class ReplicationReceiver(Job):
             ("slots_kept", self.replica_state.held_slot_count),
             ("slots_lost", self.replica_state.slots_lost),
             ("slots_to_backfill", self.replica_state.incomplete_slot_count),
-            ("backfill_waits_for_room", int(self.waits_for_room)),
-            ("backfill_waits_for_restart", int(self.is_backfill_postponed)),
         )
-
-
-def _expects_slots(member: Member) -> bool:
-    """Whether the member is likely to get slots back that it has held."""
-    return member.is_backfilling or member.state is NodeState.DOWN or bool(member.out_of_sync)

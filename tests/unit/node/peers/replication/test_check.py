@@ -26,7 +26,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdRead
 from tiercluster.node.common.effects import ToPeer
 from tiercluster.node.peers.membership.slots import SlotOwnership
-from tiercluster.node.peers.replication.receiver import UNCHECKED_TIMEOUT_S
+from tiercluster.node.peers.replication.unchecked_entries import UNCHECKED_TIMEOUT_S
 from tiercluster.node.settings import MiB
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.store.entries.versions import REMEMBERED_S

@@ -28,7 +28,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.effects import Origin, ToPeer
-from tiercluster.node.peers.replication.receiver import REQUEST_AGAIN_S, REQUEST_SOON_S
+from tiercluster.node.peers.replication.backfill_requests import REQUEST_AGAIN_S, REQUEST_SOON_S
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.store.changes import COUNTED
 from tiercluster.node.store.entries.entry_store import REPLICA_EXPIRY_GRACE_S

@@ -12,7 +12,7 @@ from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import DeletePrefix, Get, Mode, Store, Touch
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.cold_messages import ColdCommand, ColdCommit
-from tiercluster.node.peers.replication.receiver import ReplicationReceiver
+from tiercluster.node.peers.replication.unchecked_entries import UncheckedEntries
 from tiercluster.node.store.entries import sweep
 from tiercluster.node.store.ledger import pace
 from tiercluster.node.store.ledger.batches import Commit
@@ -157,7 +157,7 @@ def test_rows_that_were_given_up_after_an_absence_leave_gradually_and_stay_hidde
     monkeypatch.setattr(pace, "MIN_ROWS", ALLOWED_ROWS)
     monkeypatch.setattr(pace, "MAX_ROWS", ALLOWED_ROWS)
     # A node on its own would give the rows up at once.
-    monkeypatch.setattr(ReplicationReceiver, "release_unchecked", lambda self, now: None)
+    monkeypatch.setattr(UncheckedEntries, "release", lambda self, now: None)
     node = WatchedNode()
     names = [f"{{{group}}}{number}" for group in "abcde" for number in range(8)]  # in five slots
     for name in names:

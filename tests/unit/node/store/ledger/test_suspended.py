@@ -7,7 +7,7 @@ import pytest
 from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import Delete, DeletePrefix
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.peers.replication.receiver import ReplicationReceiver
+from tiercluster.node.peers.replication.unchecked_entries import UncheckedEntries
 from tiercluster.node.store.ledger import restorer
 from tiercluster.node.store.ledger.suspended import Baseline
 from tiercluster.node.store.tiers.entry import NEVER
@@ -24,7 +24,7 @@ SLOTS = SLOT, slot_of(key("{b}other"))
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> Node:
     """A node whose rows are suspended. Being alone, it would give them up at once."""
-    monkeypatch.setattr(ReplicationReceiver, "release_unchecked", lambda self, now: None)
+    monkeypatch.setattr(UncheckedEntries, "release", lambda self, now: None)
     node = Node()
     for name in NAMES:
         node.set(name, b"v")

@@ -159,7 +159,7 @@ def test_parts_are_copied_as_soon_as_their_node_is_no_longer_expected_back(
     three.wait(3)
     assert three.count("parts_copied") == 0
     for node in three.running:
-        node.core.engine.receiver.temporary_replicas.expected = lambda tier_map, now: set()
+        node.core.engine.backfill_requests.temporary_replicas.expected = lambda tier_map, now: set()
     three.wait(SOON_S)
     assert_in_place(three)
 
