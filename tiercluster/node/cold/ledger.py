@@ -341,7 +341,8 @@ class LedgerTables:
             self._insert_entries(puts, blocks, commit)
             self._record_parts(commit)
             self._save_state(commit, puts, base_priority)
-            # RET
+
+        return self._summarize_commit(base_priority)
 
     def _summarize_commit(self, base_priority: float) -> Committed:
         """Return what the node must know after a commit: the removed rows, and the new state."""
