@@ -290,7 +290,7 @@ def test_windows_of_an_array_hold_a_limited_number_of_pointers() -> None:
     array = numpy.arange(200).astype(object)
     for start in range(100):
         key(array[start : start + 100])
-        held = columns._views[id(array)].known.values()  # noqa: SLF001
+        held = columns._views[id(array)].by_layout.values()  # noqa: SLF001
         assert sum(len(cells.copy) for cells in held) <= (columns.MAX_COPIES + 1) * len(array)
 
 

@@ -5,7 +5,7 @@ These terms are used throughout the package:
 description  nested lists of primitive values that stand for a value, and that are then hashed
 state        an object's attributes and other contents, from which its description is made
 record       an object that holds only plain data, such as a dataclass or a named tuple
-handle       a library's object that leads outside the process, such as a connection
+connection   a library's object that leads outside the process, as by a socket or a file
 cache entry  what an object caches in itself: a cached property, or an item of a memo dict
 fill         a cache entry that a cached function has added, and that keys therefore leave out
 

@@ -130,32 +130,31 @@ def _guess_role_of_private(cls: type, name: str) -> AttributeRole:
 def refine_role(cls: type, name: str, guess: AttributeRole, value: Any) -> AttributeRole:
     """Correct the guessed role of an attribute if its present value contradicts the guess.
 
-    Args:
-        cls: The class that has the attribute.
-        name: The attribute's name.
-        guess: The role that the code of the class suggests: ordinary state, or a kind of cache.
-        value: The attribute's value.
+    The ``guess`` comes from the code of ``cls`` alone. It says whether the attribute ``name`` is
+    ordinary state or some kind of cache. The attribute's ``value`` may show otherwise.
     """
     value_type: type = type(value)
     match guess:
-        case AttributeRole.LAZY_VALUE:
-            # Unlike a loaded model, plain data in a public attribute is often a result that the
-            # caller goes on to read.
+        case AttributeRole.LAZY_VALUE:  # loaded on first use
+            # Public data, such as ``self.table``, is often a result that the caller goes on to
+            # read.
             is_public = not name.startswith("_")
             if is_public and value is not None and _is_stdlib_table_or_dataclass(value_type):
                 return AttributeRole.STATE
             if value is False:  # a flag such as ``_is_loaded``, which loading will overwrite
                 return AttributeRole.METADATA
-        case AttributeRole.METADATA:
-            if value_type not in (bool, int, float):  # more than a flag, counter or timestamp
+
+        case AttributeRole.METADATA:  # a library's flag, counter or timestamp
+            if value_type not in (bool, int, float):
                 return AttributeRole.STATE
+
         case AttributeRole.CACHED_PROPERTY:
-            # If the value comes from the same library as its owner, it is only a view or an
-            # accessor, like ``df.plot``, and has no data of its own.
+            # A value from the object's own library, like ``df.plot``, is only a view of the object.
             is_library_value = not is_user_code(value_type)
             if is_library_value and _has_base_in(cls, package_of(value_type)):
                 return AttributeRole.IRRELEVANT
-        case AttributeRole.MEMO:
+
+        case AttributeRole.MEMO:  # a table of earlier results
             # An object such as an LRUCache changes even when it is only read, as metadata does.
             if "Cache" in value_type.__name__:
                 return AttributeRole.METADATA
@@ -222,17 +221,19 @@ def _is_behind_cython_property(cls: type, name: str) -> bool:
 
 def _is_irrelevant(cls: type, name: str) -> bool:
     """Return whether an attribute never affects results, and so need not be hashed at all."""
+    # A library's statistics matter only if a method of the user's subclass reads them.
     if is_bookkeeping(cls, name):
-        # The library only keeps statistics there, but the user's subclass may rely on them.
-        return not any(
+        is_used_by_user = any(
             name in analyze(method).possible_attribute_names for method in _user_methods(cls)
         )
+        return not is_used_by_user
 
+    # A ``__hash__`` method may cache its result, which differs among processes.
     if _is_assigned_in(cls, "__hash__", name):
-        return True  # a cached hash differs among processes
+        return True
 
     # A library's ``__enter__`` often saves a previous setting for ``__exit__`` to restore. Such an
-    # attribute starts out empty; if the constructor gives it a value, it is real state.
+    # attribute starts out empty. If the constructor gives it a value, it is real state.
     if not is_user_code(cls) and _is_assigned_in(cls, "__enter__", name):
         constructors = [code for code in _methods_using(cls, name) if code.co_name == "__init__"]
         return all(_assigns_only_empty(constructor, name) for constructor in constructors)
@@ -272,8 +273,9 @@ def _is_added_after_construction(cls: type, name: str) -> bool:
 def _is_loaded_by_each_reader(cls: type, name: str) -> bool:
     """Return whether each public method that needs an attribute first loads it if it is missing.
 
-    Only then is it harmless that a cache hit skips the load. A counterexample is a model that
-    ``fit`` assigns, and that ``predict`` expects to find.
+    The typical code is ``if self.model is None: self.load()``. A cache hit skips that load, which
+    is harmless if the next method loads the model itself. It is not harmless if ``fit`` assigns the
+    model, and ``predict`` expects to find it.
     """
     methods = [code for code in _user_methods(cls) if code.co_name not in _CONSTRUCTORS]
     loaders, readers = _find_loaders_and_readers(methods, name)
@@ -284,7 +286,7 @@ def _is_loaded_by_each_reader(cls: type, name: str) -> bool:
     if other_writes:
         return False  # some method changes the attribute in another way, so it is real state
 
-    # Find the methods with a check such as ``if self.model is None: self.load()``.
+    # Find the methods that check whether the attribute is missing, and then load it.
     checkers = [
         method
         for method in methods
@@ -293,7 +295,7 @@ def _is_loaded_by_each_reader(cls: type, name: str) -> bool:
     if not checkers:
         return False
 
-    # A private method may skip the check, since the public method that calls it has made it.
+    # Only private methods may read without checking, since their public callers have checked.
     methods_that_read = _with_callers(readers, methods)
     methods_that_check = _with_callers(checkers, methods)
     unchecked_readers = methods_that_read - methods_that_check
@@ -303,7 +305,7 @@ def _is_loaded_by_each_reader(cls: type, name: str) -> bool:
 def _find_loaders_and_readers(
     methods: Sequence[CodeType], name: str
 ) -> tuple[list[CodeType], list[CodeType]]:
-    """Return the methods that load the attribute ``name``, and those that only read it."""
+    """Return the methods that load a value into ``self.<name>``, and those that only read it."""
     loaders = []
     readers = []
     for method in methods:
@@ -395,35 +397,31 @@ def _write_kinds(cls: type, name: str) -> frozenset[_WriteKind]:
 
 def _classify_writes(method: CodeType, name: str, is_user_class: bool) -> Iterator[_WriteKind]:
     """Yield the kind of each write that a method makes to ``self.<name>`` or to its contents."""
-    # Each event is a use of a variable, together with whether every call gets that far.
+    # Each event holds one use of a variable, and says whether that use is conditional.
     events = [event for event in analyze(method).events if isinstance(event.action, Use)]
     uses = [event.action for event in events if isinstance(event.action, Use)]
     self_name = method.co_varnames[0]
 
-    for index, use in enumerate(uses):
+    for index, (event, use) in enumerate(zip(events, uses, strict=True)):
         path = use.full_attribute_path  # ("_model", "limit") for ``self._model.limit``
         is_about_attribute = use.name == self_name and path[:1] == (name,)
         if not is_about_attribute:
             continue
 
         if use.access is not Access.WRITE:
-            # A read changes the attribute only through a method such as ``self._model.fit(x)``.
-            if len(path) > 1 and _MUTATING_METHOD.fullmatch(path[-1]):
+            calls_mutating_method = len(path) > 1 and _MUTATING_METHOD.fullmatch(path[-1])
+            if calls_mutating_method:  # ``self._model.fit(x)``
                 yield _WriteKind.MUTATE
-            continue
-
-        assigns_attribute_itself = len(path) == 1
-        if assigns_attribute_itself:  # ``self._model = ...``
-            is_after_check = _follows_check(method, events[index])
+        elif len(path) == 1:  # ``self._model = ...``
+            is_after_check = _follows_check(method, event)
             yield _classify_assignment(
                 method, name, is_after_check=is_after_check, is_user_class=is_user_class
             )
         elif path[1] == SUBSCRIPT:  # ``self._squares[key] = ...``
-            is_memo = _follows_check(method, events[index]) and _stores_memo_item(uses, index)
+            is_memo = _follows_check(method, event) and _stores_memo_item(uses, index)
             yield _WriteKind.MEMOIZE if is_memo else _WriteKind.MUTATE
-        elif is_user_class:
-            # A deeper write is a real change only if it stores one of the method's arguments, as
-            # ``self._model.limit = limit`` does.
+        elif is_user_class:  # ``self._model.limit = ...``
+            # This is a real change only if the new value comes from the method's arguments.
             assigned_name = name if path[-1] == SUBSCRIPT else path[-1]
             if _assigns_from_arguments(method, assigned_name):
                 yield _WriteKind.MUTATE
@@ -510,10 +508,10 @@ def _assignment_sources(code: CodeType, name: str) -> list[_Source]:
         if not instruction.matches("STORE_ATTR", name):
             continue
 
-        # Python pushes the value, then ``x``, and then stores the attribute.
+        # The two instructions before STORE_ATTR normally load the value, and then ``x``.
         value, owner = instructions[index - 2 : index]
         is_falsy_constant = value.name == "LOAD_CONST" and not value.argument
-        if owner.name == "LOAD_ATTR":  # in ``x.y.name = value``, the value lies further back
+        if owner.name == "LOAD_ATTR":  # ``x.y.name = value``, whose value is loaded earlier
             sources.append(_Source.OTHER)
         elif is_falsy_constant or value.name == "BUILD_MAP":  # such as None, 0 or ``{}``
             sources.append(_Source.EMPTY)

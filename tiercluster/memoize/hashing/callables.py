@@ -84,7 +84,7 @@ def find_wrapped_function(wrapper: Any) -> Any:
     if is_user_code(cls):
         return None
 
-    # A proxy reports the ``__class__`` of its target. It wraps a function only if that is one.
+    # A proxy reports the ``__class__`` of its target. Skip one whose target is not a function.
     is_proxy_for_data = wrapper.__class__ not in (cls, FunctionType, MethodType)
     if is_proxy_for_data:
         return None
@@ -108,7 +108,11 @@ def find_wrapped_function(wrapper: Any) -> Any:
 
 
 def wrapper_state(wrapper: Any) -> State:
-    """Return the options of a decorator's object, from its pickle or else from its attributes."""
+    """Return the options of the object that a decorator has wrapped a function in.
+
+    An example is the ``otypes`` option of `numpy.vectorize`. The options are read from the object's
+    pickled state if possible, and otherwise from its public attributes.
+    """
     cls: type = type(wrapper)
     if module_of(cls) == "joblib.memory":
         return State({})  # its options only say where results are stored
@@ -117,7 +121,7 @@ def wrapper_state(wrapper: Any) -> State:
         with suppress(Exception):  # its pickling methods may raise anything
             return state_of(wrapper)
 
-    # Fall back to the public properties of its C base class, and its public instance attributes.
+    # Collect the properties of its base class, if that is written in C, and its own attributes.
     attrs = {
         name: peek_attribute(wrapper, name)
         for name, member in vars(native_base(cls)).items()

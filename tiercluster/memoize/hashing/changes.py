@@ -109,27 +109,26 @@ def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str
     """Return whether a function has changed a value, apart from filling the value's caches.
 
     Args:
-        before: The value's fingerprint before the function ran.
-        after: Its fingerprint afterwards.
+        before: The value's hashes from before the function ran.
+        after: The value's hashes from afterwards.
         assigned: The names of the attributes that the function's own code assigns.
     """
     if before.digest_without_caches != after.digest_without_caches:
         return True
 
-    # Moving a stream is a change. A hit repeats only a move to its end; see `repeat_stream_reads`.
-    for old_position, new_position in zip(
-        before.stream_positions, after.stream_positions, strict=False
-    ):
-        if new_position.offset != old_position.offset and not new_position.is_at_end:
+    # Reading from a stream such as a `BytesIO` moves its position. A cache hit can imitate that
+    # only if the stream was read to its end (`repeat_stream_reads`).
+    for old, new in zip(before.stream_positions, after.stream_positions, strict=False):
+        if new.offset != old.offset and not new.is_at_end:
             return True
 
     for entry_id, entry in _new_or_changed_entries(before, after).items():
-        # A cache only ever gains entries. So overwriting one is a real change, unless the entry is
-        # only a library's metadata, such as a timestamp.
+        # A real cache only gains entries. Only metadata, such as a timestamp, may be overwritten.
         old_entry = before.cache_entries.get(entry_id)
         if old_entry is not None and old_entry.role is not AttributeRole.METADATA:
             return True
-        # The function has assigned to a cached property instead of reading it.
+
+        # A cached property that the function assigns does not hold the property's own result.
         if entry.role is AttributeRole.CACHED_PROPERTY and entry.name in assigned:
             return True
     return False
@@ -138,23 +137,27 @@ def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str
 def remember_fills(before: Fingerprint, after: Fingerprint) -> None:
     """Remember the entries that a function has added to an object's caches, so keys omit them.
 
-    For example, a function may have read a cached property of its argument. The argument must still
-    have the same key on the next call. Call this only for a value that is otherwise unchanged.
+    Suppose that ``f(order)`` reads the cached property ``order.total``. That stores the total in
+    ``order``, but the next ``f(order)`` must still get the same key.
+
+    ``before`` and ``after`` are the object's hashes around the call. The caller must have checked
+    that nothing else in the object has changed.
     """
     for entry_id, entry in _new_or_changed_entries(before, after).items():
-        # A real cache always gets the same value for equal objects. So an entry that has had
-        # another value before must stay in keys. Metadata, such as a timestamp, is exempt.
-        earlier_fill = _fills.get(entry_id)
-        had_other_value = earlier_fill is not None and earlier_fill.digest != entry.digest
+        # A real cache gets the same value each time. If the value varies, it must stay in keys,
+        # unless it is only metadata such as a timestamp.
+        remembered = _fills.get(entry_id)
+        had_other_value = remembered is not None and remembered.digest != entry.digest
         if had_other_value and entry.role is not AttributeRole.METADATA:
             continue
 
-        # Lazy loading may have overwritten a placeholder, such as ``_is_loaded = False``. Keep the
-        # placeholder's hash, which keys must go on using.
-        replaced_digest = None
+        # Lazy loading may have overwritten a placeholder, such as ``_is_loaded = False``. To stay
+        # the same, later keys must use the placeholder's hash instead of the new value's.
+        placeholder_digest = None
         if entry.role is AttributeRole.LAZY_VALUE and entry_id in before.cache_entries:
-            replaced_digest = before.cache_entries[entry_id].digest
-        _fills.put(entry_id, Fill(entry.name, entry.digest, replaced_digest))
+            placeholder_digest = before.cache_entries[entry_id].digest
+
+        _fills.put(entry_id, Fill(entry.name, entry.digest, replaced_digest=placeholder_digest))
 
 
 def accept_if_only_fills(before: Fingerprint, after: Fingerprint) -> bool:
@@ -199,20 +202,21 @@ def is_random_generator(cls: type) -> bool:
 
 
 def advice_for_change(before: Fingerprint, after: Fingerprint) -> str:
-    """Return advice for the warning about an object that changes whenever it is used.
+    """Return advice for the warning that a cached function has changed one of its inputs.
 
-    The usual advice is to declare the object constant, so that its changes are ignored.
+    ``before`` and ``after`` are the hashes of the changed object. The usual advice is to declare
+    the object constant, so that its changes are ignored.
     """
-    class_names = {name for cls in before.classes for name in class_and_base_names(cls)}
 
     # Ignoring the changes of a random generator would make each call return the same numbers.
     if any(map(is_random_generator, before.classes)):
         return _PASS_SEED
 
-    counters = _changed_counters(before, after)
+    counters = _changed_counters(before, after)  # such as ["Client.calls"]
     if 0 < len(counters) <= MAX_COUNTERS:
         return f"If the change only counts or times calls, pass untracked={counters}"
 
+    class_names = {name for cls in before.classes for name in class_and_base_names(cls)}
     if "torch.Module" in class_names:
         return f"Call the model's eval() and to() before you call the function. {USE_CONSTANT}"
     return USE_CONSTANT

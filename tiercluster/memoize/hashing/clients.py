@@ -1,10 +1,10 @@
 """Hashes HTTP API clients by their settings, leaving out connections, caches and credentials.
 
 A *client* is an object of a library's class ``...Client`` or ``...Session`` that holds HTTP
-headers, and has none of the methods of a database. Its *components* are the objects in it that come
-from the same library or from an HTTP library.
+headers, and has none of the methods of a database. Its *parts* are the objects in it that come from
+the same library or from an HTTP library.
 
-    text, numbers and containers in it and its components   are hashed
+    text, numbers and containers in it and its parts        are hashed
     pools, locks, caches, timeouts, proxies, versions       are left out
     credentials                                             see `secrets`
     any other object, such as a hook or a tokenizer         is hashed like an object outside clients
@@ -44,8 +44,8 @@ from .cache_attributes import AttributeRole, cache_roles, names_in_library
 from .columns import PRIMITIVES
 from .states import has_base, is_compared_by_identity, is_stdlib_class
 
-MAX_DEPTH: Final = 4  # limits the searches for headers and for foreign objects
-MAX_OPTIONS: Final = 16  # a larger private dict in a component is a lookup table, not settings
+MAX_DEPTH: Final = 4  # limits the searches for headers and for the user's objects
+MAX_OPTIONS: Final = 16  # a larger private dict in a helper is a lookup table, not settings
 
 _CLIENT_SUFFIXES = ("Client", "Session", "PoolManager")
 _DATABASE_METHODS = ("cursor", "commit", "rollback", "query", "upsert", "scroll", "sql")
@@ -92,29 +92,32 @@ def may_be_client(cls: type) -> bool:
 
 
 def holds_headers(client: Any) -> bool:
-    """Return whether an object, or a component nested in it, has an attribute for HTTP headers."""
+    """Return whether an object, or a helper object nested in it, has HTTP headers.
+
+    The nested objects are searched breadth first, for an attribute such as ``default_headers``.
+    """
     client_class: type = type(client)
     level = [client]
     for _ in range(MAX_DEPTH):
         next_level = []
-        for component in level:
-            for name, value in attributes(component).items():
+        for part in level:
+            for name, value in attributes(part).items():
                 if name.endswith("headers"):
                     return True
-                if _is_component(value, client_class):
+                if _is_part_of_client(value, client_class):
                     next_level.append(value)
         level = next_level
     return False
 
 
-def _is_component(value: Any, client_class: type) -> bool:
+def _is_part_of_client(value: Any, client_class: type) -> bool:
     """Return whether an object comes from the client's own library or from an HTTP library."""
     cls: type = type(value)
-    return _is_component_class(cls, client_class)
+    return _is_class_in_client(cls, client_class)
 
 
 @lru_cache(MAX_CLASSES)
-def _is_component_class(cls: type, client_class: type) -> bool:
+def _is_class_in_client(cls: type, client_class: type) -> bool:
     is_from_http_library = _is_from_http_library(cls)
     if native_base(cls) is not object or is_user_code(cls) or issubclass(cls, Enum):
         return False
@@ -142,8 +145,8 @@ class Settings:
 
     Attributes:
         digest: The hash of the settings.
-        external_objects: The objects in the client that are not its components, such as hooks. They
-            are not part of ``digest``, so the caller must hash them.
+        external_objects: The objects in the client that come from outside its library, such as
+            hooks. ``digest`` does not cover them, so the caller must hash them.
         secrets: The credentials that ``digest`` leaves out, by name.
         has_credentials_provider: An object in the client renews its credentials, so the account is
             unknown.
@@ -157,12 +160,14 @@ class Settings:
         library = sys.modules.get(package_of(self._client_class))
         self._library_version = globals_in(library).get("__version__")
         self._credential_variables = secrets.credential_variables()
-        self._component_numbers: dict[int, int] = {}  # of the components so far, by id
 
-        self.external_objects: list[Any] = []
-        self.secrets: dict[str, str] = {}
+        # `_describe_part` fills in these four attributes while it walks through the client.
+        self._part_numbers: dict[int, int] = {}  # a serial number for each object visited, by id
+        self.external_objects: list[Any] = []  # such as the user's hooks; the caller hashes them
+        self.secrets: dict[str, str] = {}  # the credentials that were left out, by name
         self.has_credentials_provider = False
-        description = self._describe_component(client)  # this fills in the attributes above
+
+        description = self._describe_part(client)
         self.digest = digest_of([description, len(self.external_objects)])
 
     def is_current(self) -> bool:
@@ -174,19 +179,18 @@ class Settings:
         # The hash leaves out objects such as hooks, so check that they are still the same ones.
         return all(map(is_, current.external_objects, self.external_objects))
 
-    def _describe_component(self, component: Any) -> list[Any]:
+    def _describe_part(self, part: Any) -> list[Any]:
         """Convert the settings of the client, or of an object in it, to nested lists to hash.
 
-        Attributes that are not settings are left out. If they hold the user's code or a mock, that
-        is added to ``external_objects``, which the caller hashes separately.
+        Attributes that are internal state, and not settings, are left out.
         """
         # The parts of a client often refer back to each other, so describe each only once.
-        if id(component) in self._component_numbers:
-            return ["again", self._component_numbers[id(component)]]
-        self._component_numbers[id(component)] = len(self._component_numbers)
+        if id(part) in self._part_numbers:
+            return ["again", self._part_numbers[id(part)]]
+        self._part_numbers[id(part)] = len(self._part_numbers)
 
-        cls: type = type(component)
-        attrs = attributes(component)
+        cls: type = type(part)
+        attrs = attributes(part)
         description: list[Any] = [cls.__name__]
         for name, role in _roles_of_possible_settings(cls, tuple(attrs)).items():
             value = attrs[name]
@@ -200,7 +204,7 @@ class Settings:
                 if setting is not None:
                     description.append([name, setting])
             elif role in (AttributeRole.STATE, AttributeRole.CACHED_PROPERTY):
-                # Internal state is left out, but it may hold a mock or the user's own code.
+                # The user's code or a mock matters even here. The caller hashes it separately.
                 self.external_objects += _find_user_and_native_objects(
                     value, self._client_class, MAX_DEPTH
                 )
@@ -209,42 +213,44 @@ class Settings:
     def _is_setting(self, owner: type, name: str, role: AttributeRole, value: Any) -> bool:
         """Return whether an attribute in an API client is a setting, rather than internal state.
 
-        ``owner`` is the class that has the attribute. ``role`` says whether the code of that class
-        treats the attribute as ordinary state or as a cache.
+        Args:
+            owner: The class that has the attribute.
+            name: The attribute's name.
+            role: Whether that class uses the attribute as ordinary state, or as some kind of cache.
+            value: The attribute's value.
         """
         cls: type = type(value)
         is_primitive = cls in PRIMITIVES
         is_public = not name.startswith("_")
+        is_cache = role is not AttributeRole.STATE
 
-        # Simple values and public attributes are settings, unless they are caches.
-        if role is AttributeRole.STATE and (is_primitive or is_public):
-            return True
+        if not is_cache and (is_primitive or is_public):
+            return True  # such as ``base_url`` or ``_api_version``
         if role is AttributeRole.MEMO and is_primitive and is_public:
             return True  # an option such as ``use_cache``, which is only named like a cache
 
+        # An object from outside the client's library, such as the user's hook, may affect results.
         is_data = is_primitive or issubclass(cls, list | set | dict)
-        if not is_data and not _is_component(value, self._client_class):
-            # An object that is not part of the client, such as the user's hook, may affect results.
+        is_external_object = not is_data and not _is_part_of_client(value, self._client_class)
+        if is_external_object:
             # The exception is the enum in which an HTTP library keeps "open" or "closed".
             is_connection_status = issubclass(cls, Enum) and _is_from_http_library(cls)
             return not is_connection_status
 
-        # What remains is private data, a cache, or one of the client's own helper objects.
-        return role is AttributeRole.STATE and self._is_private_setting(owner, name, value)
+        return not is_cache and self._is_private_setting(owner, name, value)
 
     def _is_private_setting(self, owner: type, name: str, value: Any) -> bool:
-        """Return whether a container or helper object in a private attribute holds settings.
+        """Guess whether a private attribute of the class ``owner`` holds settings.
 
-        A dict of default headers does, for example, but a serializer or a lookup table does not.
-        ``owner`` is the class that has the attribute ``name``.
+        The ``value`` is a container or an object from the client's library. A dict of default
+        headers holds settings, for example, but a serializer or a lookup table does not.
         """
-        # In a client, an HTTP library's object or a configuration, every such value is a setting.
-        # We recognize a configuration by its ``__eq__``, which a helper like a serializer lacks.
+        # Configuration classes usually define ``__eq__``, whereas helpers like serializers do not.
         owner_is_config = not is_compared_by_identity(owner)
         if may_be_client(owner) or _is_from_http_library(owner) or owner_is_config:
             return True
 
-        # Any other owner is a helper, so accept only the values that clearly look like settings.
+        # The owner is only a helper, so the value itself must look like a setting.
         cls: type = type(value)
         if cls is dict:
             is_small = len(value) <= MAX_OPTIONS  # a larger dict is probably a lookup table
@@ -253,18 +259,19 @@ class Settings:
             return True
 
         value_is_config = not is_compared_by_identity(cls)
-        return value_is_config and _is_component(value, self._client_class)
+        return value_is_config and _is_part_of_client(value, self._client_class)
 
     def _describe_attribute(self, name: str, value: Any) -> Any:
-        """Describe one setting, with special handling for credentials and mounted transports."""
+        """Convert one setting of an API client to nested lists to hash."""
         # Credentials that hold a callback renew themselves, so their current value means nothing.
         if name.endswith("credentials") and any(map(callable, attributes(value).values())):
             self.has_credentials_provider = True
             return "provider"
 
         if name.endswith("mounts") and type(value) is dict:
-            # For each proxy variable in the environment, httpx mounts None or a transport with a
-            # connection pool. Proxies do not affect the answers, so keep only the other mounts.
+            # In httpx, ``mounts`` maps URL patterns to transports. Each proxy variable in the
+            # environment adds None, or a transport with a ``_pool``. Proxies do not affect the
+            # server's answers, so drop those entries.
             value = {
                 url: transport
                 for url, transport in value.items()
@@ -291,9 +298,9 @@ class Settings:
             return self._describe_mapping(value)
 
         # The client's own helper objects, their methods, and the library's plain functions.
-        if _is_component(value, self._client_class):
-            return self._describe_component(value)
-        if cls is MethodType and _is_component(value.__self__, self._client_class):
+        if _is_part_of_client(value, self._client_class):
+            return self._describe_part(value)
+        if cls is MethodType and _is_part_of_client(value.__self__, self._client_class):
             return self._describe_value((value.__func__, value.__self__))
         if cls is FunctionType and not value.__closure__ and not is_user_code(value):
             return ["function", value.__module__, value.__qualname__]
@@ -356,20 +363,21 @@ def _is_plain_mapping(cls: type) -> bool:
 
 
 def _find_user_and_native_objects(value: Any, client_class: type, max_depth: int) -> list[Any]:
-    """Search an API client's internal state for the user's code, mocks and native objects.
+    """Search an API client's internal state for the user's objects, mocks and native objects.
 
-    These may affect results, although the state around them is left out of the key.
+    Internal state is left out of the cache key. But a mock transport or a user's hook inside it can
+    change the server's answers, so those objects must be hashed.
     """
     cls: Any = type(value)
-    if has_base(cls, _TRANSPORT_CLASSES):
+    if has_base(cls, _TRANSPORT_CLASSES):  # a lock, an event loop, an SSL context, etc.
         return []
 
-    # Look into containers and the client's own helper objects. Anything else ends the search.
+    # Descend only into containers, and into the helper objects of the client's library.
     if cls is dict:
         children = list(islice(value.values(), MAX_OPTIONS))
     elif cls in (list, tuple):
         children = list(value[:MAX_OPTIONS])
-    elif not _is_component(value, client_class):  # not from the client's or an HTTP library
+    elif not _is_part_of_client(value, client_class):
         return [value] if _is_user_mock_or_native(value) else []
     elif may_be_client(cls):
         return []  # a reference back to a client
@@ -379,11 +387,11 @@ def _find_user_and_native_objects(value: Any, client_class: type, max_depth: int
     if max_depth <= 0:
         return []
 
-    external_objects = []
+    found = []
     for child in children:
         if type(child) not in PRIMITIVES:
-            external_objects += _find_user_and_native_objects(child, client_class, max_depth - 1)
-    return external_objects
+            found += _find_user_and_native_objects(child, client_class, max_depth - 1)
+    return found
 
 
 def _is_user_mock_or_native(value: Any) -> bool:
@@ -443,23 +451,24 @@ class _JarInUse:
 
 
 def _cookies_to_hash(jar: Any, function: str) -> dict[_CookieId, str]:
-    """Return the values of a jar's cookies as they belong in the key of a cached function.
+    """Return the cookies in a jar that belong in the key of the cached function of this name.
 
-    Cookies that servers have set in their responses to this very function are ignored. Otherwise,
-    each call would change the key of the next one.
+    A server may set a cookie in each response. If those cookies were hashed, each call would change
+    the key of the next one. So they are hashed as they were before the function received them.
     """
     _watch_jar_during_call(jar)
 
     with jar._cookies_lock:
+        # Another thread may be running the function, and may have received cookies already.
         _record_cookies_of_running_call(jar, function)
 
         values = {}
         for cookie in jar:
-            # If a response to the function has changed the cookie, use its value from before. That
-            # value is None if the response has created the cookie.
-            original_values_by_function = _values_before_receipt.get(cookie, {})
-            value = original_values_by_function.get(function, cookie.value)
-            if value is not None and not _ROUTING_COOKIE().fullmatch(cookie.name):
+            original_value_by_function = _values_before_receipt.get(cookie, {})
+            value = original_value_by_function.get(function, cookie.value)
+            if value is None:  # the cookie did not exist before the function received it
+                continue
+            if not _ROUTING_COOKIE().fullmatch(cookie.name):  # set by a load balancer or CDN
                 values[_cookie_id(cookie)] = value
         return values
 

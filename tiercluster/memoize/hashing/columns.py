@@ -81,23 +81,25 @@ class Nesting(NamedTuple):
     def may_be_cyclic(self, group: Column) -> bool:
         """Return whether these values of one type may contain themselves, as linked nodes may.
 
-        Such values cannot be split into their components. A cycle is possible only if a group of
-        the same type was split on the way to this one.
+        Splitting such values into their components would never end. ``enclosing_groups`` holds the
+        values that were split on the way here, so a cycle shows up as a value that is in both.
         """
         sample = group[0]
-        groups_of_same_type = [
+        enclosing_of_same_type = [
             enclosing for enclosing in self.enclosing_groups if type(enclosing[0]) is type(sample)
         ]
-        if not groups_of_same_type or isinstance(sample, tuple):  # a cycle needs something mutable
+        if not enclosing_of_same_type:
+            return False
+        if isinstance(sample, tuple):  # a cycle needs something mutable
             return False
 
-        # Equal immutable values may be one object in this process and two in another. The hash must
-        # not depend on that, so do not compare their ids, and assume a cycle instead.
+        # Two equal immutable values may be one object in this process, and two in another.
+        # Comparing their ids would make the hash differ among processes, so assume a cycle.
         if isinstance(sample, Hashable):
             return True
 
         group_ids = set(map(id, group))
-        enclosing_ids = map(id, chain.from_iterable(groups_of_same_type))
+        enclosing_ids = map(id, chain.from_iterable(enclosing_of_same_type))
         return not group_ids.isdisjoint(enclosing_ids)
 
 
@@ -130,8 +132,10 @@ def group_by_type(items: Column) -> tuple[bytes, list[Column]]:
 def split_into_columns(group: Column, max_length: int) -> list[Column] | None:
     """Split containers, dates or numpy values of one type into lists of their components.
 
-    For example, ``[{"a": 1}, {"b": 2}]`` gives a column for the lengths, ``["a", "b"]`` and
-    ``[1, 2]``. Return None for any other type, or if a column would be longer than ``max_length``.
+    For example, ``[{"a": 1}, {"b": 2}]`` gives three columns: a hash of the dicts' lengths, their
+    keys ``["a", "b"]``, and their values ``[1, 2]``.
+
+    Return None for any other type, or if a column would be longer than ``max_length``.
     """
     cls: type = type(group[0])
     if cls in (list, tuple, dict, set, frozenset):
@@ -177,7 +181,11 @@ def _split_containers(cls: type, containers: Column, max_length: int) -> list[Co
 
 
 def _split_arrays(arrays: Column) -> list[Column] | None:
-    """Reduce many small numeric arrays of one dtype to a single column. Return None for others."""
+    """Hash many small numpy arrays together, and return the hashes as a single column.
+
+    Return None unless all arrays have the same plain numeric dtype. The caller then hashes them one
+    by one.
+    """
     # Hot path: there may be millions of arrays, so `map` and `attrgetter` run the loops in C.
     dtypes = list(map(attrgetter("dtype"), arrays))
     dtype = dtypes[0]
@@ -212,10 +220,10 @@ def are_sortable(members: Collection[Any]) -> bool:
 
 
 def containers_in_plain_rows(rows: Column) -> Column | None:
-    """Return every occurrence of a list or dict in JSON-like rows, or None for other rows.
+    """Return all lists and dicts in JSON-like rows, at any depth, once for each occurrence.
 
-    The rows must hold only lists, dicts, tuples and primitive values, within the limits on size
-    and depth. They are searched breadth first, a whole level at a time.
+    Return None if the rows hold anything but lists, dicts, tuples and primitive values, or if they
+    are too large or too deep. The rows are searched breadth first, a whole level at a time.
     """
     lists_and_dicts: Column = []
     level = rows
@@ -323,40 +331,44 @@ class _HashedView(NamedTuple):
     digest: bytes
 
 
-class _ViewMemo:
+class _HashedViews:
     """The hashed views of one array, by their memory layout, and their total number of elements."""
 
     def __init__(self) -> None:
-        self.known: dict[tuple[Any, ...], _HashedView] = {}
+        self.by_layout: dict[tuple[Any, ...], _HashedView] = {}
         self.element_count = 0
 
 
-_views: dict[int, _ViewMemo] = {}  # by the id of the array that owns the memory, while that lives
+_views: dict[
+    int, _HashedViews
+] = {}  # by the id of the array that owns the memory, while that lives
 
 
 def digest_of_object_array(array: Any, hash_elements: Callable[[Column], bytes]) -> bytes:
     """Hash the elements of a numpy array whose dtype is ``object``.
 
-    If all elements are immutable, the hash is remembered: as long as the array holds the same
-    pointers, it holds the same values. ``hash_elements`` hashes a list of arbitrary objects.
+    Such an array holds pointers to Python objects. If those objects are immutable, the same
+    pointers mean the same values. So the hash is remembered, and reused until a pointer changes.
+
+    ``hash_elements`` hashes a list of arbitrary objects.
     """
     if array.flags.fnc:  # Fortran order; transposing lets us read the memory sequentially
         array = array.T
     if array.size < MIN_ROWS:
         return hash_elements(array.ravel().tolist())
 
-    # Reuse the earlier hash of this view of the memory if it still holds the same pointers.
-    memo = _view_memo_for(array)
+    # Several arrays may be views of the same memory. Their layouts tell them apart.
+    views = _hashed_views_of(array)
     address, _ = array.__array_interface__["data"]
-    layout = (address, array.shape, array.strides)  # identifies the view
-    previous = memo.known.get(layout)
+    layout = (address, array.shape, array.strides)
+
+    previous = views.by_layout.get(layout)
     if previous is not None and previous.pointer_checksum == checksum([array.ravel()]):
         return previous.digest
 
-    # Otherwise forget that hash, and compute a new one.
-    outdated = memo.known.pop(layout, None)
+    outdated = views.by_layout.pop(layout, None)
     if outdated is not None:
-        memo.element_count -= array.size
+        views.element_count -= array.size
 
     copy = array.flatten()
     elements = copy.tolist()
@@ -368,29 +380,30 @@ def digest_of_object_array(array: Any, hash_elements: Callable[[Column], bytes])
 
     if _are_immutable(elements, types):
         # The copy keeps the elements alive, so that no other object can get one of their addresses.
-        memo.known[layout] = _HashedView(copy, pointer_checksum=checksum([copy]), digest=result)
-        memo.element_count += array.size
+        pointer_checksum = checksum([copy])
+        views.by_layout[layout] = _HashedView(copy, pointer_checksum, digest=result)
+        views.element_count += array.size
     return result
 
 
-def _view_memo_for(array: Any) -> _ViewMemo:
+def _hashed_views_of(array: Any) -> _HashedViews:
     """Return the remembered hashes for all views of the memory behind a numpy array."""
     # A view's ``base`` is the array that it was taken from. Follow those to the original.
     owner = array
     while type(owner.base) is type(array):
         owner = owner.base
 
-    memo = _views.get(id(owner))
-    if memo is None:
-        # Drop the memo when the array that owns the memory is garbage collected.
+    views = _views.get(id(owner))
+    if views is None:
+        # Forget the hashes when the array that owns the memory is garbage collected.
         finalizer = finalize(owner, _views.pop, id(owner), None)
         finalizer.atexit = False
 
-    # The memo holds a copy of each view, so it starts afresh once those take too much memory.
-    if memo is None or memo.element_count > MAX_COPIES * owner.size:
-        memo = _ViewMemo()
-        _views[id(owner)] = memo
-    return memo
+    # Each hash is kept with a copy of its view. Start afresh once those take too much memory.
+    if views is None or views.element_count > MAX_COPIES * owner.size:
+        views = _HashedViews()
+        _views[id(owner)] = views
+    return views
 
 
 def _are_immutable(elements: Column, types: set[type]) -> bool:

@@ -152,8 +152,8 @@ class _Context(NamedTuple):
     Attributes:
         owned_by: The kind of object that contains the value.
         possible_connection: The outermost enclosing library object that is compared by identity, if
-            any. If it contains something unhashable, such as a socket, it is a *handle*, and is
-            not hashed by its state.
+            any. If it contains something unhashable, such as a socket, it counts as a connection,
+            and is not hashed by its state.
     """
 
     owned_by: OwnedBy = OwnedBy.USER
@@ -164,7 +164,7 @@ _IN_USER_DATA = _Context()
 
 
 class _Connection(NamedTuple):
-    """A library object, such as a connection, and the error that hashing a part of it raised."""
+    """A connection or a similar library object, and the error from hashing a part of it."""
 
     value: Any
     error: Exception
@@ -205,31 +205,31 @@ class _Graph:
     """
 
     def __init__(self) -> None:
-        """Start a walk through a value, with no objects visited yet."""
-        self.descriptions: dict[int, list[Any]] = {}  # by the id of the object
-        self.class_descriptions: dict[int, list[Any]] = {}  # by the id of the class
+        """Start a walk through a value and the objects nested in it, with none visited yet."""
+        # What has been described so far, by the id of the object or class.
+        self.descriptions: dict[int, list[Any]] = {}
+        self.class_descriptions: dict[int, list[Any]] = {}
         self.kept_alive: list[Any] = []  # so that no other object can reuse one of those ids
-        self.in_progress: set[int] = set()  # the ids of the objects on the current path
+        self.in_progress: set[int] = set()  # the ids of the enclosing objects, to detect cycles
         self.object_count = 0  # how many objects with attributes have been visited
 
-        # Objects that are represented by a number, which is their index in this list.
-        self.numbered: list[Any] = []
+        # Some objects, such as those in a cycle, get a serial number now and a description later.
+        self.numbered: list[Any] = []  # the index is the serial number
         self.queue: deque[tuple[Any, _Context]] = deque()  # numbered, but not yet described
         self.dequeued: Any = None  # the object from the queue that is being described
 
         # These only avoid repeated work.
         self.set_sorter = SetSorter()
         self.singleton_names: dict[type, dict[int, str]] = {}
-        self.plain_strings: set[str] = set()  # known to name no file or environment variable
+        self.strings_naming_nothing: set[str] = set()  # neither a file nor an environment variable
 
         # The internal caches of objects, such as cached properties, are hashed after the walk.
         self.deferred_cache_entries: list[_DeferredEntry] = []
-        # Where in the walk each object with such a cache first occurred, by its id. And for each
-        # time that one occurred again, that position and the first.
-        self.cache_owner_indexes: dict[int, int] = {}
-        self.cache_owner_repeats: list[tuple[int, int]] = []
+        # When each object with such a cache was visited, given as the ``object_count`` at the time.
+        self.first_visits_of_cache_owners: dict[int, int] = {}  # by id
+        self.repeated_cache_owners: list[tuple[int, int]] = []  # (later visit, first visit)
 
-        # Further findings, which go into the fingerprint.
+        # Further findings, which are returned with the hash.
         self.mutable_objects: list[Any] = []  # lists, dicts and the like, once for each occurrence
         self.user_objects: list[ObjectSnapshot] = []
         self.stream_positions: list[StreamPosition] = []
@@ -259,15 +259,16 @@ class _SharingTracker:
         self._first_index_by_id: dict[int, int] = {}
 
     def add(self, mutable_objects: list[Any]) -> list[tuple[int, int]]:
-        """Record more occurrences of objects, and return those that repeat an earlier one.
+        """Append objects to the list of those seen so far, and return where any of them repeats.
 
-        Each repeat is a pair of indexes among all occurrences so far: its own, and that of the
+        Each repeat is a pair of indexes in that list: the repeat's own, and that of the object's
         first occurrence. For example, ``[a, b, a]`` gives ``[(2, 0)]``.
         """
         start = len(self._occurrences)
         self._occurrences += mutable_objects
 
-        # Hot path: there may be millions of objects, so these loops run in C.
+        # Hot path: there may be millions of objects, so these loops run in C. For each object,
+        # `setdefault` stores its index if the object is new, and returns its first index.
         ids = map(id, mutable_objects)
         first_indexes = list(map(self._first_index_by_id.setdefault, ids, count(start)))
         all_are_distinct = len(self._first_index_by_id) == len(self._occurrences)
@@ -368,7 +369,7 @@ class Hasher:
         Raises:
             TypeError: A part other than a cache cannot be hashed.
         """
-        # A string or number needs no walk, unless it was declared with `constant`.
+        # A string or number is hashed directly, unless `tiercluster.constant` has its hash already.
         is_primitive = type(value) in self._primitive_types
         if is_primitive and not (DECLARED_CONSTANTS and self.find_constant(value)):
             is_long_text = length_hint(value) > columns.SLICE_CHARS
@@ -385,8 +386,8 @@ class Hasher:
             raise TypeError(f"{type(error).__name__}: {error}") from error
 
         # ``f(a, a)`` needs another key than ``f(a, b)``, even if ``a`` and ``b`` have equal state.
-        # The walk has numbered the objects whose identity matters. Remember them, so that a later
-        # argument with one of the same objects is described by a reference to it.
+        # So remember this value's objects whose identity matters (``numbered``). If a later
+        # argument holds one of them, it is described as a reference to the earlier object.
         self._earlier_objects += self._graph.numbered
         for numbered in self._graph.numbered:
             self._earlier_references[id(numbered)] = ["earlier", len(self._earlier_references)]
@@ -395,29 +396,30 @@ class Hasher:
     # --- the walk -------------------------------------------------------------------------------
 
     def _hash_without_caches(self, value: Any) -> bytes:
-        """Return the hash of a value without its internal caches.
+        """Return the hash of a value without its internal caches, such as cached properties.
 
-        The state of a handle, such as a database connection, must stay out of the hash. But we
-        recognize a handle only when we reach its socket, and have hashed part of its state by then.
-        So if the walk discovers a handle, the walk is repeated without it.
+        The state of a database connection must stay out of the hash. But we recognize a connection
+        only when we reach its socket, and by then part of its state has been hashed. In that case,
+        the value is hashed a second time, with the connection left out.
         """
         definitions_before = dict(self.definitions)
         path_count_before = len(self.paths)
-        handle_count_before = len(self._connections)
+        connection_count_before = len(self._connections)
 
         digest = self._walk(value)
-        if len(self._connections) == handle_count_before:
+        if len(self._connections) == connection_count_before:
             return digest
 
+        # Discard the code and the paths that the first attempt has collected, and try again.
         self.definitions = definitions_before
         del self.paths[path_count_before:]
         return self._walk(value)
 
     def _walk(self, value: Any) -> bytes:
-        """Hash a value, including the nested objects that `describe` puts off until later.
+        """Hash a value and all the objects that are nested in it.
 
-        `describe` queues an object instead of descending into it if the object contains itself, is
-        nested too deeply, or is compared by identity.
+        `describe` does not descend into an object that contains itself, is nested too deeply, or is
+        compared by identity. It puts that object in a queue, which this method then works through.
         """
         graph = _Graph()
         self._graph = graph
@@ -426,10 +428,12 @@ class Hasher:
 
         try:
             while graph.queue:
+                # Each object comes with its context, which says what it was found inside.
                 graph.dequeued, self._context = graph.queue.popleft()
-                # The contents of a handle, such as a database connection, are not hashed.
-                is_inside_handle = id(self._context.possible_connection) in self._connections
-                if not is_inside_handle:
+
+                # The contents of a connection, such as one to a database, are not hashed.
+                is_inside_connection = id(self._context.possible_connection) in self._connections
+                if not is_inside_connection:
                     description = self._describe_or_skip(graph.dequeued, MAX_DEPTH)
                     descriptions.append(digest_of(description))
         finally:
@@ -466,10 +470,10 @@ class Hasher:
         return self._describe_once(value, max_depth)
 
     def _describe_once(self, value: Any, max_depth: int) -> list[Any]:
-        """Describe an object by a hash of its contents, which is reused if it occurs again.
+        """Describe an object by a hash of its contents, and reuse that if the object occurs again.
 
-        An object that contains itself, or lies too deep, is represented by a number instead, and is
-        queued to be described later.
+        An object that contains itself, or is nested too deeply, is queued to be described later. A
+        serial number stands for it here.
         """
         graph = self._graph
         value_id = id(value)
@@ -485,46 +489,42 @@ class Hasher:
         if is_cycle or max_depth <= 0:
             return graph.enqueue(value, self._context)
 
-        # Note how far the walk has come, to tell afterwards whether the contents include caches.
-        object_index = graph.object_count
-        cache_entry_count = len(graph.deferred_cache_entries)
+        position_in_walk = graph.object_count
+        cache_entries_before = len(graph.deferred_cache_entries)
         graph.in_progress.add(value_id)
         try:
             description = self._describe_or_skip(value, max_depth)
         finally:
             graph.in_progress.discard(value_id)
 
-        # A description leaves out caches such as cached properties. If the object has any, note its
-        # position, so that a second occurrence can be told from a copy with different caches.
-        contains_caches = len(graph.deferred_cache_entries) > cache_entry_count
+        # The description omits caches such as cached properties, so a copy with other cached values
+        # would look the same. Record the position, by which a repeat can refer to this very object.
+        contains_caches = len(graph.deferred_cache_entries) > cache_entries_before
         if contains_caches:
-            graph.cache_owner_indexes[value_id] = object_index
+            graph.first_visits_of_cache_owners[value_id] = position_in_walk
 
-        # If the object turned out to contain itself, it has been given a number meanwhile.
+        # If the object contains itself, it has got a serial number as its description by now.
         if value_id not in graph.descriptions:
             graph.descriptions[value_id] = ["value", digest_of(description)]
             graph.kept_alive.append(value)
         return graph.descriptions[value_id]
 
     def _find_previous_description(self, value_id: int) -> list[Any] | None:
-        """Return the description of an object that was visited before, or None for a new object.
-
-        The object may have occurred earlier in this value, in an earlier argument, or in the object
-        whose internal cache is being hashed.
-        """
+        """Return the description of an object that was visited before, or None for a new object."""
         graph = self._graph
-        if value_id in graph.cache_owner_indexes:
-            # Descriptions omit internal caches, so a copy with other caches would look the same.
-            # Record that this is the very same object again.
-            first_index = graph.cache_owner_indexes[value_id]
-            graph.cache_owner_repeats.append((graph.object_count, first_index))
 
-        if value_id in graph.descriptions:
+        # A description omits caches such as cached properties. So it cannot tell a repeat of this
+        # object from a copy with other cached values. Record the repeat separately.
+        if value_id in graph.first_visits_of_cache_owners:
+            first_visit = graph.first_visits_of_cache_owners[value_id]
+            graph.repeated_cache_owners.append((graph.object_count, first_visit))
+
+        if value_id in graph.descriptions:  # it occurred earlier in this value
             return graph.descriptions[value_id]
-        if value_id in self._earlier_references:  # it was in an earlier argument
+        if value_id in self._earlier_references:  # it occurred in an earlier argument
             return self._earlier_references[value_id]
 
-        # While a cache entry is hashed, it may refer back to the object that holds the cache.
+        # We may be hashing a cached property's value, which refers back to the property's owner.
         for depth, enclosing in enumerate(self._enclosing_graphs):
             if value_id in enclosing.descriptions:
                 return ["enclosing", depth, enclosing.descriptions[value_id]]
@@ -541,11 +541,11 @@ class Hasher:
             if not self._tolerate_error(error, value):
                 raise
 
-            # If the unhashable value, such as a socket, is inside a library's object, then that
-            # object is a connection or a similar handle. Record it, to leave out all of its state.
-            handle = self._context.possible_connection
-            if handle is not None:
-                self._connections.setdefault(id(handle), _Connection(handle, error))
+            # A library's object that holds something unhashable, such as a socket, is probably a
+            # connection. Record it, so that all of its state is left out of the hash.
+            connection = self._context.possible_connection
+            if connection is not None:
+                self._connections.setdefault(id(connection), _Connection(connection, error))
 
             # The tag "unseen" marks the place of a value whose contents are not in the hash.
             return ["unseen", self.describe_any_class(type(value))]
@@ -657,7 +657,7 @@ class Hasher:
         """Record the environment variables (``"${RATE}"``) and data files that strings name."""
         graph = self._graph
         # Skip the strings that are known to name nothing. Hot path: that filter runs in C.
-        for text in filterfalse(graph.plain_strings.__contains__, texts):
+        for text in filterfalse(graph.strings_naming_nothing.__contains__, texts):
             variables = variables_in(text) if "$" in text else None
             if variables:
                 graph.environment += [(name, val) for name, val in variables if val is not None]
@@ -668,7 +668,7 @@ class Hasher:
             if path:
                 self.paths.append(path)
             else:
-                graph.plain_strings.add(text)  # to avoid looking for such a file again
+                graph.strings_naming_nothing.add(text)  # to avoid looking for such a file again
 
         if texts and len(self.paths) > MAX_PATHS:
             raise TooLarge(f"it refers to more than {MAX_PATHS:,} files")
@@ -744,23 +744,24 @@ class Hasher:
         return constant
 
     def _describe_constant(self, value: Any, constant: Constant) -> list[Any]:
-        """Describe a value by the hash that `tiercluster.constant` has computed for it.
+        """Describe a value by the hash that `tiercluster.constant` has computed for it earlier.
 
-        The environment variables, files and code that the value refers to may have changed since
-        then, so they are recorded as if the value had been walked.
+        The value itself does not change, but the environment variables, files and code that it
+        refers to may. So those are still recorded as inputs of the cache key.
         """
         self._graph.mutable_objects.append(value)  # to notice if it occurs twice
         self._graph.environment += [
             (name, os.environ.get(name)) for name in constant.environment_variables
         ]
         self.modules.update(constant.modules)
-        self._merge_findings(constant)
+        self._merge_findings(constant)  # its paths, secrets, tensors and API clients
 
+        # Record the user's functions and classes in the value, so that their code gets hashed.
         labels = []
         for name, weak_reference in constant.definitions:
             definition = weak_reference()
             if isinstance(definition, type):
-                register_if_copied(definition)  # the result may contain instances of this class
+                register_if_copied(definition)  # needed to unpickle its instances in a result
             labels.append(self._add_definition(definition, name))
         return ["declared", constant.digest, labels]
 
@@ -769,30 +770,31 @@ class Hasher:
     def _hash_batch(self, rows: Column, max_depth: int) -> bytes:
         """Hash one batch of the items of a long collection.
 
-        A full batch of JSON-like rows is looked up by its serialized bytes, in case it has been
-        hashed before. That is much quicker than describing the rows again.
+        Describing JSON-like rows is much slower than serializing them. So their hash is memoized,
+        with their serialized bytes as the key.
         """
 
         def compute_digest(hasher: Hasher) -> bytes:
             nesting = Nesting(max_length=columns.MAX_COLUMN_LENGTH_PER_ROW * len(rows))
             return digest_of(hasher._describe_column(rows, max_depth, nesting))
 
+        # Only a full batch of containers is worth memoizing. Inside a library's object, or near the
+        # depth limit, the same rows may get another hash, so it could not be reused.
         is_worth_memoizing = len(rows) == columns.BATCH_ROWS and type(rows[0]) not in PRIMITIVES
-        can_memoize = self._context is _IN_USER_DATA and max_depth > columns.MAX_PLAIN_DEPTH
-        if not (is_worth_memoizing and can_memoize):
+        is_reusable = self._context is _IN_USER_DATA and max_depth > columns.MAX_PLAIN_DEPTH
+        if not (is_worth_memoizing and is_reusable):
             return compute_digest(self)
 
         containers = columns.containers_in_plain_rows(rows)  # None unless the rows are JSON-like
         if containers is None or not self._accept_plain_rows(rows, containers):
             return compute_digest(self)
 
-        # The hash will be reused for other values, so compute it with a fresh hasher, which
-        # knows nothing of the objects that this one has seen.
-        child = self._create_child(hash_by={})
-        child._graph = _Graph()
+        # Use a fresh hasher, so that the hash does not depend on the objects seen before the rows.
+        fresh_hasher = self._create_child(hash_by={})
+        fresh_hasher._graph = _Graph()
         return remembered(
             lambda: [b"rows", columns.serialize_quickly(rows)],
-            lambda: compute_digest(child),
+            lambda: compute_digest(fresh_hasher),
         )
 
     def _accept_plain_rows(self, rows: Column, containers: Column) -> bool:
@@ -858,11 +860,11 @@ class Hasher:
         if group_columns is None:
             return None
 
-        self._record_bulk_values(group)
+        self._record_bulk_values(group)  # to notice if a mutable object occurs twice
         self._record_module(package_of(cls))
 
-        # The description consists of the class, followed by each column. The context, which says
-        # whether we are in the user's data or a library's, changes while we are inside the records.
+        # The description begins with the class. ``_context`` says whether we are in the user's data
+        # or in a library's, which for the attributes of a record depends on the record's class.
         outer_context = self._context
         if are_records:
             description = ["group", self._describe_class(cls)]
@@ -870,6 +872,7 @@ class Hasher:
         else:
             description = ["group", library_name(cls) or cls.__name__]
 
+        # The descriptions of the columns follow.
         inner_nesting = nesting.enter(group)
         try:
             for column in group_columns:
@@ -896,10 +899,10 @@ class Hasher:
         return cls is dict and is_inside_library_object and _any_has_key(group, "__builtins__")
 
     def _split_records(self, records: Column, max_length: int) -> list[Column] | None:
-        """Split instances of a plain data class into columns of attribute names and values.
+        """Split instances of a plain data class into lists of their attribute names and values.
 
-        Return None if the instances must be described one by one, as they must if a column would be
-        longer than ``max_length``.
+        Hashing those few lists (*columns*) is quicker than hashing each instance. Return None if
+        the instances must be hashed one by one after all.
         """
         cls: type = type(records[0])
         has_type_arguments = cls.__dictoffset__ and _any_has_key(map(vars, records), ALIAS)
@@ -910,7 +913,7 @@ class Hasher:
 
         try:
             self._describe_class(cls)  # called only to find out whether it raises
-            attribute_dicts, extras = states_of_records(records)
+            attribute_dicts, other_contents = states_of_records(records)
         except Exception:  # noqa: BLE001 - one by one, the other records can still be hashed
             return None
 
@@ -919,19 +922,19 @@ class Hasher:
             return None
         _lengths, names, _values = attribute_columns
 
-        # Only hashing one by one can set internal caches apart from the other attributes.
+        # Caches, such as cached properties, must be hashed apart from the other attributes.
         has_internal_caches = bool(cache_roles(cls, tuple(dict.fromkeys(names))))
         if has_internal_caches:
             return None
 
-        # Without ``__eq__``, code can tell an object from an equal copy. So number the objects, to
-        # recognize them if they occur again. Repeats and sentinels need the slower way.
+        # Without ``__eq__``, code can tell an object from an equal copy. So each object gets a
+        # serial number, by which it is recognized if it occurs again.
         if is_compared_by_identity(cls):
             may_be_sentinel = not all(attribute_dicts)  # an object without any attributes
             if may_be_sentinel or not self._are_all_new(records):
                 return None
             self._assign_numbers(records)
-        return [*attribute_columns, extras]
+        return [*attribute_columns, other_contents]
 
     def _are_all_new(self, records: Column) -> bool:
         """Return whether these objects are all distinct, and none has been described before."""
@@ -966,14 +969,16 @@ class Hasher:
         The caches are queued, to be hashed separately after the object.
         """
         cls: type = type(value)
-        self._graph.object_count += 1  # queued caches identify their owner by this count
+        self._graph.object_count += 1  # a queued cache refers to its object by this number
+
+        # This guesses from the class's code which attributes are caches, and of which kind.
         guessed_roles = cache_roles(cls, tuple(attrs))
         if not guessed_roles:
             return attrs
 
         remaining = dict(attrs)
         for name, guessed_role in guessed_roles.items():
-            role = refine_role(cls, name, guessed_role, attrs[name])
+            role = refine_role(cls, name, guessed_role, attrs[name])  # the value may disprove it
             if role is AttributeRole.IRRELEVANT:
                 del remaining[name]  # it never affects a result, so it is not hashed at all
             elif role is not AttributeRole.STATE and not self._keeps_caches_inline():
@@ -987,28 +992,28 @@ class Hasher:
     def _defer_cache(self, name: str, role: AttributeRole, value: Any) -> None:
         """Queue the contents of an object's internal cache, to be hashed after the object itself.
 
-        ``name`` and ``value`` are those of the attribute that holds the cache. A memo dict is
-        queued item by item, and any other cache as a whole.
+        ``name`` and ``value`` are those of the attribute that holds the cache. A dict of earlier
+        results is queued item by item, and any other cache as a whole.
         """
-        # Each entry is a pair: ``((key,), item)`` for an item of a dict, or else ``((), value)``.
-        entries: list[tuple[tuple[Any, ...], Any]]
+        # A dict's key is wrapped in a tuple, so that ``()`` can mean "the whole attribute".
+        keys_and_values: list[tuple[tuple[Any, ...], Any]]
         if role is AttributeRole.MEMO and type(value) in _DICT_TYPES:
-            entries = [((key,), item) for key, item in list(value.items())]
+            keys_and_values = [((key,), item) for key, item in list(value.items())]
         elif value is None and role is not AttributeRole.CACHED_PROPERTY:
-            entries = []  # None means "not loaded yet", except as the result of a cached property
+            return  # None means "not loaded yet", except as the result of a cached property
         else:
-            entries = [((), value)]
+            keys_and_values = [((), value)]
 
         graph = self._graph
-        for key, item in entries:
+        for key, item in keys_and_values:
             entry = _DeferredEntry(graph.object_count, name, key, role, item, self._context)
             graph.deferred_cache_entries.append(entry)
 
     def _complete_fingerprint(self, digest_without_caches: bytes) -> Fingerprint:
-        """Build the fingerprint of the value that was just walked.
+        """Finish hashing a value, and return its hashes with everything that was found in it.
 
-        The internal caches of its objects, such as cached properties, were skipped, and are hashed
-        now.
+        So far, the internal caches of its objects, such as cached properties, have only been
+        queued. They are hashed now.
         """
         graph = self._graph
         caches = _HashedCaches()
@@ -1016,7 +1021,7 @@ class Hasher:
             self._add_cache_entry(deferred, digest_without_caches, caches)
 
         return Fingerprint(
-            digest=self._hash_with_read_state(digest_without_caches, caches.entries_in_key),
+            digest=self._hash_with_volatile_state(digest_without_caches, caches.entries_in_key),
             digest_without_caches=digest_without_caches,
             cache_entries=caches.all_entries,
             stream_positions=graph.stream_positions,
@@ -1029,13 +1034,13 @@ class Hasher:
     def _add_cache_entry(
         self, deferred: _DeferredEntry, digest_without_caches: bytes, caches: _HashedCaches
     ) -> None:
-        """Hash one entry of an object's internal cache, and add it to ``caches``.
+        """Hash one value that an object has cached, such as a cached property, into ``caches``.
 
-        The entry, such as a cached property's value, normally goes into the key. But if a cached
-        function has filled it in, it stays out. Otherwise, calling the function would change the
-        key of its own argument.
+        The value normally goes into the key, because the program may have assigned it. But it stays
+        out if a cached function has caused it to be computed. Otherwise, calling ``f(order)`` would
+        change the key of the next ``f(order)``.
         """
-        # Each entry gets a walk of its own, so that its hash does not depend on the other entries.
+        # Use a fresh hasher, so that this entry's hash does not depend on the other entries.
         child = self._create_child(self._hash_by)
         enclosing_graphs = [self._graph, *self._enclosing_graphs]
         key_digest, fingerprint = child._hash_cache_entry(deferred, enclosing_graphs)
@@ -1046,39 +1051,39 @@ class Hasher:
         )
         entry = CacheEntry(deferred.attribute, deferred.role, fingerprint.digest_without_caches)
         caches.all_entries[entry_id] = entry
-        caches.all_entries.update(fingerprint.cache_entries)  # the value may have caches of its own
+        caches.all_entries.update(fingerprint.cache_entries)  # it may have caches of its own
 
-        added_by_function = find_fill(entry_id, entry)
-        if added_by_function is None:
-            # The program may have assigned the entry, so it belongs in the key.
+        filled_by_function = find_fill(entry_id, entry)
+        if filled_by_function is None:
             caches.entries_in_key.append([entry_id, fingerprint.digest])
             caches.first_error = caches.first_error or fingerprint.hashing_error
             self._merge_child(child)
-        elif added_by_function.replaced_digest:
-            # The function has overwritten a value like ``_is_loaded = False``. Keep hashing that.
-            caches.entries_in_key.append([entry_id, added_by_function.replaced_digest])
+        elif filled_by_function.replaced_digest:
+            # The function has overwritten a placeholder, such as ``_is_loaded = False``. Use the
+            # placeholder's hash, so that the key stays the same.
+            caches.entries_in_key.append([entry_id, filled_by_function.replaced_digest])
 
-    def _hash_with_read_state(
+    def _hash_with_volatile_state(
         self, digest_without_caches: bytes, cache_entries: list[list[bytes]]
     ) -> bytes:
-        """Extend a value's hash with details such as its caches and the positions of its streams.
+        """Extend a value's hash with the state that can change when the value is merely read.
 
-        These details belong in a cache key, but merely reading the value may change them. So they
-        are kept out of ``digest_without_caches``, which is used to detect real mutations.
+        Examples are cached properties and the positions of streams. Such state belongs in a cache
+        key. It is not in ``digest_without_caches``, because that hash serves to detect mutations.
         """
         graph = self._graph
-        caches = [cache_entries, graph.cache_owner_repeats] if cache_entries else []
+        caches = [cache_entries, graph.repeated_cache_owners] if cache_entries else []
         stream_offsets = [position.offset for position in graph.stream_positions]
-        details = [
+        volatile_state = [
             caches,
             self._find_shared_objects(),
             graph.environment,
             stream_offsets,
             *graph.unsorted_matrix_digests,
         ]
-        if not any(details):
+        if not any(volatile_state):
             return digest_without_caches
-        return digest_of([digest_without_caches, details])
+        return digest_of([digest_without_caches, volatile_state])
 
     def _find_shared_objects(self) -> list[tuple[int, int]]:
         """Return where the walked argument repeats a mutable object; see `_SharingTracker`."""
@@ -1091,13 +1096,13 @@ class Hasher:
     def _hash_cache_entry(
         self, entry: _DeferredEntry, enclosing_graphs: Sequence[_Graph]
     ) -> tuple[bytes, Fingerprint]:
-        """Return the hash of a cache entry's key, and the fingerprint of its value.
+        """Hash one entry of an object's internal cache, and return the hashes of its key and value.
 
-        An unhashable entry does not raise an error, because it may yet be left out of the key. The
-        fingerprint carries the error message instead.
+        An unhashable entry does not raise an error, because it may yet be left out of the cache
+        key. The error's message is returned in ``hashing_error`` instead.
 
         Args:
-            entry: An entry of an object's internal cache, such as a cached property.
+            entry: A cached property, or an item of a dict of earlier results.
             enclosing_graphs: The objects described so far, to which the entry may refer back.
         """
         self._enclosing_graphs = enclosing_graphs
@@ -1193,9 +1198,12 @@ class Hasher:
         return ["module", str(symbol)]
 
     def _describe_callable(self, value: Any, max_depth: int) -> list[Any] | None:
-        """Describe a function by its name. Return None for other callables, such as partials."""
+        """Describe a function by its name, and record the user's functions so their code is hashed.
+
+        Return None for a callable that must be described like any other object, such as a partial.
+        """
         cls: Any = type(value)
-        if issubclass(cls, StandsFor):  # another cached function
+        if issubclass(cls, StandsFor):  # another function that tiercluster caches
             name = f"{module_of(value)}.{getattr(value, '__qualname__', '')}"
             symbol = Symbol(SymbolKind.DECORATOR_OPTIONS, name)
             return ["cached", self._add_definition(value, symbol)]
@@ -1210,9 +1218,8 @@ class Hasher:
         if cls is FunctionType:
             # Inside an object such as a web request, a library's closure may refer to the whole
             # application, which is too much to hash.
-            if self._context.possible_connection is not None and callables.is_library_closure(
-                value
-            ):
+            is_inside_library_object = self._context.possible_connection is not None
+            if is_inside_library_object and callables.is_library_closure(value):
                 raise TypeError(f"it holds the callback {value.__qualname__}")
             return ["function", self._add_definition(value, callables.function_symbol(value))]
 
@@ -1281,18 +1288,23 @@ class Hasher:
             raise
 
     def describe_any_class(self, cls: type) -> list[Any]:
-        """Describe a class, even one that cannot be looked up by its name."""
+        """Describe a class, even one that cannot be looked up by its name.
+
+        The user's classes are recorded, so that their code is hashed later. A library's class is
+        described by its name alone.
+        """
         if is_torch_module(cls):
             self.has_tensors = True
 
-        # The pickled copy of a class in a worker process has lost its ``__qualname__``.
+        # Avoid ``__qualname__``, which a class loses when it is pickled for a worker process.
         name = Symbol(SymbolKind.CLASS, f"{module_of(cls)}.{cls.__name__}")
         if is_user_code(cls):
-            register_if_copied(cls)  # the result may contain instances of this class
+            register_if_copied(cls)  # needed to unpickle its instances in a result
             return [self._add_definition(cls, name)]
-        if _is_generated_for_user(cls):
+        if _is_generated_for_user(cls):  # as by `dataclasses.make_dataclass`
             return [self._add_definition(cls, name)]
 
+        # Record which libraries, and which of their classes, the user's own data contains.
         self._record_module(package_of(cls))
         if self._context.owned_by is OwnedBy.USER:
             self._labels.library_classes.add(cls)
@@ -1339,11 +1351,12 @@ class Hasher:
     def _describe_path(self, path: PurePath, max_depth: int) -> list[Any]:
         """Describe a pathlib path alike on all machines, and record the file that it names."""
         text = str(path)
-        if isinstance(path, Path):
+        if isinstance(path, Path):  # unlike a `PurePath`, it can be opened
             text = slashed(text)
+            # A `DataPath` has its files hashed even if it is a directory, as for a data set.
             is_held_by_library = self._context.owned_by is OwnedBy.LIBRARY
             self.paths.append(DataPath(text) if is_held_by_library else text)
-            text = portable_path(text, self._checkout)
+            text = portable_path(text, self._checkout)  # without the project's or home directory
 
         extra_attributes = _extra_path_attributes(path)
 
@@ -1362,30 +1375,26 @@ class Hasher:
         Return None for any other object, which is described by its class and attributes instead.
 
         Raises:
-            TypeError: The object is already known to contain something unhashable.
+            TypeError: The object is a connection, in which something unhashable was found earlier.
         """
         cls: type = type(value)
         if id(value) in self._connections:
             raise self._connections[id(value)].error
 
-        # A logger or a lock does not affect results, so it is skipped. Inside a library's object,
-        # though, a lock must raise an error: it shows that the object is a connection or the like.
-        is_inside_possible_connection = self._context.possible_connection is not None
-        if (
-            not is_inside_possible_connection
-            and only_logs_or_schedules(cls)
-            and not is_user_code(cls)
-        ):
+        # A logger or a lock does not affect results, so it is skipped. But a lock inside a
+        # library's object is not: the error from hashing it shows that the object is a connection.
+        may_be_skipped = self._context.possible_connection is None
+        if may_be_skipped and only_logs_or_schedules(cls) and not is_user_code(cls):
             return ["inert"]
 
-        # Within a library's object, that library's own global objects are identified by name.
+        # Inside a library's object, a global of a library, such as ``polars.col``, is only named.
         if self._context.owned_by is not OwnedBy.USER:
             singleton_name = self._singleton_name(value)
             if singleton_name:
                 return ["imported", singleton_name]
 
-        # Without ``__eq__``, code can tell an object from an equal copy. So represent it by a
-        # number for now, and describe its state when it comes out of the queue.
+        # Without ``__eq__``, code can tell an object from an equal copy. So the object gets a
+        # serial number now, and its state is described once it comes out of the queue.
         if is_compared_by_identity(cls) and value is not self._graph.dequeued:
             return self._graph.enqueue(value, self._context)
 
@@ -1405,12 +1414,13 @@ class Hasher:
         if generic_alias:
             type_hint = self.describe(type_structure(generic_alias), max_depth)
 
-        # Attributes that were read directly say nothing about the class, so it must be importable.
+        # `_describe_class` refuses a class that neither its name nor its code can identify. That
+        # check is needed here, because attributes alone say nothing about the class.
         if state.is_read_directly or is_user_code(cls):
             return ["object", self._describe_class(cls), contents, type_hint]
 
-        # The state came from ``__reduce__``, which also names the object's constructor. That
-        # identifies the object well enough even if its class cannot be imported by name.
+        # The state came from a library's ``__reduce__``, which also names the object's constructor.
+        # That identifies the object, so any class will do.
         return ["object", self.describe_any_class(cls), contents, type_hint]
 
     def _singleton_name(self, value: Any) -> str | None:
@@ -1441,10 +1451,13 @@ class Hasher:
         self.has_client = True
         self.secrets |= settings.secrets
 
-        # Objects that the client merely holds, such as hooks, are hashed like any other object.
+        # The client may hold objects from outside its library, such as the user's hooks. They are
+        # hashed in the usual way.
         state = State(attrs={}, extras=tuple(settings.external_objects))
-        foreign = self._describe_state(client, state, self._context_inside(client), max_depth)
-        return ["client", self.describe_any_class(cls), settings.digest, foreign]
+        external_objects = self._describe_state(
+            client, state, self._context_inside(client), max_depth
+        )
+        return ["client", self.describe_any_class(cls), settings.digest, external_objects]
 
     def _read_client_settings(self, client: Any) -> Settings:
         return Settings(client, self.scope.function)
@@ -1493,10 +1506,13 @@ class Hasher:
         return State({})
 
     def _context_inside(self, value: Any) -> _Context:
-        """Return the context in which to describe the attributes of an object.
+        """Return the context that applies while the attributes of ``value`` are hashed.
 
-        The context says whether those attributes are the user's data or a library's. It also names
-        the outermost enclosing object that may be a *handle*, such as a database connection.
+        The context holds two facts:
+
+        - Who owns the attributes. Strings in a library's object are searched for file names.
+        - Which enclosing object may be a connection, such as one to a database. If an attribute
+          turns out to be unhashable, like a socket, that whole object is left out of the hash.
         """
         cls: type = type(value)
         if is_user_code(cls):
@@ -1506,11 +1522,7 @@ class Hasher:
         if owned_by is OwnedBy.USER and not is_stdlib_class(cls):
             owned_by = OwnedBy.LIBRARY
 
-        # A client, or a library's object without ``__eq__``, may be a connection, whose state is
-        # left out. Callables and models also lack ``__eq__``, but their state must be hashed.
-        may_be_connection = is_compared_by_identity(cls) or may_be_client(cls)
-        may_be_handle = may_be_connection and not (callable(value) or is_model(cls))
-        if may_be_handle and possible_connection is None:  # keep the outermost one
+        if possible_connection is None and _may_be_connection(value):  # keep the outermost one
             possible_connection = value
         return _Context(owned_by, possible_connection)
 
@@ -1545,8 +1557,8 @@ class Hasher:
         """Return the attributes of an object that belong in its hash, with credentials masked."""
         attrs = state.attrs
         if self._context.owned_by is OwnedBy.DECORATOR:
-            # In a decorator's object, only the options matter. A complex attribute that the object
-            # does not pickle is probably compiled code rather than an option, so leave it out.
+            # The object wraps a function, as `numpy.vectorize` does, so only its options matter. An
+            # attribute that is neither pickled nor simple is probably compiled code, so drop it.
             attrs = {
                 name: attribute
                 for name, attribute in attrs.items()
@@ -1591,6 +1603,15 @@ def _is_generated_for_user(cls: type) -> bool:
     module = module_of(cls)
     may_be_generated = is_dataclass(cls) or module in ("abc", "types")
     return may_be_generated and class_named(f"{module}:{cls.__qualname__}") is not cls
+
+
+def _may_be_connection(value: Any) -> bool:
+    """Return whether a library's object is a client or lacks ``__eq__``, as connections do."""
+    cls: type = type(value)
+    if not (is_compared_by_identity(cls) or may_be_client(cls)):
+        return False
+    # Callables and ML models also lack ``__eq__``, but their state must be hashed.
+    return not (callable(value) or is_model(cls))
 
 
 def _extra_path_attributes(path: PurePath) -> dict[str, Any]:

@@ -180,7 +180,10 @@ def _dense_layer_state(dense: Any) -> State:
 
 
 def _tokenizer_state(tokenizer: Any) -> State:
-    """Return a tokenizer's state without truncation and padding, which each call sets anew."""
+    """Return a Hugging Face tokenizer's state, without the settings that each call overwrites.
+
+    A "fast" tokenizer keeps most of its state in a native backend, which can be dumped as JSON.
+    """
     attrs = attributes(tokenizer)
     backend: Any = attrs.get("_tokenizer")
     is_fast_tokenizer = derives_from(type(backend), "tokenizers:Tokenizer")
@@ -192,8 +195,8 @@ def _tokenizer_state(tokenizer: Any) -> State:
     def hash_backend() -> bytes:
         return digest_of(_sorted_without(json.loads(serialized), ["truncation", "padding"]))
 
+    state = _sorted_without(attrs, _TOKENIZER_SOURCES)  # omit where it was loaded from
     # Parsing the JSON is slow, so the hash is memoized.
-    state = _sorted_without(attrs, _TOKENIZER_SOURCES)
     state["_tokenizer"] = remembered(lambda: [b"tokenizer", serialized], hash_backend)
     state["init_kwargs"] = _sorted_without(attrs["init_kwargs"], _TOKENIZER_SOURCES)
     return State(state)
@@ -259,17 +262,22 @@ _FlagRule = tuple[int, Callable[[str], bool]]  # a flag's bit number, and the te
 
 
 def _vocabulary_state(vocab: Any) -> State:
-    """Return a spaCy vocabulary's rules and vectors, without the words that it has merely seen.
+    """Return the state to hash for a spaCy vocabulary: its rules, vectors and edited words.
 
-    A word is included only if the program has changed its flags, as with ``is_stop = True``.
+    A vocabulary grows with each text that it sees, which must not change its hash. So a word is
+    included only if the program has changed its flags, as with ``is_stop = True``.
     """
     # Each rule is a flag, such as IS_STOP, and the function that computes it for a word.
     getters = vocab.lex_attr_getters
-    rules = {(flag, test) for flag, test in getters.items() if flag in _WORD_FLAG_IDS}
+    rules = {
+        (flag, compute_flag) for flag, compute_flag in getters.items() if flag in _WORD_FLAG_IDS
+    }
 
-    # spaCy's own functions always give the same answer, which can be memoized. Other rules, such as
-    # the `partial` that holds the stop words, may change.
-    fixed_rules = frozenset((flag, test) for flag, test in rules if package_of(test) == "spacy")
+    # spaCy's own rules always give the same answer for a word, so their answers are memoized. Other
+    # rules, such as the one that holds the stop words, may change.
+    fixed_rules = frozenset(
+        (flag, compute_flag) for flag, compute_flag in rules if package_of(compute_flag) == "spacy"
+    )
     other_rules = rules - fixed_rules
 
     edited_words = []
@@ -302,7 +310,11 @@ def _parser_moves_state(moves: Any) -> State:
 
 
 def _onnx_session_state(session: Any) -> State:
-    """Return a session's model, providers and options, and what the program has added to it."""
+    """Return the state to hash for an ONNX Runtime session: its model, providers and options.
+
+    Attributes that the program has added to the session are included too.
+    """
+    # The model's files are hashed only once for each session.
     native_session = session._sess
     if native_session not in _onnx_model_digests:
         _onnx_model_digests[native_session] = digest(_onnx_file_digests(session))
@@ -319,7 +331,7 @@ def _onnx_session_state(session: Any) -> State:
 
 
 def _onnx_file_digests(session: Any) -> Iterator[bytes]:
-    """Yield the hashes of a session's model, and of the files of weights that the model names."""
+    """Yield the hash of an ONNX session's model, and of each file of weights that it names."""
     model_path = Path(session._model_path or "")
     if session._model_bytes:
         model = session._model_bytes
@@ -424,10 +436,11 @@ def _scanned_path(match: re.Match[bytes]) -> str:
 
 
 def _image_file_state(image: Any) -> State:
-    """Return the state of a Pillow image that was opened from a file, without loading its pixels.
+    """Return the state to hash for a Pillow image that was opened from a file.
 
-    Loading would change what ``draft`` and ``thumbnail`` do. An image that the program has loaded
-    keeps its earlier state for as long as it equals the content of its file.
+    Pillow loads pixels on first use. Hashing must not load them, because that would change what
+    ``draft`` and ``thumbnail`` do. So an unloaded image is hashed by its file. It keeps that hash
+    after the program loads it, as long as neither the pixels nor the file change.
     """
     if getattr(image, "is_animated", False):
         raise TypeError("the image has several frames; pass its Path, or a copy() of each frame")
@@ -442,19 +455,23 @@ def _image_file_state(image: Any) -> State:
         file_digest = _remember_unloaded(image, attrs).file_digest
         return State(attrs | exif, extras=(file_digest,))
 
-    earlier = _unloaded_images.get(id(image))  # from before its pixels were loaded
-    if earlier is not None and _still_matches_file(image, earlier):
-        return State(earlier.attrs | exif, extras=(earlier.file_digest,))
+    before_loading = _unloaded_images.get(id(image))
+    if before_loading is not None and _still_matches_file(image, before_loading):
+        return State(before_loading.attrs | exif, extras=(before_loading.file_digest,))
     return State(attrs | exif, extras=(image.copy(),))  # the copy is hashed by its pixels
 
 
 def _remember_unloaded(image: Any, attrs: dict[str, Any]) -> _UnloadedImage:
-    """Take a snapshot of an image whose pixels are not loaded yet, and keep it while it lives."""
+    """Take a snapshot of a Pillow image whose pixels are not loaded yet.
+
+    The snapshot is kept while the image lives, so that loading the pixels need not change its hash.
+    """
     content = _read_whole_file(image.fp)
     if id(image) not in _unloaded_images:
         weakref.finalize(image, _unloaded_images.pop, id(image), None)
 
-    # Loading changes some values in place, so copy them. A shared value is copied only once.
+    # Loading changes some attributes in place, so copy them. Attributes that hold the same object
+    # must hold the same copy, since the hash depends on that.
     copies_by_id = {id(value): copy(value) for value in attrs.values()}
     snapshot = _UnloadedImage(
         attrs={name: copies_by_id[id(value)] for name, value in attrs.items()},

@@ -117,9 +117,10 @@ def _variable_names_by_credential(environment: _RawEnvironment) -> Mapping[str, 
 
 
 def _is_surely_credential(name: str, value: str) -> bool:
-    """Return whether the value of a secret environment variable cannot also be ordinary data.
+    """Return whether an environment variable holds a credential that cannot be ordinary data.
 
-    Only such a value may be masked wherever it occurs. A password such as "postgres" may not.
+    Such a value is left out of cache keys wherever it occurs. That would be wrong for a password
+    such as "postgres", because the same word may also be a table's name.
     """
     # Treat a name such as AWS_ACCESS_KEY_ID like that of the key itself.
     if not may_hold_secret(name.lower().replace("key_id", "key")):
@@ -129,12 +130,14 @@ def _is_surely_credential(name: str, value: str) -> bool:
     if _AMBIGUOUS_NAME().search(name):
         return bool(_ISSUED_TOKEN().fullmatch(value)) and is_random(name, value)
 
-    # A short word or number, such as "postgres", may also occur as ordinary data.
-    is_prefixed_key = name.upper().endswith("KEY") and not value.isalnum()  # such as "sk-test"
+    # A short word or number may be data, unless it looks like an API key, as "sk-test" does.
+    looks_like_api_key = name.upper().endswith("KEY") and not value.isalnum()
     is_short_word = len(value) < MIN_KEY_CHARS and _WORDS_OR_NUMBER().fullmatch(value)
-    if is_short_word and not is_prefixed_key:
+    if is_short_word and not looks_like_api_key:
         return False
-    return not os_path.exists(value)  # the variable may only name a file with credentials
+
+    is_path_of_credentials = os_path.exists(value)
+    return not is_path_of_credentials
 
 
 def masked(text: str, variables: Mapping[str, str], left_out: dict[str, str]) -> str:
@@ -174,7 +177,7 @@ def masked_attributes(attrs: dict[str, Any], left_out: dict[str, str]) -> dict[s
             continue
         if type(value) is not dict:
             result[name] = mask(value)
-        elif any(mask(item) is not item for item in value.values()):
-            # Copy a dict only if necessary, since a copy hides that the dict is shared.
+        elif any(mask(item) is not item for item in value.values()):  # it holds a credential
+            # Other dicts are not copied, because the hash must show if a dict occurs twice.
             result[name] = {header: mask(item) for header, item in value.items()}
     return result

@@ -77,8 +77,8 @@ def _parts_of(value: Any) -> Iterable[Any]:
         return [str(module_of(value)), value.__qualname__]
 
     try:
-        state = State({}) if spoofs_class(cls) else state_of(value)
-        cache_names = cache_roles(cls, tuple(state.attrs))
+        state = State({}) if spoofs_class(cls) else state_of(value)  # a proxy is not looked into
+        cache_names = cache_roles(cls, tuple(state.attrs))  # such as cached properties
     except Exception as error:  # noqa: BLE001 - it is reported when the value itself is hashed
         raise_wrapped_interrupt(error)
         return ()

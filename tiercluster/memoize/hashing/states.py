@@ -99,11 +99,14 @@ def state_of(value: Any) -> State:
     if base is object and is_user_code(cls) and _is_immutable_class(cls):
         return _state_of_immutable(value)
 
-    # Read a pure Python object directly, unless a library defines how to pickle it. The user's own
-    # ``__getstate__`` is ignored, because it may omit attributes that affect results.
-    if _has_no_native_data(base) and (is_user_code(cls) or not _customizes_pickling(cls)):
-        return _state_from_attributes(value)
+    # A pure Python object keeps all its state in attributes.
+    if _has_no_native_data(base):
+        if is_user_code(cls):  # its ``__getstate__`` may omit attributes that affect results
+            return _state_from_attributes(value)
+        if not _customizes_pickling(cls):
+            return _state_from_attributes(value)
 
+    # Otherwise, rely on what the library would pickle.
     state = _state_from_pickle_protocol(value)
     if base.__module__ == "pandas._libs.tslibs.offsets":  # their pickle omits the holiday calendar
         return State(state.attrs, extras=(*state.extras, calendar_of(value)))
@@ -191,7 +194,10 @@ def _new_arguments(cls: type, value: Any) -> Any:
 
 
 def is_record(cls: type) -> bool:
-    """Return whether a class holds only plain data, as a dataclass or a named tuple does."""
+    """Return whether a class holds only plain data, as a dataclass or a named tuple does.
+
+    Many instances of such a class can be hashed together, by their attributes alone.
+    """
     has_special_rule = any(
         _overrides(cls, method) for method in ("__cache_key__", "__call__", "__class__")
     )
@@ -338,7 +344,7 @@ def _state_from_pickle_protocol(value: Any) -> State:
         name = base.__qualname__
         raise TypeError(f"{name} is an extension class whose state cannot be inspected")
 
-    reduced = _reduce(library_class, value)
+    reduced = _reduce(library_class, value)  # what ``__reduce__`` returns: a name or a tuple
     if isinstance(reduced, str):  # pickle would store only the name of a global
         return _state_of_global(value, name=reduced)
     reduction = _Reduction(*reduced[: len(_Reduction._fields)])  # further items are not state
@@ -349,9 +355,10 @@ def _state_from_pickle_protocol(value: Any) -> State:
     if _has_no_native_data(base) and any(_is_pickle_data(part) for part in parts):
         return State(_attributes(value), is_read_directly=True)
 
+    # An object that pickles only its constructor's arguments may hide an open file or socket.
     has_no_items = reduction.list_items is None and reduction.dict_items is None
-    if reduction.state is None and has_no_items:
-        # A pickle with only constructor arguments may hide an open file or socket.
+    has_only_arguments = reduction.state is None and has_no_items
+    if has_only_arguments:
         _refuse_if_holds_os_resource(value)
     return _state_from_reduction(value, library_class, reduction)
 
@@ -383,8 +390,11 @@ def _state_from_reduction(value: Any, library_class: type, reduction: _Reduction
         list(reduction.list_items or ()),
         list(reduction.dict_items or ()),
     )
-    omitted_attrs = _relevant_omitted_attributes(value, pickled_attrs)
-    omitted_attrs |= _omitted_data(value, reduction, pickled_attrs | omitted_attrs)
+
+    # Add what the pickle omits: first public attributes and functions, then private plain data.
+    omitted_attrs = _attributes_missing_from_pickle(value, pickled_attrs)
+    omitted_attrs |= _data_missing_from_pickle(value, reduction, pickled_attrs | omitted_attrs)
+
     attrs = without_wraps_metadata(pickled_attrs | omitted_attrs)
     return State(attrs, extras, names_not_in_pickle=omitted_attrs.keys())
 
@@ -478,7 +488,7 @@ def _refuse_if_holds_os_resource(value: Any) -> None:
             raise TypeError(f"a {type(value).__qualname__} has state that cannot be inspected")
 
 
-def _relevant_omitted_attributes(value: Any, pickled: Mapping[str, Any]) -> dict[str, Any]:
+def _attributes_missing_from_pickle(value: Any, pickled: Mapping[str, Any]) -> dict[str, Any]:
     """Return the attributes that belong in an object's hash although its pickle omits them."""
     cls: type = type(value)
     omitted = {name: part for name, part in attributes(value).items() if name not in pickled}
@@ -505,20 +515,27 @@ def _may_affect_results(owner: type, name: str, value: Any) -> bool:
     if is_helper:
         return False
 
-    # `_omitted_data` decides about private attributes. But we get here for an array or data frame
-    # only if it has an unexpected attribute, which has to be hashed whatever it is.
+    # Arrays and data frames are hashed this way only if they have an unexpected attribute. So any
+    # of their attributes may matter.
     is_array_or_frame = bool(library_name(owner))
-    return is_array_or_frame or not name.startswith("_")
+    if is_array_or_frame:
+        return True
+
+    # Private attributes are left to `_data_missing_from_pickle`.
+    return not name.startswith("_")
 
 
-def _omitted_data(value: Any, reduction: _Reduction, hashed: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the plain data that a library's pickle omits, or replaces by None.
+def _data_missing_from_pickle(
+    value: Any, reduction: _Reduction, hashed: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return an object's attributes that hold plain data, but that its pickle omits.
 
-    That excludes caches and handles, which differ among equal objects.
+    A library may drop a table from the pickle, or replace it by None. The table still affects
+    results, so it must be hashed.
 
     Args:
-        value: The object.
-        reduction: What its pickle contains.
+        value: An instance of a library's class.
+        reduction: What its ``__reduce__`` method has returned.
         hashed: The attributes that are hashed anyway.
     """
     cls: type = type(value)
@@ -526,32 +543,39 @@ def _omitted_data(value: Any, reduction: _Reduction, hashed: Mapping[str, Any]) 
         return {}
 
     attrs = attributes(value)
-    names = [name for name in attrs if hashed.get(name) is None and attrs[name] is not None]
-    if not names:
+    missing_names = [name for name in attrs if hashed.get(name) is None and attrs[name] is not None]
+    if not missing_names:
         return {}
 
-    # The pickle may have an attribute under another name, or as an argument of the constructor.
+    # Skip a value that the pickle has under another name, or as an argument of the constructor.
     pickled = [*(reduction.arguments or ()), *hashed.values(), reduction.state]
     if type(reduction.state) is tuple:
         pickled += reduction.state
     pickled_ids = {id(part) for part in pickled if type(part) not in PRIMITIVES}
-    is_dict_pickled = type(hashed.get("__dict__")) is dict  # as by pydantic
-    excluded = {*cache_roles(cls, tuple(attrs)), *(hashed["__dict__"] if is_dict_pickled else ())}
+
+    # Skip caches, which differ among equal objects, and what pydantic pickles under "__dict__".
+    skipped_names = set(cache_roles(cls, tuple(attrs)))
+    if type(hashed.get("__dict__")) is dict:
+        skipped_names.update(hashed["__dict__"])
 
     return {
         name: attrs[name]
-        for name in names
-        if name not in excluded
+        for name in missing_names
+        if name not in skipped_names
         and id(attrs[name]) not in pickled_ids
-        and not _PROCESS_SPECIFIC_NAME.search(name)
+        and not _PROCESS_SPECIFIC_NAME.search(name)  # such as ``_pid`` or ``_fd``
         and _holds_only_data(attrs[name], MAX_DATA_DEPTH)
     }
 
 
 def _holds_only_data(value: Any, max_depth: int) -> bool:
-    """Return whether a value holds only data such as numbers and arrays: no handle or code."""
+    """Return whether a value consists of numbers, strings, arrays and the like, at any depth.
+
+    The answer is False if it holds code or a connection, or is nested deeper than ``max_depth``.
+    """
     cls: Any = type(value)
-    if cls in PRIMITIVES or cls in SCALARS or library_name(cls) or issubclass(cls, Enum | PurePath):
+    is_scalar = cls in PRIMITIVES or cls in SCALARS or issubclass(cls, Enum | PurePath)
+    if is_scalar or library_name(cls):  # the latter is set for arrays and data frames
         return True
 
     members: Collection[Any]
@@ -560,7 +584,7 @@ def _holds_only_data(value: Any, max_depth: int) -> bool:
     elif cls in (list, tuple, set, frozenset, deque):
         members = value
     elif native_base(cls) is object and not spoofs_class(cls) and attributes(value):
-        members = attributes(value).values()
+        members = attributes(value).values()  # a pure Python object, and not a proxy
     else:
         return False
 
