@@ -32,10 +32,10 @@ SLOT_STATE = {
             "postponed",
             "backfillable",
             "partly_stored",
-            "with_known_rows",
+            "slots_with_known_rows",
             "unaccounted",
         ),
-        *("with_unshared_entries", "kept_by_larger_disk", "guest_slots"),
+        *("slots_with_unshared_entries", "kept_by_larger_disk", "guest_slots"),
     ),
     "LedgerTable": (
         "unloaded_slots",

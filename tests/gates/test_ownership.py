@@ -20,7 +20,7 @@ class Completeness:
         self.count = 0
         self.incomplete: set[int] = set()
         self.partly_stored: dict[int, int] = {}
-        self.with_known_rows: list[int] = []
+        self.slots_with_known_rows: list[int] = []
 
 def reset(completeness: Completeness) -> None:
     completeness.count = 0
@@ -40,7 +40,7 @@ def use(completeness: Completeness, other: Other) -> None:
     _, completeness.count = 1, 2  # refused
     completeness.incomplete |= {1}  # refused
     completeness.incomplete.add(1)  # refused
-    completeness.with_known_rows[0] = completeness.with_known_rows[1]  # refused
+    completeness.slots_with_known_rows[0] = completeness.slots_with_known_rows[1]  # refused
     alias = completeness.partly_stored
     alias[1] = 1  # refused
 """

@@ -1,6 +1,6 @@
 """Locks that are stored in the cache, so that only one caller computes a missing value.
 
-A lock is an ordinary entry with a TTL. Its value is a claim's placeholder, which stores protect
+A lock is an ordinary entry with a TTL. Its value is encoded as a claim, which stores protect
 from eviction. It is taken by ADD, renewed by TOUCH, and released by a delete of its version.
 
     asked --granted--> held --released--> forgotten
@@ -39,7 +39,7 @@ from tiercluster.operations.operations import (
 )
 from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.values.encodings import ENVELOPE
-from tiercluster.values.envelopes import claim_placeholder
+from tiercluster.values.envelopes import encode_claim
 from tiercluster.values.keys import namespace_of
 from tiercluster.values.limits import CLAIM_S
 
@@ -59,7 +59,7 @@ class CacheLock:
     Attributes:
         ttl_s: How long the lock lasts after it was granted or last renewed.
         is_renewed: The background thread renews the lock for as long as it is held.
-        placeholder: The lock's value, with a random token that identifies it as ours.
+        value: The lock's value, with a random token that identifies it as ours.
         relies_on: The encoded keys of entries that must not be evicted while the lock is renewed.
             The caller may add to the list. It includes the lock: only the hot tier pins entries,
             and that tier may be out of service.
@@ -76,7 +76,7 @@ class CacheLock:
         self.encoded_key = encoded_key
         self.ttl_s = ttl_s
         self.is_renewed = is_renewed
-        self.placeholder = claim_placeholder(chance.getrandbits(63))
+        self.value = encode_claim(chance.getrandbits(63))
         self.relies_on = [encoded_key]
 
         self.version = 0
@@ -146,7 +146,7 @@ class CacheLock:
     def _store_if_free(self, ttl_s: float) -> Procedure[bool]:
         """Store the lock's entry unless the key has one, and return whether the lock was free."""
         flags = bytes((ENVELOPE,))
-        add = OnceStoreOp(Mode.ADD, (self.encoded_key,), (self.placeholder,), flags, ttl_s)
+        add = OnceStoreOp(Mode.ADD, (self.encoded_key,), (self.value,), flags, ttl_s)
         yield add
 
         version = add.versions[0]
@@ -224,7 +224,7 @@ class LockRegistry:
         yield peek
 
         for lock, stored_value, version in zip(locks, peek.heads, peek.versions, strict=True):
-            if stored_value == lock.placeholder:
+            if stored_value == lock.value:
                 yield DeleteOp((lock.encoded_key,), version=version)
             self._abandoned.pop(lock, None)
 

@@ -32,7 +32,7 @@ from tiercluster.operations.operations import (
 )
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.encodings import ENCODING, INT, PERSISTENT
-from tiercluster.values.envelopes import claim_placeholder, is_claim
+from tiercluster.values.envelopes import encode_claim, is_claim
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.result_keys import variant_keys
 from tiercluster.values.serialization import MAX_INT, MIN_INT
@@ -210,7 +210,7 @@ def _claim_key(key: bytes, token: int, transaction: Transaction) -> int:
         return 0
 
     expires_at = transaction.expiry_time(CLAIM_S)
-    return transaction.add_claim(key, claim_placeholder(token), expires_at)
+    return transaction.add_claim(key, encode_claim(token), expires_at)
 
 
 def _read_metadata(operation: PeekOp, database: Database) -> None:

@@ -154,9 +154,9 @@ class GetOp(Operation):
         meta: Also fetch each entry's version, TTL and location.
         datas: The value of each key, or None for a miss.
         flags: The encoding of each value.
-        claim: For a read of one key, a nonzero token asks to store a placeholder on a miss; see
+        claim: For a read of one key, a nonzero token asks to store a claim on a miss; see
             `Get`.
-        claimed: The version of that placeholder, or 0 if none was stored.
+        claimed: The version of that claim, or 0 if none was stored.
         inline_bytes: Up to this size, the store may return a large value instead of its manifest.
         is_short: Take only as many values as the store gives at once; see `left_out`.
     """

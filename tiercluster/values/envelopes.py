@@ -271,13 +271,13 @@ def inner_size(head: bytes, entry_bytes: int) -> int:
     return max(entry_bytes - len(head), 0)
 
 
-def claim_placeholder(token: int) -> bytes:
+def encode_claim(token: int) -> bytes:
     """Build the entry that marks an absent key as being computed, with a 64-bit ``token``."""
     return _CLAIM_PREFIX + token.to_bytes(TOKEN_BYTES, signed=True)
 
 
 def is_claim(data: bytes, flags: int) -> bool:
-    """Return whether this entry is only a placeholder for a result that is being computed."""
+    """Return whether this entry is a claim, which only says that a result is being computed."""
     return flags & ENCODING == ENVELOPE and data.startswith(_CLAIM_PREFIX)
 
 

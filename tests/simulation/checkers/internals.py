@@ -211,7 +211,7 @@ def _record(
     if address < 0 and not serial:
         return store.ledger_index.pending_record(address)
     if not serial:
-        found = (store.warm.blocks if place == WARM else store.packed.disk_bound).read(address)
+        found = (store.warm.blocks if place == WARM else store.packed.queued_for_disk).read(address)
         return None if isinstance(found, Failure) else found
     block = node.disk.block(serial)
     return _record_in(block, address % MAX_ENTRIES) if block else None

@@ -25,7 +25,7 @@ def _bug(plant: Plant, seed: int, invariant: str, outage: str) -> Bug:
 
 SINGLE_SERVER_BUGS = {
     "a fill voids the ledger": _bug(
-        set_to(LedgerWriter, "declines_fill", lambda self, key, slot: False),
+        set_to(LedgerWriter, "declines_recomputed_value", lambda self, key, slot: False),
         5,
         UNCHANGED,
         "stop start fail wait wait",

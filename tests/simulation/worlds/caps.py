@@ -32,7 +32,7 @@ CAPS = {
     "store.entries.cold_queue.MAX_BYTES_IN_FLIGHT": 32 * KIB,
     "store.entries.lookup.MAX_UNPACKED_BYTES": 8 * KIB,
     "store.tables.packed_index.MAX_LEAF_ENTRIES": 4,
-    "store.entries.tiering.MAX_DISK_BOUND_BYTES": 12 * KIB,
+    "store.entries.tiering.MAX_QUEUED_FOR_DISK_BYTES": 12 * KIB,
     "store.entries.tiering.MAX_DEMOTED": 8,
     "store.entries.walk.PAGE_ENTRIES": 16,
     "store.entries.walk.PAGE_CHECKS": 24,

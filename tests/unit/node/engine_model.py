@@ -273,7 +273,7 @@ class ShardAgainstHistories(KeyHistories):
         places = [packed.locate(address)[0] for _, address, _ in rows]
         assert [places.count(WARM), places.count(COLD)] == [store.count(WARM), store.count(COLD)]
         log = store.log
-        assert log.ahead_bytes == sum(log.disk_bytes[log.clock_hand - log.first_serial :])
+        assert log.ahead_bytes == sum(log.disk_bytes[log.rescue_scan_serial - log.first_serial :])
 
     # --- stop and start -------------------------------------------------------------------------
 

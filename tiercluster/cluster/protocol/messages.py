@@ -395,7 +395,7 @@ class Values(Result):
         flags: Each value's flags, with the PERSISTENT and COST bits only if `Get.meta` was set.
         ttls: The remaining seconds; None for an entry that never expires.
         found_in: The `FoundIn` where each value was found.
-        claimed: The version of the placeholder that this read has stored, or 0. May be empty.
+        claimed: The version of the claim that this read has stored, or 0. May be empty.
     """
 
     sizes: Int32s
@@ -718,8 +718,8 @@ class Get(Fields):
         meta: Also return each entry's version and TTL, and where it was found.
         at_once: Answer from memory only, leaving out values that would need a wait.
         claims: Empty, or a token for each key. A missing key whose token is not 0 gets a
-            `claim_placeholder`, if the sender could write the key now. The request still counts as
-            a read: a placeholder reads as a miss, so a repeated or late request changes nothing
+            claim (`encode_claim`), if the sender could write the key now. The request still counts
+            as a read: a claim reads as a miss, so a repeated or late request changes nothing
             visible.
         inline_bytes: A large value of one part and up to this size may be returned like an entry,
             in place of its manifest.

@@ -52,7 +52,7 @@ from tiercluster.operations.operations import (
 )
 from tiercluster.operations.steps import Procedure, Suspend, with_deadline, with_one_timeout
 from tiercluster.values.encodings import ENVELOPE
-from tiercluster.values.envelopes import Large, Metadata, claim_placeholder, is_claim, is_manifest
+from tiercluster.values.envelopes import Large, Metadata, encode_claim, is_claim, is_manifest
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import CLAIM_S, MAX_VALUE_BYTES
 from tiercluster.values.result_keys import variant_keys
@@ -331,7 +331,7 @@ def find_intact(claims: Sequence[Claim]) -> Procedure[set[Claim]]:
 
 
 def _build_claim_write(mode: Mode, claims: Sequence[Claim], ttl_s: float) -> OnceStoreOp:
-    placeholders = [claim_placeholder(claim.token) for claim in claims]
+    placeholders = [encode_claim(claim.token) for claim in claims]
     write = OnceStoreOp(mode, _keys_of(claims), placeholders, _FLAGS * len(claims), ttl_s)
     write.each_expected = [claim.version for claim in claims]
     write.is_fill = True
@@ -637,7 +637,7 @@ def _find_own_placeholders(claims: Sequence[Claim]) -> Procedure[None]:
     peek = PeekOp(_keys_of(claims), with_heads=True)
     yield peek
     for claim, header, version in zip(claims, peek.heads, peek.versions, strict=True):
-        if header == claim_placeholder(claim.token):
+        if header == encode_claim(claim.token):
             claim.version = version
             claim.state = State.OWNED
 

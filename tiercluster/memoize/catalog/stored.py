@@ -146,7 +146,7 @@ def peek_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[tuple[Pee
     entries = zip(peek.keys, peek.versions, peek.heads, peek.flags, strict=True)
     for key, version, header, flags in entries:
         exists = version > 0
-        is_being_computed = header and is_claim(header, flags)  # a placeholder, not yet a result
+        is_being_computed = header and is_claim(header, flags)  # a claim, not yet a result
         has_result.append(exists and not is_being_computed and key not in incomplete_keys)
     return peek, has_result
 

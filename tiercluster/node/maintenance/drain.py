@@ -391,7 +391,7 @@ class Drains(Job):
             drain.tier_index == COLD
             and self.sender.has_replicas
             and are_entries_safe
-            and not self.store.completeness.with_unshared_entries
+            and not self.store.completeness.slots_with_unshared_entries
         )
         drain.result = self._count_result(drain, has_other_copies=is_handed_over or is_replicated)
         self._close_tier(drain.tier_index, partial(self._report, drain), now)

@@ -75,8 +75,8 @@ class MissedChanges(NamedTuple):
 
         # Finish the prefix deletes in progress, so that the saved index includes their effect.
         for tombstone in store.tombstones:
-            while tombstone.ledger_cut:
-                ledger_index.release(tombstone.ledger_cut.pop(), now)
+            while tombstone.detached_rows:
+                ledger_index.release(tombstone.detached_rows.pop(), now)
 
         slots = ledger_index.unload()
         expiries = {

@@ -266,14 +266,14 @@ def encode_index(store: EntryStore, header: Header, unreplicated: Unreplicated) 
     # Dead leaves list entries that were deleted, but whose space is not released yet.
     dead_leaves = list(store.packed.leaves_to_release)
     for tombstone in store.tombstones:
-        dead_leaves.extend(tombstone.cut)
+        dead_leaves.extend(tombstone.detached_leaves)
 
     # The table gives the sizes of the arrays, which follow it as raw bytes.
     arrays = [getattr(store.log, name) for name in _COLUMNS]
     table = _LogTable(
         parts=store.parts.saved(),
         shift_s=store.packed.index.shift_s,
-        last_block=store.packed.numbers.last,
+        last_block=store.packed.block_numbers.last,
         figures=store.log.saved_figures(),
         lengths=[len(column) for column in arrays],
         leaves={slot: _shapes_of(leaves) for slot, leaves in live_leaves.items()},
@@ -436,7 +436,7 @@ def restore(
     log = index.log
     has_saved_blocks = log is not None and any(slot in slots for slot in log.leaves)
     has_anything_saved = has_ledger or has_saved_blocks or bool(index.parts.held_parts)
-    has_new_blocks = store.packed.numbers.last > 0
+    has_new_blocks = store.packed.block_numbers.last > 0
     if not has_anything_saved or has_new_blocks:
         return False
 

@@ -417,7 +417,7 @@ class ShardCore:
         outbox = self._outbox
         has_only_answered = is_simple and len(outbox) == 1 and type(outbox[0]) is ToClient
         may_have_claims_to_send = origin.claims and self._sender.is_busy
-        # A GET may also have stored claims (placeholders for missing keys), which need replicating.
+        # A GET may also have stored claims under missing keys, which need replicating.
         if not has_only_answered or may_have_claims_to_send or self.engine.tiering.was_full:
             self.has_work = True
 

@@ -349,7 +349,7 @@ class ShardEngine:
             sender=self.sender,
             outbox=self.outbox,
             read_counts=self.read_counts,
-            declines_fill=self.ledger_writer.declines_fill,
+            declines_recomputed_value=self.ledger_writer.declines_recomputed_value,
         )
 
     def _build_large_values(self) -> None:

@@ -96,7 +96,7 @@ class Losses(Job):
             self._task.tick(now)
         elif not is_anything_missing:
             self._unreachable_count = 0
-            missing.forget_excused()  # no loss is left for earlier evictions to offset
+            missing.reset_ordinary_evictions()  # no loss is left for earlier evictions to offset
             self._next_pass_at = now + PAUSE_S
         elif now >= self._next_pass_at:
             self._task.start(self._run_pass(now), now)

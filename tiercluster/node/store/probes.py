@@ -125,7 +125,7 @@ class Probes:
 
             case Failure():
                 # Files that the log no longer needs may be what fills the disk.
-                if outcome.kind is FailureKind.NO_SPACE and self.store.log.has_leftovers:
+                if outcome.kind is FailureKind.NO_SPACE and self.store.log.has_discarded_blocks:
                     trim(self.store, self.cold_queue, self.store.budget.log_bytes, now)
                 self._finish_probe(COLD, probe_id, outcome, took_s=self._deadline_s, now=now)
 

@@ -54,7 +54,7 @@ class SecondCopies:
         self.extra_slots: set[int] = set()  # the slots in which copies on this node are extra
         self._slots_to_hand_back: set[tuple[str, int]] = set()
         self._ring = Ring(())
-        self._slots_filling_first: dict[str, set[int]] = {}
+        self._slots_kept_by_larger_disk: dict[str, set[int]] = {}
         self._is_degraded = False  # some node counts as no copy, or is still arriving
 
     def use_map(self, now: float) -> None:
@@ -74,7 +74,7 @@ class SecondCopies:
         )
 
         self._ring = ring_of(tier_map)
-        self._slots_filling_first = _find_slots_filling_first(tier_map)
+        self._slots_kept_by_larger_disk = _find_slots_kept_by_larger_disk(tier_map)
         self.extra_slots = self._find_extra_slots()  # uses the two results above
         self.slots_of_stopping_nodes = _find_slots_of_stopping_nodes(tier_map)
         self._slots_to_hand_back = _find_slots_to_hand_back(tier_map)
@@ -148,14 +148,14 @@ class SecondCopies:
         Weighting the ring cannot prevent that: beside one large disk, the small disks get all
         second copies.
         """
-        return self._slots_filling_first.get(node, set())
+        return self._slots_kept_by_larger_disk.get(node, set())
 
     def has_larger_holder(self, slot: int) -> bool:
         """Return whether a disk that is larger than this node's keeps the slot's values longer."""
         me = self._view.me
         return me is not None and any(
             slot in slots and self._view.members[node].weight >= me.weight
-            for node, slots in self._slots_filling_first.items()
+            for node, slots in self._slots_kept_by_larger_disk.items()
         )
 
     def is_repair(self, evicts: int) -> bool:
@@ -265,7 +265,7 @@ def _find_slots_to_hand_back(tier_map: TierMap) -> set[tuple[str, int]]:
     }
 
 
-def _find_slots_filling_first(tier_map: TierMap) -> dict[str, set[int]]:
+def _find_slots_kept_by_larger_disk(tier_map: TierMap) -> dict[str, set[int]]:
     """Return, for each node, the slots that it shares with a larger disk that has more room.
 
     Disks get slots in proportion to their weights, but a small disk may get more than its share

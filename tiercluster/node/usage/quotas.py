@@ -245,7 +245,7 @@ class Quotas(Job):
 
         # Pause while the disk's next commit has no room for more deletes, unless a namespace is
         # growing faster than it is being evicted.
-        if self._store.ledger_index.is_delete_allowance_used and not self.is_ready(now):
+        if self._store.ledger_index.has_max_queued_deletes and not self.is_ready(now):
             return
 
         for account in self._accounts_over_quota(SLACKS_BEFORE_ROUND):

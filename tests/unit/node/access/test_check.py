@@ -77,21 +77,21 @@ def test_client_ids_depend_on_the_credential_but_not_on_its_rights() -> None:
     assert len({ours.client, other.client, request.client}) == 3
 
 
-@pytest.mark.parametrize("trusts_hashes", [True, False])
+@pytest.mark.parametrize("may_delete_by_hash", [True, False])
 def test_a_clear_spares_a_namespace_with_the_same_hash_unless_hashes_are_trusted(
-    monkeypatch: pytest.MonkeyPatch, trusts_hashes: bool
+    monkeypatch: pytest.MonkeyPatch, may_delete_by_hash: bool
 ) -> None:
     def colliding(data: bytes) -> int:
         return xxh3_64_intdigest(key("") if data == b"\2ci" else data)
 
     monkeypatch.setattr(key_hashes, "xxh3_64_intdigest", colliding)
     world = only(Tier.WARM)
-    world.shard.store.trusts_hashes = trusts_hashes
+    world.shard.store.may_delete_by_hash = may_delete_by_hash
     world.store("k", b"v")
     assert not world.ask(Scan(b"\2ci", 0, 9)).keys
     world.ask(DeletePrefix(b"\2ci", 0))
     world.tick(times=10)
-    assert world.get("k") == (None if trusts_hashes else b"v")
+    assert world.get("k") == (None if may_delete_by_hash else b"v")
 
 
 def test_the_cursor_of_a_prefix_delete_counts_only_for_its_prefix() -> None:

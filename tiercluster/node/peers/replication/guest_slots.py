@@ -132,7 +132,7 @@ class GuestSlots(Job):
         # The values must first be restored here, and the holders must have been told of them.
         unfinished_slots = (
             *store.ledger_index.restoring_slots,
-            *store.completeness.with_unshared_entries,
+            *store.completeness.slots_with_unshared_entries,
         )
         are_values_available = active_slots.isdisjoint(unfinished_slots)
         if not are_values_available or not self.returns.are_notices_acknowledged(active_slots):

@@ -88,7 +88,7 @@ class CopyAdmission:
 
     def accepts_all(self, flags: bytes) -> bool:
         """Return whether copies with these flags may all be stored without a check for room."""
-        return max(flags) < PERSISTENT and not self._log.is_crowded
+        return max(flags) < PERSISTENT and not self._log.must_evict_live_entries
 
     def store_or_decline(self, record: Record, slot: int, expires: float, now: float) -> None:
         """Store a copy of another node's entry, unless the disk has no room for it.
@@ -205,7 +205,7 @@ class CopyAdmission:
         if record.flags & PERSISTENT:
             return self._has_room_for_row(slot, worth_of(record, hits), may_evict)
 
-        if not self._log.is_crowded:
+        if not self._log.must_evict_live_entries:
             return True
 
         # Other entries go to the log, which evicts its oldest entries. Those count as worth much

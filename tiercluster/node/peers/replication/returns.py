@@ -43,8 +43,8 @@ class ReturnNotices(Job):
     """Tells other nodes when entries that could not be copied to them are readable again.
 
     A backfill skips entries in a failed tier, and notes their slots in
-    `Completeness.with_unshared_entries`. The notices go out once all tiers with entries are back in
-    service.
+    `Completeness.slots_with_unshared_entries`. The notices go out once all tiers with entries are
+    back in service.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class ReturnNotices(Job):
     @property
     def has_skipped_entries(self) -> bool:
         """Whether slots could move to a node that lacks some of their entries."""
-        return bool(self._completeness.with_unshared_entries or self._skipped_in_rebalance)
+        return bool(self._completeness.slots_with_unshared_entries or self._skipped_in_rebalance)
 
     def use_map(self) -> set[int]:
         """Return the slots that may have moved away without their rows, for `guest_slots`."""
@@ -86,7 +86,7 @@ class ReturnNotices(Job):
             can hand them over once its disk is back.
         """
         store = self._store
-        skipped_slots = self._completeness.with_unshared_entries
+        skipped_slots = self._completeness.slots_with_unshared_entries
         if not skipped_slots or not store.has_entries_out:
             return set()
 
@@ -111,7 +111,7 @@ class ReturnNotices(Job):
         A backfill skips the entries in a failed tier. Their slots are announced once the tier is
         back, and again until each notice has been acknowledged.
         """
-        skipped_slots = self._completeness.with_unshared_entries
+        skipped_slots = self._completeness.slots_with_unshared_entries
         if skipped_slots:
             is_rebalancing = bool(self._view.map.old_ring)
             if is_rebalancing and self._store.has_entries_out:

@@ -1,7 +1,7 @@
 """Writes blocks of entries from memory to the log on the disk, the oldest first.
 
-A full log evicts its oldest blocks. The *clock hand* scans those blocks beforehand, and rescues the
-entries that should stay. A block's *serial* is its sequence number in the log.
+A full log evicts its oldest blocks. The *rescue scan* scans those blocks beforehand, and rescues
+the entries that should stay. A block's *serial* is its sequence number in the log.
 
 A block stays readable in memory until it is on disk, and remains there if the write fails.
 """
@@ -60,13 +60,13 @@ class BlockWriter(Job):
 
     @property
     def is_busy(self) -> bool:
-        return bool(self.blocks_under_way or self._packed.disk_bound.size_bytes)
+        return bool(self.blocks_under_way or self._packed.queued_for_disk.size_bytes)
 
     @property
     def _is_too_large(self) -> bool:
         """Whether the disk log is above its target size, or contains only discarded blocks."""
         if not self._budget.log_bytes:
-            return self._log.has_leftovers
+            return self._log.has_discarded_blocks
         return self._budget.log_bytes > self._budget.log_target
 
     def write(self, excess_bytes: int, now: float) -> None:
@@ -79,15 +79,15 @@ class BlockWriter(Job):
         is_disk_writable = self._store.is_disk_writable
         self._budget.grow_to_fit()  # use temporary extra capacity, if any has been granted
         is_writing_or_paused = self.blocks_under_way or now < self._pause_until
-        if is_writing_or_paused or not is_disk_writable or self._log.waits_for_clock_hand:
+        if is_writing_or_paused or not is_disk_writable or self._log.waits_for_rescue_scan:
             return
 
         batch = self._choose_batch(excess_bytes)
         size_bytes = sum([len(block.data) for block in batch])
         self._budget.note_write(size_bytes)
         # Check again, now that the budget knows the size of this write: it must not evict blocks
-        # that the clock hand has yet to scan.
-        if not batch or self._log.waits_for_clock_hand:
+        # that the rescue scan has yet to scan.
+        if not batch or self._log.waits_for_rescue_scan:
             return
 
         self.blocks_under_way = len(batch)
@@ -119,7 +119,7 @@ class BlockWriter(Job):
         A write to the log would do that too, but none may come. Only the oldest segment file is
         deleted, and only after the entries that are to stay have been rewritten.
         """
-        if not self._is_too_large or self._log.waits_for_clock_hand or self._is_trimming:
+        if not self._is_too_large or self._log.waits_for_rescue_scan or self._is_trimming:
             return
         if self._store.is_disk_writable and now >= self._pause_until:
             # Asking for one byte less deletes exactly the oldest segment file.
@@ -159,10 +159,10 @@ class BlockWriter(Job):
 
     def _queued_blocks(self) -> Iterator[_BlockToWrite]:
         """Yield the blocks that bypass the warm tier and go straight to the disk."""
-        disk_bound = self._packed.disk_bound
-        disk_bound.seal()
-        for number, block in disk_bound.by_number.items():
-            yield _BlockToWrite(number, block.data, disk_bound)
+        queued_for_disk = self._packed.queued_for_disk
+        queued_for_disk.seal()
+        for number, block in queued_for_disk.by_number.items():
+            yield _BlockToWrite(number, block.data, queued_for_disk)
 
     def _oldest_warm_blocks(self, excess_bytes: int) -> Iterator[_BlockToWrite]:
         """Yield the warm tier's oldest compressed blocks, until they add up to ``excess_bytes``."""
@@ -256,7 +256,7 @@ def trim(
             store.note_evicted(evicted_count, now)
         elif isinstance(answer, ColdWritten):
             # The log is empty in memory, so any blocks that the disk still has are garbage.
-            log.note_leftovers(are_left=bool(answer.oldest))
+            log.note_discarded_blocks(are_left=bool(answer.oldest))
         if then is not None:
             then(answer, now)
 

@@ -25,9 +25,9 @@ class Tombstone:
     """The tombstone of a prefix delete, which hides the matching entries up to ``version``.
 
     Attributes:
-        cut: If the prefix is a whole namespace, the leaves that were cut out of the packed index at
-            once, and whose entries are yet to be released.
-        ledger_cut: The same for the ledger's index.
+        detached_leaves: If the prefix is a whole namespace, the leaves that were cut out of the
+            packed index at once, and whose entries are yet to be released.
+        detached_rows: The same for the ledger's index.
         count: The number of removed entries that have not been reported to a caller yet.
         due: When the next scan for the hidden entries may begin.
         is_counted: A scan for the hidden entries has finished, so counting them is done.
@@ -37,8 +37,8 @@ class Tombstone:
     selector: bytes
     slots: bytearray  # by slot, 1 if the delete applies there
     version: int
-    cut: list[Leaf] = field(default_factory=list)
-    ledger_cut: list[ClearedRows] = field(default_factory=list)
+    detached_leaves: list[Leaf] = field(default_factory=list)
+    detached_rows: list[ClearedRows] = field(default_factory=list)
     count: int = 0
     due: float = 0.0
     is_counted: bool = False
@@ -59,7 +59,7 @@ class Tombstone:
             self.count += 1
 
     def note_released(self, count: int) -> None:
-        """Count live entries of ``cut`` or ``ledger_cut`` whose space has been freed."""
+        """Count the detached live entries whose space has been freed."""
         self.count += count
 
     def end_scan(self, next_at: float) -> None:

@@ -34,21 +34,22 @@ class Completeness:
         partly_stored: The slots that lack an entry for which the disk is too small, with the number
             of that loss. They count as complete, so that no backfill or handover waits for the
             entry. But another holder may have it, so a miss there still asks the replicas.
-        with_unshared_entries: The slots in which *other* holders may lack entries without knowing
-            it, because they were backfilled while this node's tier with those entries was out.
+        slots_with_unshared_entries: The slots in which *other* holders may lack entries without
+            knowing it, because they were backfilled while this node's tier with those entries was
+            out.
         kept_by_larger_disk: The slots in which a node with a larger disk keeps what this node
             evicts.
         guest_slots: The slots that this node holds only until others have fetched its persistent
             values, and for which it wants no backfill.
-        with_known_rows: The slots of which this node has all persistent entries, or knows which it
-            lacks.
+        slots_with_known_rows: The slots of which this node has all persistent entries, or knows
+            which it lacks.
         unaccounted: The other slots for which no source was found, until `Losses` reports them.
     """
 
     def __init__(self) -> None:
         """Start with all slots complete."""
         # The slots whose persistent entries this node can list, even if it has lost some.
-        self.with_known_rows: set[int] = set()
+        self.slots_with_known_rows: set[int] = set()
         # The slots for which it cannot, and which no other node could supply either.
         self.unaccounted: set[int] = set()
 
@@ -62,7 +63,9 @@ class Completeness:
         self.postponed: dict[int, float] = {}  # the time until which a backfill is delayed
         self.backfillable: dict[int, int] = {}  # the number of the loss that a backfill can repair
         self.partly_stored: dict[int, int] = {}  # the number of the loss caused by a small disk
-        self.with_unshared_entries: set[int] = set()  # have entries that no peer was ever sent
+        self.slots_with_unshared_entries: set[int] = (
+            set()
+        )  # have entries that no peer was ever sent
         self.kept_by_larger_disk: set[int] = set()  # a peer keeps what this node evicts from them
         self.guest_slots: set[int] = set()  # stored only until the peers have fetched their values
         self._unrecoverable: set[int] = set()  # incomplete slots already counted as lost
@@ -160,18 +163,18 @@ class Completeness:
         slots = set(slots)
         previously_incomplete = self.incomplete & slots
         self._forget_losses(slots, loss_number)
-        self.with_known_rows.update(previously_incomplete - self.incomplete)
+        self.slots_with_known_rows.update(previously_incomplete - self.incomplete)
 
     def complete_without_source(self, slots: Collection[int]) -> None:
         """Mark slots as complete, because no other node has entries to copy into them."""
-        self.unaccounted |= set(slots) - self.with_known_rows
+        self.unaccounted |= set(slots) - self.slots_with_known_rows
         self._forget_losses(set(slots), None)
-        self.with_known_rows.update(slots)
+        self.slots_with_known_rows.update(slots)
 
     def release(self, slots: Collection[int]) -> None:
         """Stop tracking losses in slots that this node no longer holds."""
         self._forget_losses(set(slots), None)
-        self.with_known_rows.difference_update(slots)
+        self.slots_with_known_rows.difference_update(slots)
 
     def _forget_losses(self, slots: set[int], loss_number: int | None) -> None:
         """Mark these slots as complete again, unless they have lost more entries meanwhile.
@@ -217,7 +220,7 @@ class Completeness:
         affected_slots = set(slots)
 
         # Where this node cannot name the missing rows, `Losses` reports the slot.
-        slots_with_unknown_rows = affected_slots - self.with_known_rows
+        slots_with_unknown_rows = affected_slots - self.slots_with_known_rows
         self.unaccounted |= slots_with_unknown_rows
 
         newly_lost = affected_slots - self._unrecoverable
@@ -243,11 +246,11 @@ class Completeness:
 
     def mark_rows_known(self, slots: Iterable[int]) -> None:
         """Record that these slots' rows were adopted or restored from the disk."""
-        self.with_known_rows.update(slots)
+        self.slots_with_known_rows.update(slots)
 
     def mark_rows_unknown(self, slots: Iterable[int]) -> None:
         """Record that these slots may be missing rows that this node cannot name."""
-        self.with_known_rows.difference_update(slots)
+        self.slots_with_known_rows.difference_update(slots)
 
     def note_unaccounted(self, slots: Iterable[int]) -> None:
         """Record that no node is left from which these slots could be filled."""
@@ -261,11 +264,11 @@ class Completeness:
 
     def note_unshared_entries(self, slots: Iterable[int]) -> None:
         """Record that this node has entries of these slots which other holders were never sent."""
-        self.with_unshared_entries.update(slots)
+        self.slots_with_unshared_entries.update(slots)
 
     def clear_unshared_entries(self, slots: Iterable[int]) -> None:
         """Record that the other holders are being told of those entries, or the slots have left."""
-        self.with_unshared_entries.difference_update(slots)
+        self.slots_with_unshared_entries.difference_update(slots)
 
     def set_guest_slots(self, slots: Iterable[int]) -> None:
         """Set the slots that this node holds only until others have fetched its values."""

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Iterator
 
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.node.store.tiers.hot import CROWDED_KEYS
+from tiercluster.node.store.tiers.hot import LARGE_SLOT_KEYS
 
 from .entry_store import EntryStore
 
@@ -44,14 +44,14 @@ def defragment(store: EntryStore) -> Iterator[None]:
 
         # Rebuild the slot's indexes too, because dicts and arrays keep their memory when their
         # items are removed one by one. A very large dict would take too long to copy.
-        if len(positions_by_slot[slot]) <= CROWDED_KEYS:
+        if len(positions_by_slot[slot]) <= LARGE_SLOT_KEYS:
             positions_by_slot[slot] = dict(positions_by_slot[slot])
         for leaf in packed.index.leaves.get(slot, [])[:]:
             leaf.shrink()
             yield
 
     # Finally, reallocate the compressed blocks of the warm tier.
-    for number in range(packed.warm.blocks.first, packed.numbers.last + 1):
+    for number in range(packed.warm.blocks.first, packed.block_numbers.last + 1):
         block = packed.warm.blocks.by_number.get(number)
         if block:
             block.reallocate(copier.copy)

@@ -127,7 +127,8 @@ class EntryStore(Job):
         removed_counts: Counts the entries that were evicted or lost, by REMOVAL_REASONS.
         unpacked_bytes: Measures the work of reads from blocks in memory.
         is_frozen_for_shutdown: The entries are frozen, to be saved for the next process.
-        is_redundant: By the map, whatever is on a node or disk that is out has another copy.
+        is_absent_data_replicated: By the map, whatever is on a node or disk that is out has another
+            copy.
     """
 
     def __init__(self, settings: NodeSettings, tier_health: TierHealth) -> None:
@@ -157,7 +158,7 @@ class EntryStore(Job):
         self.unchecked: set[int] = set()  # the slots with possibly outdated entries
         # Whether a namespace's entries may be deleted by its 39-bit hash alone. That is unsafe with
         # restricted clients, which could try names until one collides with another namespace.
-        self.trusts_hashes = True
+        self.may_delete_by_hash = True
         self.tombstones = Tombstones()  # the prefix deletes that are still being carried out
 
         # Bookkeeping: changed keys, quotas, lost entries and statistics.
@@ -167,7 +168,9 @@ class EntryStore(Job):
         self.removed_counts = Counter(dict.fromkeys(REMOVAL_REASONS, 0))
         self.unpacked_bytes = 0
         self.is_frozen_for_shutdown = False
-        self.is_redundant = False  # whether all data on absent nodes and disks has another copy
+        self.is_absent_data_replicated = (
+            False  # whether all data on absent nodes and disks has another copy
+        )
 
         # The state of the tiers when `note_tier_changes` last ran, by which it notices changes.
         self._was_short = False  # whether the disk was short of space
@@ -547,7 +550,7 @@ class EntryStore(Job):
         if address < 0:  # a persistent entry that is waiting to be written to the ledger
             return self.ledger_index.pending_record(address)
 
-        source = self.warm if tier_index == WARM else self.packed.disk_bound
+        source = self.warm if tier_index == WARM else self.packed.queued_for_disk
         record = source.read(address, metadata_only)
         if not isinstance(record, Failure):
             if tier_index == WARM:
@@ -641,13 +644,13 @@ class EntryStore(Job):
 
     def use_map(self, tier_map: TierMap) -> None:
         """Take the level of redundancy and the secret for key hashes from a new tier map."""
-        self.is_redundant = tier_map.copies > 1 and not tier_map.may_hide_entries
+        self.is_absent_data_replicated = tier_map.copies > 1 and not tier_map.may_hide_entries
         if not self.hashes.secret:  # a process never changes its cluster
             self.hashes.use_secret(tier_map.hash_secret)
 
     def use_rights(self, *, can_invent_names: bool) -> None:
         """Record whether some restricted client may choose the names of namespaces."""
-        self.trusts_hashes = not can_invent_names
+        self.may_delete_by_hash = not can_invent_names
 
     def set_slots(
         self, ring_version: int, min_epochs: Sequence[int], epoch: int, owned: bytes
@@ -668,7 +671,7 @@ class EntryStore(Job):
 
         # A slot's new owner may not have received the manifest (the list of files) of a large
         # value. Its writer would then store it again, so no longer count such uploads as finished.
-        self.parts.with_stored_manifest.clear()
+        self.parts.uploads_with_stored_manifest.clear()
 
         # New versions are above those that any owner gave out under an earlier ring.
         self.raise_version(ring_version << VERSION_SHIFT)
@@ -1081,7 +1084,7 @@ class EntryStore(Job):
         if tier_index == HOT:
             self.ledger_index.forget_hot_copies(range(SLOTS))
         else:
-            blocks = self.warm.blocks if tier_index == WARM else self.packed.disk_bound
+            blocks = self.warm.blocks if tier_index == WARM else self.packed.queued_for_disk
             self.packed.drop(blocks, blocks.by_number)
 
         if tier_index == COLD:

@@ -34,33 +34,35 @@ class PackedEntries:
     """The entries in compressed blocks, in memory (warm tier) or on disk, and their index.
 
     Attributes:
-        disk_bound: The blocks that bypass the warm tier, until the disk has written them.
+        queued_for_disk: The blocks that bypass the warm tier, until the disk has written them.
         leaves_to_release: Leaves that were removed from the index, but whose entries are not yet
             marked as dead in their blocks.
-        dropped_from: The lowest block dropped from memory since the index was last pruned.
+        lowest_dropped_block: The lowest block dropped from memory since the index was last pruned.
     """
 
     def __init__(self, settings: NodeSettings, log: LogTable, hashes: KeyHashes) -> None:
         """Create the empty warm tier, the queue of blocks for the disk, and their shared index."""
         self.packer = Packer()
-        self.numbers = Numbers()  # gives out the block numbers
+        self.block_numbers = Numbers()  # gives out the block numbers
 
         # A small tier gets smaller blocks, so that it still has room for many of them.
         warm_block_bytes = min(BLOCK_BYTES, settings.warm.capacity_bytes // MIN_WARM_BLOCKS)
-        self.warm = WarmTier(settings.warm, Blocks(self.packer, self.numbers, warm_block_bytes))
+        self.warm = WarmTier(
+            settings.warm, Blocks(self.packer, self.block_numbers, warm_block_bytes)
+        )
         cold_block_bytes = min(BLOCK_BYTES, settings.cold.capacity_bytes // MIN_COLD_BLOCKS)
-        self.disk_bound = Blocks(self.packer, self.numbers, cold_block_bytes)
+        self.queued_for_disk = Blocks(self.packer, self.block_numbers, cold_block_bytes)
         self._log = log
 
-        self.index = PackedIndex(self.numbers, hashes)
+        self.index = PackedIndex(self.block_numbers, hashes)
         # Leaves that were cut out of the index, and whose entries have yet to be freed.
         self.leaves_to_release: deque[Leaf] = deque()
-        self.dropped_from = NO_BLOCK  # the lowest block number recently dropped from memory
+        self.lowest_dropped_block = NO_BLOCK  # the lowest block number recently dropped from memory
 
     def restore(self, last_block: int, dead: Iterable[Leaf]) -> None:
         """Continue an earlier process's block numbers, and queue its dead entries for release."""
-        self.numbers.skip_to(last_block)
-        self.dropped_from = 1  # some blocks were left in memory
+        self.block_numbers.skip_to(last_block)
+        self.lowest_dropped_block = 1  # some blocks were left in memory
         self.leaves_to_release += dead
 
     def locate(self, address: int) -> tuple[TierIndex, int, int]:
@@ -78,7 +80,7 @@ class PackedEntries:
             tier_index = WARM if block.live & entry_bit else GONE
             return tier_index, 0, block.raw_bytes
 
-        block = self.disk_bound.by_number.get(block_number)
+        block = self.queued_for_disk.by_number.get(block_number)
         if block:
             tier_index = COLD if block.live & entry_bit else GONE
             return tier_index, 0, block.raw_bytes
@@ -99,7 +101,7 @@ class PackedEntries:
         self, record: Record, slot: int, expires: float, is_for_disk: bool = False
     ) -> Failure | None:
         """Add an entry to the warm tier, or to a block queued for disk. Its key must be absent."""
-        address = self.disk_bound.add(record) if is_for_disk else self.warm.store(record)
+        address = self.queued_for_disk.add(record) if is_for_disk else self.warm.store(record)
         if isinstance(address, Failure):
             return address
         self.index.put(record.key, slot, address, expires, len(record.key) + len(record.value))
@@ -123,7 +125,7 @@ class PackedEntries:
     def release(self, address: int) -> bool:
         """Mark the entry as dead in its block, and return whether it was alive."""
         block_number = address // MAX_ENTRIES
-        for blocks in (self.warm.blocks, self.disk_bound):
+        for blocks in (self.warm.blocks, self.queued_for_disk):
             if block_number in blocks.by_number:
                 return blocks.release(address)
 
@@ -140,7 +142,7 @@ class PackedEntries:
 
         block = self.warm.blocks.by_number.get(block_number)
         if not block:
-            block = self.disk_bound.by_number.get(block_number)
+            block = self.queued_for_disk.by_number.get(block_number)
         if block:
             earlier_reads = block.mark_as_read(entry_bit)
         else:
@@ -157,16 +159,16 @@ class PackedEntries:
         Numbers that are not in the collection ``blocks`` are ignored.
         """
         existing_numbers = [number for number in numbers if number in blocks.by_number]
-        self.dropped_from = min([self.dropped_from, *existing_numbers])
+        self.lowest_dropped_block = min([self.lowest_dropped_block, *existing_numbers])
         return sum([blocks.remove(number).live.bit_count() for number in existing_numbers])
 
-    def take_dropped_from(self) -> int:
-        """Return ``dropped_from`` and reset it, because the index is about to be pruned."""
-        lowest, self.dropped_from = self.dropped_from, NO_BLOCK
+    def take_lowest_dropped_block(self) -> int:
+        """Return ``lowest_dropped_block`` and reset it, because the index is about to be pruned."""
+        lowest, self.lowest_dropped_block = self.lowest_dropped_block, NO_BLOCK
         return lowest
 
     def count(self, tier_index: TierIndex) -> int:
         """Return the number of live entries in the blocks of a tier, WARM or COLD."""
         if tier_index == WARM:
             return self.warm.blocks.live
-        return self.disk_bound.live + self._log.count
+        return self.queued_for_disk.live + self._log.count

@@ -80,7 +80,7 @@ class ReadCounts(Job):
 
         self._count_by_namespace(keys, sizes)
 
-        if self.recent.room > 0:
+        if self.recent.free_places > 0:
             # Hot path: this selects the keys that were not misses, without a loop in Python.
             self.recent.sample([*compress(keys, map(MISS.__ne__, sizes))])
 
@@ -242,18 +242,18 @@ class RecentReads:
     Reads from memory are too quick to count them all, so they are sampled.
 
     Attributes:
-        room: How many more keys the sample takes.
+        free_places: How many more keys the sample takes.
     """
 
     def __init__(self) -> None:
-        self.room = SAMPLED_READS
+        self.free_places = SAMPLED_READS
         self._sampled: list[bytes] = []
         self._slow: list[bytes] = []
         self._next_pop_at = 0.0
 
     def sample(self, keys: Sequence[bytes]) -> None:
-        self._sampled += keys[: self.room]
-        self.room -= len(keys)
+        self._sampled += keys[: self.free_places]
+        self.free_places -= len(keys)
 
     def note_slow(self, key: bytes) -> None:
         """Record that the key was read from a disk or a replica."""
@@ -275,7 +275,7 @@ class RecentReads:
         slow_keys = self._slow[:SAMPLED_READS]
         del self._slow[:SAMPLED_READS]
         self._sampled = []
-        self.room = SAMPLED_READS
+        self.free_places = SAMPLED_READS
 
         counts = Counter[bytes]()
         if is_wanted:

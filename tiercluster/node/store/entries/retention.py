@@ -96,7 +96,7 @@ class Retention:
             self.admission = None
             return
 
-        is_full_of_live_entries = log.is_crowded and log.is_full
+        is_full_of_live_entries = log.must_evict_live_entries and log.is_full
         if not is_full_of_live_entries:
             return
 
@@ -149,7 +149,7 @@ class Retention:
 
         self.admission.note_read(key, is_miss=False)
         _, disk_serial, _ = self._store.locate(found.address)
-        is_about_to_be_evicted = 0 < disk_serial < self._store.log.clock_hand
+        is_about_to_be_evicted = 0 < disk_serial < self._store.log.rescue_scan_serial
         if is_about_to_be_evicted:
             return True
         if not was_read_before or found.tier_index != COLD:

@@ -1,6 +1,6 @@
 """Rewrites the entries that should stay, before a full disk evicts the log's oldest blocks.
 
-The *clock hand* marks the next block to scan, and a block's *serial* is its sequence number in the
+The *rescue scan* marks the next block to scan, and a block's *serial* is its sequence number in the
 log. The log is *crowded* if most of it is alive. Only entries that have been read are rewritten
 then, and each rewrite costs one *credit*, which is earned by writing new entries.
 """
@@ -29,7 +29,7 @@ STEP_BLOCKS = 4096
 # The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
 # whose entries were all read would be rewritten completely to make room for one more.
 CREDIT_PER_WRITTEN_ENTRY = 0.8
-COMPACTED_BYTES = 64 * 2**20  # that the clock hand may pass in one step of a compaction
+COMPACTED_BYTES = 64 * 2**20  # that the rescue scan may pass in one step of a compaction
 MAX_CREDIT = 100_000  # entries
 
 _Locations = list[tuple[int, int]]  # for each entry, its block's serial and its index in the block
@@ -75,7 +75,7 @@ class SecondChance(Job):
 
     @property
     def is_busy(self) -> bool:
-        return self._log.waits_for_clock_hand and self._store.is_disk_writable
+        return self._log.waits_for_rescue_scan and self._store.is_disk_writable
 
     def compact(self, until: int) -> None:
         """Start rewriting the disk log's live entries, so that its old blocks can be deleted.
@@ -94,7 +94,10 @@ class SecondChance(Job):
 
     @property
     def is_compacting(self) -> bool:
-        return self._log.clock_hand < self._compacts_until and not self._log.is_crowded
+        return (
+            self._log.rescue_scan_serial < self._compacts_until
+            and not self._log.must_evict_live_entries
+        )
 
     @property
     def _due_bytes(self) -> int:
@@ -118,12 +121,14 @@ class SecondChance(Job):
         self._credit = min(self._credit + CREDIT_PER_WRITTEN_ENTRY * newly_written, MAX_CREDIT)
 
         # A crowded log rescues entries only while it has credit, and memory to put them in.
-        if self._log.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
+        if self._log.must_evict_live_entries and (
+            self._credit <= 0 or self.is_stopped or self._tiering.is_full
+        ):
             return
 
         locations_to_save, end_serial, size_bytes = self._choose_entries()
         if not locations_to_save:
-            self._log.advance_clock_hand(end_serial)
+            self._log.advance_rescue_scan(end_serial)
             return
 
         serials, ordinals = zip(*locations_to_save, strict=True)
@@ -144,7 +149,7 @@ class SecondChance(Job):
         is_idle = not (self._writer.is_busy or self.is_reading or has_entries_to_free)
 
         # The tier may be allowed to exceed its configured size for a while. When that ends, it
-        # shrinks back in steps, each time that the log is idle and the clock hand has caught up.
+        # shrinks back in steps, each time that the log is idle and the rescue scan has caught up.
         budget.grow_to_fit()
         if budget.is_over_allowed_size and is_idle and self._log.bytes_due_for_scan <= 0:
             budget.shrink_toward_configured_size()
@@ -166,9 +171,9 @@ class SecondChance(Job):
         log = self._log
         locations = _Locations()
         size_bytes = 0
-        serial = log.clock_hand
+        serial = log.rescue_scan_serial
         unscanned_bytes = self._due_bytes
-        is_crowded = log.is_crowded
+        must_evict_live_entries = log.must_evict_live_entries
         end_serial = min(log.end - self._writer.blocks_under_way, serial + STEP_BLOCKS)
 
         while (
@@ -180,7 +185,7 @@ class SecondChance(Job):
             position = serial - log.first_serial
             # The masks have one bit for each entry of the block.
             entry_bits = log.live_masks[position]
-            if is_crowded:  # then only the entries that have been read are saved
+            if must_evict_live_entries:  # then only the entries that have been read are saved
                 entry_bits &= log.read_masks[position]
             if entry_bits:
                 ordinals = [
@@ -197,14 +202,14 @@ class SecondChance(Job):
     def _repack_read_entries(
         self, locations: _Locations, end_serial: int, answer: Excerpts | Failure, now: float
     ) -> None:
-        """Rewrite the entries that the disk has returned, and advance the clock hand past them."""
+        """Rewrite the entries that the disk has returned, and advance the rescue scan past them."""
         store = self._store
         log = self._log
         self.is_reading = False
         if isinstance(answer, Failure) or not store.is_disk_writable:
             return
 
-        is_crowded = log.is_crowded
+        must_evict_live_entries = log.must_evict_live_entries
         for (serial, ordinal), record in zip(locations, map(record_of, answer), strict=True):
             # Skip an entry that was deleted or overwritten while the disk was reading it, which has
             # cleared its live bit. Rewriting the entry would bring the old value back.
@@ -219,14 +224,14 @@ class SecondChance(Job):
             if record is None:
                 store.record_loss(None, "unreadable")
             else:
-                self._repack(record, serial, ordinal, is_crowded, now)
+                self._repack(record, serial, ordinal, must_evict_live_entries, now)
             log.release(serial - log.first_serial, entry_bit)
 
-        log.advance_clock_hand(end_serial)
+        log.advance_rescue_scan(end_serial)
         self._tiering.make_room(now)
 
     def _repack(
-        self, record: Record, serial: int, ordinal: int, is_crowded: bool, now: float
+        self, record: Record, serial: int, ordinal: int, must_evict_live_entries: bool, now: float
     ) -> None:
         """Store an entry from an old disk block again, if it is still the key's current entry.
 
@@ -247,7 +252,7 @@ class SecondChance(Job):
         if is_expired or store.is_hidden_by_tombstone(record.key, slot, record.version):
             return
 
-        if is_crowded:
+        if must_evict_live_entries:
             self._tiering.move(record, slot, expires, now)
             self.kept += 1
             self._credit -= 1

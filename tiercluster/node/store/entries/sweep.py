@@ -21,7 +21,7 @@ from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.tier_index import HOT
 from tiercluster.node.store.tables.key_hashes import namespace_of
 from tiercluster.node.store.tables.packed_index import Leaf
-from tiercluster.node.store.tiers.hot import tidy_crowded
+from tiercluster.node.store.tiers.hot import tidy_large_slots
 from tiercluster.operations.key_slots import slots_with
 from tiercluster.operations.selectors import prefix_of
 from tiercluster.operations.stems import stem_of
@@ -68,7 +68,7 @@ class ExpirySweep(Job):
         self._now = now
         if now >= self._tidy_at:
             self._tidy_at = now + TIDY_INTERVAL_S
-            tidy_crowded(self._store.hot_index.positions, self._store.hashes.hash_of, now)
+            tidy_large_slots(self._store.hot_index.positions, self._store.hashes.hash_of, now)
 
         # Each step delays the next in proportion to its work.
         self._next_sweep_at = max(self._next_sweep_at, now - MAX_CATCH_UP_S)
@@ -139,9 +139,11 @@ class ExpirySweep(Job):
         last_oldest_serial = 0
         while True:
             log = self._store.log
-            dropped_from = self._store.packed.take_dropped_from()  # the lowest dropped block
+            lowest_dropped_block = (
+                self._store.packed.take_lowest_dropped_block()
+            )  # the lowest dropped block
             has_disk_evicted = log.oldest_serial != last_oldest_serial
-            were_blocks_dropped = dropped_from != NO_BLOCK or has_disk_evicted
+            were_blocks_dropped = lowest_dropped_block != NO_BLOCK or has_disk_evicted
             last_oldest_serial = log.oldest_serial
 
             # The index may change at every yield, so the loops run over copies.
@@ -152,7 +154,7 @@ class ExpirySweep(Job):
                     needs_pruning = were_blocks_dropped or has_expired_entry
                     cost = LEAF_COST
                     if needs_pruning and leaf in index.leaves.get(slot, ()):
-                        cost += self._prune_leaf(slot, leaf, expired_before, dropped_from)
+                        cost += self._prune_leaf(slot, leaf, expired_before, lowest_dropped_block)
                     yield cost
 
             # Pause for a second. Do so in steps, so that the caller can release discarded entries
@@ -160,16 +162,21 @@ class ExpirySweep(Job):
             for _ in range(STEPS_BETWEEN_ROUNDS):
                 yield ENTRIES_PER_S // STEPS_BETWEEN_ROUNDS
 
-    def _prune_leaf(self, slot: int, leaf: Leaf, expired_before: float, dropped_from: int) -> int:
+    def _prune_leaf(
+        self, slot: int, leaf: Leaf, expired_before: float, lowest_dropped_block: int
+    ) -> int:
         """Remove the expired and dead entries of one leaf of the index, and return the cost.
 
-        ``dropped_from`` is the number of the lowest block that was recently dropped from memory.
+        ``lowest_dropped_block`` is the number of the lowest block that was recently dropped from
+        memory.
         """
         packed = self._store.packed
 
         # The blocks in this range are known to exist, so only their entries' expiries are checked.
         first_block = self._store.log.lowest or packed.warm.blocks.first
-        existing_blocks = range(first_block, min(dropped_from, packed.numbers.last + 1))
+        existing_blocks = range(
+            first_block, min(lowest_dropped_block, packed.block_numbers.last + 1)
+        )
 
         removed_addresses = packed.index.prune(
             slot,
@@ -204,7 +211,7 @@ class _PurgeTask:
     tombstones: list[Tombstone]
     slots: list[int]
     position: int = 0  # the scan position of the next page
-    unread: set[int] = field(default_factory=set)  # the slots with entries that could not be read
+    unreadable_slots: set[int] = field(default_factory=set)  # some entries could not be read
 
 
 class Purge(Job):
@@ -232,7 +239,7 @@ class Purge(Job):
     def is_busy(self) -> bool:
         if not self._tasks or self._is_reading:
             return False
-        return not (self._store.is_loading or self._store.ledger_index.is_delete_allowance_used)
+        return not (self._store.is_loading or self._store.ledger_index.has_max_queued_deletes)
 
     def is_ready(self, now: float) -> bool:
         return self.is_busy
@@ -253,17 +260,17 @@ class Purge(Job):
 
         # The keys of a namespace have adjacent hashes. So when a whole namespace is deleted, its
         # entries can be cut out of the indexes at once, without reading their keys.
-        is_whole_namespace = selector == namespace_of(prefix) and self._store.trusts_hashes
+        is_whole_namespace = selector == namespace_of(prefix) and self._store.may_delete_by_hash
         covered_slots = bytearray(SLOTS)  # by slot, 1 if the delete applies to it
         cut_leaves = []
         for slot in slots:
             covered_slots[slot] = 1
             if is_whole_namespace and slot in index.leaves:
                 cut_leaves += index.cut(slot, key_hashes)
-        ledger_cut = ledger.clear(selector, slots, is_whole_namespace) if ledger.is_used else []
+        detached_rows = ledger.clear(selector, slots, is_whole_namespace) if ledger.is_used else []
 
         tombstone = Tombstone(
-            selector, covered_slots, version, cut_leaves, ledger_cut, application=by
+            selector, covered_slots, version, cut_leaves, detached_rows, application=by
         )
         self._store.tombstones.add(tombstone)
         # Earlier tombstones that hide nothing beyond the new one are no longer needed.
@@ -278,7 +285,10 @@ class Purge(Job):
     @property
     def _should_discard_unreadable(self) -> bool:
         """Whether tombstones are piling up, and unreadable entries have copies on other nodes."""
-        return self._store.is_redundant and self._store.tombstones.weight >= MAX_TOMBSTONES // 2
+        return (
+            self._store.is_absent_data_replicated
+            and self._store.tombstones.weight >= MAX_TOMBSTONES // 2
+        )
 
     def _start_due_tasks(self, now: float) -> None:
         """Start the walks that remove the entries of the tombstones that are due.
@@ -318,7 +328,7 @@ class Purge(Job):
 
         # Entries that were cut out of the indexes need no read, so they are freed first.
         for tombstone in task.tombstones:
-            if tombstone.cut or tombstone.ledger_cut:
+            if tombstone.detached_leaves or tombstone.detached_rows:
                 tombstone.note_released(self._release_cut_entries(tombstone, now))
                 self._notify_waiters(now)
                 return
@@ -351,17 +361,17 @@ class Purge(Job):
         released_count = 0
 
         # First the persistent entries, as far as the next disk commit has room for their deletes.
-        while tombstone.ledger_cut and released_count < STEP_ENTRIES:
-            cut = tombstone.ledger_cut[-1]
+        while tombstone.detached_rows and released_count < STEP_ENTRIES:
+            cut = tombstone.detached_rows[-1]
             released_count += len(cut.leaf.key_hashes)
             live_count += self._store.ledger_index.release(cut, now, is_paced=True)
             if not cut.is_released:
                 break
-            tombstone.ledger_cut.pop()
+            tombstone.detached_rows.pop()
 
         # Then the entries in compressed blocks.
-        while tombstone.cut and released_count < STEP_ENTRIES:
-            leaf = tombstone.cut.pop()
+        while tombstone.detached_leaves and released_count < STEP_ENTRIES:
+            leaf = tombstone.detached_leaves.pop()
             released_count += len(leaf.key_hashes)
             for location, expires in zip(leaf.locations, leaf.expiries, strict=True):
                 was_alive = packed.release(index.address(location))
@@ -372,8 +382,8 @@ class Purge(Job):
     def _purge_page(self, scope: _Scope, listing: Listing, now: float) -> None:
         """Remove the entries on a page that tombstones hide, and advance the walk past the page.
 
-        Slots with entries that could not be read are noted in ``task.unread``, to be scanned again
-        later.
+        Slots with entries that could not be read are noted in ``task.unreadable_slots``, to be
+        scanned again later.
         """
         store = self._store
         task = self._tasks[scope]
@@ -389,13 +399,13 @@ class Purge(Job):
             elif record is TIER_OUT_OF_SERVICE and self._should_discard_unreadable:
                 store.discard(slot, address)  # a dead disk must not stop prefix deletes
             else:
-                task.unread.add(slot)
+                task.unreadable_slots.add(slot)
 
         # The persistent entries of these slots were not listed, as their index is still on disk.
-        if listing.unloaded and self._should_discard_unreadable:
-            store.discard_unloaded_slots(listing.unloaded)
+        if listing.unloaded_slots and self._should_discard_unreadable:
+            store.discard_unloaded_slots(listing.unloaded_slots)
         else:
-            task.unread.update(listing.unloaded)
+            task.unreadable_slots.update(listing.unloaded_slots)
 
         task.position = listing.end
         self._is_reading = False
@@ -419,7 +429,7 @@ class Purge(Job):
         finished_tombstones = set()
         for tombstone in task.tombstones:
             tombstone.end_scan(next_at=now + RESCAN_INTERVAL_S)
-            if task.unread.isdisjoint(slots_with(tombstone.prefix)):
+            if task.unreadable_slots.isdisjoint(slots_with(tombstone.prefix)):
                 finished_tombstones.add(tombstone)
 
         self._store.tombstones.remove(finished_tombstones)

@@ -57,7 +57,7 @@ from .retention import Retention, pin_queue_for
 # Above capacity - capacity / WARM_BUFFER_DIVISOR warm begins to move blocks to disk.
 WARM_BUFFER_DIVISOR = 8
 WARM_FULL_DIVISOR = 16  # above capacity - capacity / WARM_FULL_DIVISOR writers wait for the disk
-MAX_DISK_BOUND_BYTES = 12 * 2**20  # they also wait above this much bypassing warm
+MAX_QUEUED_FOR_DISK_BYTES = 12 * 2**20  # they also wait above this much bypassing warm
 MAX_DEMOTED = 250  # between two ticks; then writers wait for the next
 DEMOTION_US = 50  # the estimated work of one demotion
 DEMOTED_BYTES = 8192  # this many bytes of a value count as one more demotion
@@ -259,7 +259,7 @@ class Tiering(Job):
         budget = self.store.budget
         value_bytes = len(record.value)
         return value_bytes <= budget.largest or log.has_room(
-            self._packed.disk_bound.size_bytes + value_bytes
+            self._packed.queued_for_disk.size_bytes + value_bytes
         )
 
     # --- down -------------------------------------------------------------------------------------
@@ -270,7 +270,7 @@ class Tiering(Job):
         The result says whether memory is still full (`is_full`), so that writers should wait.
         """
         store = self.store
-        disk_bound = self._packed.disk_bound
+        queued_for_disk = self._packed.queued_for_disk
         hot = store.hot
         admission = self.retention.admission
         policy = hot.policy
@@ -298,7 +298,7 @@ class Tiering(Job):
 
         # Second, move blocks from memory to the disk, and drop those that cannot wait any longer.
         warm_excess_bytes = self._warm_excess_bytes(WARM_BUFFER_DIVISOR)
-        if warm_excess_bytes <= 0 and not disk_bound.size_bytes:
+        if warm_excess_bytes <= 0 and not queued_for_disk.size_bytes:
             self.was_full = self.is_overfull
             return self.was_full
 
@@ -310,7 +310,7 @@ class Tiering(Job):
             # copies do not push out entries of which this node has the only copy.
             allowed_bytes = LENT_WHILE_OUT_BYTES if store.count(COLD) else 0
             self._drop_overflow(allowed_bytes, "dropped")
-            dropped_count = self._packed.drop(disk_bound, disk_bound.by_number)
+            dropped_count = self._packed.drop(queued_for_disk, queued_for_disk.by_number)
             store.record_loss(None, "dropped", dropped_count)
 
         self.was_full = self.is_full
@@ -433,7 +433,7 @@ class Tiering(Job):
     ) -> bool:
         """Store an entry in the given tier, and return whether the tier took it."""
         if tier_index == COLD:
-            is_queue_full = self._packed.disk_bound.size_bytes >= self._queue_bytes
+            is_queue_full = self._packed.queued_for_disk.size_bytes >= self._queue_bytes
             if is_queue_full or not self._fits_disk(record):
                 return False
             failure = self._packed.add(record, slot, expires, is_for_disk=True)
@@ -474,9 +474,9 @@ class Tiering(Job):
     @property
     def is_full(self) -> bool:
         """Whether memory is full of entries that the next tier has not taken yet."""
-        disk_bound_bytes = self._packed.disk_bound.size_bytes
+        disk_bound_bytes = self._packed.queued_for_disk.size_bytes
         is_waiting_for_disk = (
-            disk_bound_bytes > MAX_DISK_BOUND_BYTES
+            disk_bound_bytes > MAX_QUEUED_FOR_DISK_BYTES
             or self._warm_excess_bytes(WARM_FULL_DIVISOR) > 0
         )
         return (is_waiting_for_disk and COLD in self._tier_health.writable) or self.is_overfull
@@ -511,12 +511,12 @@ class Tiering(Job):
         # Two buffers lie before the disk: part of the warm tier, and a queue that bypasses it.
         if COLD in self._tier_health.writable:
             warm_excess_bytes = self._warm_excess_bytes(WARM_BUFFER_DIVISOR)
-            queued_bytes = self._packed.disk_bound.size_bytes
+            queued_bytes = self._packed.queued_for_disk.size_bytes
             if warm_excess_bytes > 0 or queued_bytes:
                 # The node is busy once either buffer is a quarter full.
                 warm_buffer_bytes = self._packed.warm.capacity // WARM_BUFFER_DIVISOR
                 is_warm_buffer_filling = 4 * warm_excess_bytes > warm_buffer_bytes
-                is_disk_queue_filling = 4 * queued_bytes > MAX_DISK_BOUND_BYTES
+                is_disk_queue_filling = 4 * queued_bytes > MAX_QUEUED_FOR_DISK_BYTES
                 if is_warm_buffer_filling or is_disk_queue_filling:
                     flags |= Pressure.BUSY
                 backlog_bytes += max(0, self._warm_excess_bytes()) + queued_bytes

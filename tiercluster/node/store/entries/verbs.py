@@ -63,7 +63,7 @@ from tiercluster.operations.key_slots import slots_with
 from tiercluster.operations.parts import Manifest, manifest_in
 from tiercluster.operations.selectors import prefix_of
 from tiercluster.values.encodings import ENCODING, ENVELOPE, PERSISTENT, RAW, TO_ENCODINGS
-from tiercluster.values.envelopes import claim_placeholder, head_of, is_claim, is_manifest
+from tiercluster.values.envelopes import encode_claim, head_of, is_claim, is_manifest
 from tiercluster.values.keys import UPLOADS, has_fallback_token, namespaced_key
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.result_keys import variant_keys
@@ -128,7 +128,8 @@ class Verbs:
     """Executes the data requests on this node's entries.
 
     Args:
-        declines_fill: Tells whether a recomputed value must leave the old entry of a key and slot.
+        declines_recomputed_value: Tells whether a recomputed value must leave the old entry of a
+            key and slot.
 
     Attributes:
         hits: The number of hits, by tier index (HOT, WARM, COLD, REMOTE).
@@ -143,12 +144,12 @@ class Verbs:
     sender: Replication
     outbox: Outbox
     read_counts: ReadCounts
-    declines_fill: Callable[[bytes, int], bool]
+    declines_recomputed_value: Callable[[bytes, int], bool]
 
     def __post_init__(self) -> None:
         self._change_log = self.store.change_log
         self._answer_bytes = self.store.memory.one_answer_bytes(MAX_READ_BYTES)
-        self._counting: dict[int, Tombstone] = {}  # the newest tombstones, by version
+        self._tombstones_by_cursor: dict[int, Tombstone] = {}  # the newest tombstones, by version
         self.hits = [0, 0, 0, 0]
         self.misses = 0
         self._cold_bytes = 0
@@ -350,10 +351,10 @@ class Verbs:
         for variant in variant_keys(key):
             if self.store.tier_of(variant, slot, now) != GONE:
                 return NOT_STORED
-        if self.is_disk_behind((slot,)) or self.declines_fill(key, slot):
+        if self.is_disk_behind((slot,)) or self.declines_recomputed_value(key, slot):
             return NOT_STORED
 
-        record = Record(key, self.store.next_version(), ENVELOPE, claim_placeholder(token))
+        record = Record(key, self.store.next_version(), ENVELOPE, encode_claim(token))
         tier_index = self._put_one(record, slot, now + CLAIM_S, now)
         self.tiering.make_room(now)
         return NOT_STORED if tier_index == GONE else record.version
@@ -467,7 +468,7 @@ class Verbs:
         if args.attached_keys and slots_of(args.attached_keys) != list(slots):
             return _MISPLACED
 
-        # A claim is a placeholder that a client ADDs under a key while it computes the value.
+        # A client ADDs a claim under a key while it computes the value.
         is_claim_request = args.mode == Mode.ADD and bool(slots) and is_claim(body, args.flags[0])
         # Only a single entry is promoted, because the values of a batch might not fit in memory.
         may_promote = is_claim_request and len(slots) == 1
@@ -553,7 +554,9 @@ class Verbs:
                 continue
 
             # A recomputed value must not replace an entry that is on a failing disk.
-            if args.is_fill and (old_entry is _UNREADABLE or self.declines_fill(key, slot)):
+            if args.is_fill and (
+                old_entry is _UNREADABLE or self.declines_recomputed_value(key, slot)
+            ):
                 versions_by_key[index] = UNSTORED
             elif _is_allowed(args, index, old_entry):
                 allowed_indexes.append(index)
@@ -683,14 +686,14 @@ class Verbs:
         ]
         keys = batch.keys
         slots = batch.slots
-        newest_block = store.packed.numbers.last
+        newest_block = store.packed.block_numbers.last
 
         def is_blocked() -> bool:
             """Return whether this node's disk, or that of a replica, has yet to catch up."""
             if tiering.is_full and not tiering.is_disk_silent:
                 return True
             # Blocks are written in order, so ours are on the disk once only newer ones are queued.
-            is_still_in_memory = cold_indexes and store.packed.disk_bound.first <= newest_block
+            is_still_in_memory = cold_indexes and store.packed.queued_for_disk.first <= newest_block
             if is_still_in_memory:
                 return True
             return bool(replication.pressure(slots) & Pressure.BEHIND)
@@ -970,7 +973,7 @@ class Verbs:
         # Refuse the delete if too many earlier ones are unfinished, here or on a replica.
         # The change log must record it for absent nodes, unless their data has other copies.
         has_room = store.tombstones.has_room(application, args.selector) and (
-            store.is_redundant or store.change_log.has_room(args.selector, slots)
+            store.is_absent_data_replicated or store.change_log.has_room(args.selector, slots)
         )
         if not has_room or self.sender.pressure(slots) & Pressure.TOMBSTONES:
             return _MANY_TOMBSTONES
@@ -978,10 +981,12 @@ class Verbs:
         # The delete leaves a tombstone, which counts the removed keys. Keep it for the client's
         # polls, under its version, which serves as the cursor.
         version = store.next_version()
-        self._counting[version] = self.purge.clear(args.selector, slots, version, now, application)
-        if len(self._counting) > 2 * MAX_TOMBSTONES:
-            oldest_version = next(iter(self._counting))
-            del self._counting[oldest_version]
+        self._tombstones_by_cursor[version] = self.purge.clear(
+            args.selector, slots, version, now, application
+        )
+        if len(self._tombstones_by_cursor) > 2 * MAX_TOMBSTONES:
+            oldest_version = next(iter(self._tombstones_by_cursor))
+            del self._tombstones_by_cursor[oldest_version]
         self.sender.clear(args.selector, slots, version)
         return OK, Count(0, version), b""
 
@@ -994,7 +999,7 @@ class Verbs:
         still removing entries, the answer waits for its next page.
         """
         version = args.cursor
-        tombstone = self._counting.get(version)
+        tombstone = self._tombstones_by_cursor.get(version)
         # The client's rights were checked for its own selector only.
         if tombstone is None or tombstone.selector != args.selector:
             return OK, Count(0, NO_NEXT_CURSOR), b""

@@ -79,8 +79,8 @@ class Listing:
     hot_slots: list[int] = field(default_factory=list)
     lower_tiers: list[NeedsFetch] = field(default_factory=list)
     fetched: Fetched = field(default_factory=dict)
-    unloaded: list[int] = field(default_factory=list)  # slots whose rows in the ledger are unknown
-    hidden: set[int] = field(default_factory=set)  # slots with entries that cannot be read
+    unloaded_slots: list[int] = field(default_factory=list)  # their ledger rows are unknown
+    unreadable_slots: set[int] = field(default_factory=set)  # some of their entries cannot be read
 
     @property
     def hot(self) -> Iterator[tuple[int, Entry]]:
@@ -188,7 +188,7 @@ class Walk:
         hot_positions: list[int] = []
         listing.hot_slots = []
         listing.lower_tiers = []
-        listing.unloaded = []
+        listing.unloaded_slots = []
         listing.end = END_OF_SCAN
         entry_count = 0
         size_bytes = 0
@@ -239,7 +239,7 @@ class Walk:
                 listing.end = slot_start
                 break
             if is_unloaded:
-                listing.unloaded.append(slot)
+                listing.unloaded_slots.append(slot)
 
             bucket, covered_hashes = bucket_of(
                 store.hot_index.positions, slot, unlisted_hashes, store.hashes.hash_of
@@ -375,10 +375,12 @@ class Walk:
             """Pass the page to the caller, or list it again if it may have missed new keys."""
             is_for_peers_backfill = not listing.prefix  # clients always give a prefix
             if page is not None and is_for_peers_backfill:
-                # `listing.hidden` has the slots with entries in a failed tier, which the page has
-                # skipped. The peer will not get those, so remember to offer them later.
+                # `listing.unreadable_slots` has the slots with entries in a failed tier, which the
+                # page has skipped. The peer will not get those, so remember to offer them later.
                 completeness.note_unshared_entries(
-                    slot for slot in listing.hidden if not self._replicas.has_complete_replica(slot)
+                    slot
+                    for slot in listing.unreadable_slots
+                    if not self._replicas.has_complete_replica(slot)
                 )
 
             # This node may be receiving keys itself. If that has just ended, list the page again.
@@ -400,7 +402,7 @@ class Walk:
         doubtful_slots = incomplete_slots | slots_too_large_for_disk
         is_for_client = bool(listing.prefix)  # only a backfill lists keys without a prefix
         if is_for_client:
-            doubtful_slots.update(listing.hidden)  # slots with entries in a failed tier
+            doubtful_slots.update(listing.unreadable_slots)  # slots with entries in a failed tier
         if not doubtful_slots:
             return []
 
@@ -440,7 +442,8 @@ class Walk:
         """Return this node's keys for a page of a scan, or None if they cannot be known now.
 
         The entries in a tier that is out of service are left out, and their slots are added to
-        ``listing.hidden``. But if the listing may not skip such a tier, the result is None.
+        ``listing.unreadable_slots``. But if the listing may not skip such a tier, the result is
+        None.
         """
         store = self._store
         may_skip_failed_tiers = listing.may_skip_failed_tiers
@@ -450,22 +453,22 @@ class Walk:
         ):
             return None
 
-        # The persistent entries of the slots in `listing.unloaded` cannot be listed until their
-        # index is loaded from the disk. Wait for that, unless the disk has failed and may be
+        # The persistent entries of the slots in `listing.unloaded_slots` cannot be listed until
+        # their index is loaded from the disk. Wait for that, unless the disk has failed and may be
         # skipped.
         may_skip_unloaded = may_skip_failed_tiers and store.is_out_of_service(COLD)
-        if listing.unloaded and not may_skip_unloaded:
+        if listing.unloaded_slots and not may_skip_unloaded:
             store.ledger_index.request_loading(
-                store.ledger_index.unloaded_slots.intersection(listing.unloaded)
+                store.ledger_index.unloaded_slots.intersection(listing.unloaded_slots)
             )
             return None
-        listing.hidden.update(listing.unloaded)
+        listing.unreadable_slots.update(listing.unloaded_slots)
 
         keys = self._existing_hot_keys(listing, now)
         for slot, address in listing.lower_tiers:
             record = listing.fetched[address]
             if record is TIER_OUT_OF_SERVICE:
-                listing.hidden.add(slot)
+                listing.unreadable_slots.add(slot)
             elif record is None or isinstance(record, Unknown):
                 return None
             elif record.key.startswith(listing.prefix) and self._is_still_stored(record, slot, now):
@@ -479,7 +482,8 @@ class Walk:
     def _existing_hot_keys(self, listing: Listing, now: float) -> list[bytes]:
         """Return the keys that were in the hot tier when the page was chosen, and still exist.
 
-        If the hot tier is out of service, the slots of its entries are added to ``listing.hidden``.
+        If the hot tier is out of service, the slots of its entries are added to
+        ``listing.unreadable_slots``.
         """
         store = self._store
         positions = store.visible_positions(listing.in_hot.keys, listing.hot_slots, now)
@@ -497,7 +501,7 @@ class Walk:
                 if self._is_still_stored(entry.record, slot, now):
                     keys.append(entry.key)
             elif is_hot_out:
-                listing.hidden.add(slot)
+                listing.unreadable_slots.add(slot)
         return keys
 
     def _is_still_stored(self, record: Record, slot: int, now: float) -> bool:

@@ -168,7 +168,7 @@ class LedgerTable:
             knowing their keys.
         last_unsuspend_commit: The first commit that records the latest end of a suspension.
         pending_rows: By id, the rows that the disk may lack.
-        read_rows: By id, the new worth and eviction priority of the rows that were read.
+        pending_hit_counts: By id, the new worth and eviction priority of the rows that were read.
         deferred_changes: The changes to slots whose index is not loaded yet: by slot and key, a new
             expiry, or None for a write or delete.
         wanted_slots: The unloaded slots for which requests wait.
@@ -236,7 +236,9 @@ class LedgerTable:
         self.pending_expiries: dict[int, tuple[int, float | None]] = {}  # id -> (commit, expiry)
         self.slots_to_hide: dict[int, int] = {}  # slot to hide -> commit
         self.rows_to_evict_first: dict[int, int] = {}  # row id -> commit
-        self.read_rows: dict[int, tuple[int, float]] = {}  # row id -> (worth, eviction priority)
+        self.pending_hit_counts: dict[
+            int, tuple[int, float]
+        ] = {}  # row id -> (worth, eviction priority)
 
         # The progress of loading the index after a restart.
         self.unloaded_slots = self._rows.unloaded_slots
@@ -505,8 +507,10 @@ class LedgerTable:
 
         # Have the next commit update the row on the disk, unless too many updates are queued.
         may_be_on_disk = (row_id & ROW_MASK) <= self.last_sent_row
-        if may_be_on_disk and (row_id in self.read_rows or len(self.read_rows) < MAX_READ_ROWS):
-            self.read_rows[row_id] = new_worth, priority
+        if may_be_on_disk and (
+            row_id in self.pending_hit_counts or len(self.pending_hit_counts) < MAX_READ_ROWS
+        ):
+            self.pending_hit_counts[row_id] = new_worth, priority
 
     def _compute_priority(self, key: bytes, key_hash: int, worth: int) -> float:
         """Return the eviction priority for a row that is written or read now."""
@@ -800,7 +804,7 @@ class LedgerTable:
         ]
 
     @property
-    def is_delete_allowance_used(self) -> bool:
+    def has_max_queued_deletes(self) -> bool:
         """Whether background work must wait until the next commit is sent, to keep that one short.
 
         It does not wait for a disk that takes no commits.
@@ -816,7 +820,7 @@ class LedgerTable:
         Returns the number of entries that were unexpired and only on the disk.
         """
         live_count = 0
-        while not cut.is_released and not (is_paced and self.is_delete_allowance_used):
+        while not cut.is_released and not (is_paced and self.has_max_queued_deletes):
             row_id = _row_id(cut.slot, cut.leaf.locations[cut.released_count])
             expires = cut.leaf.expiries[cut.released_count]
             cut.released_count += 1
@@ -829,7 +833,7 @@ class LedgerTable:
         return live_count
 
     def forget_paced(self, key: bytes, slot: int) -> None:
-        """Like `forget`, for background work, which must wait while `is_delete_allowance_used`."""
+        """Like `forget`, for background work, which must wait while `has_max_queued_deletes`."""
         row = self.find(key, slot)
         if row is not None:
             self.removal_pace.note_queued(_max_row_bytes(row[0]))
@@ -859,7 +863,7 @@ class LedgerTable:
         return True
 
     def discard_paced(self, slot: int, address: int, key_hashes: range) -> bool:
-        """Like `discard`, for background work, which must wait while `is_delete_allowance_used`."""
+        """Like `discard`, for background work, which must wait while `has_max_queued_deletes`."""
         self.removal_pace.note_queued(_max_row_bytes(row_id_at(address)))
         return self.discard(slot, address, key_hashes)
 
@@ -1073,7 +1077,7 @@ class LedgerTable:
         # Instead, it hides the slot on the disk, which then removes the rows at its own pace.
         row_count = sum(len(leaf.locations) for leaf in self.index.leaves[slot])
         are_most_rows_hidden = 2 * len(hidden_rows) > row_count
-        if self.is_delete_allowance_used and are_most_rows_hidden:
+        if self.has_max_queued_deletes and are_most_rows_hidden:
             self._hide_on_disk(slot)
             # Rows with a queued change must still be deleted one by one. The disk would apply that
             # change after it has hidden the slot, and so make the row visible again.
@@ -1185,7 +1189,7 @@ class LedgerTable:
     def note_commit_sent(self, read_count: int, *, may_evict: bool) -> None:
         """Record that a commit was sent, with the first ``read_count`` items of ``read``."""
         self.next_commit += 1
-        self.read_rows = dict(islice(self.read_rows.items(), read_count, None))
+        self.pending_hit_counts = dict(islice(self.pending_hit_counts.items(), read_count, None))
         self.is_evicting = may_evict
         self.removal_pace.note_sent()
 

@@ -249,7 +249,7 @@ class LedgerWriter(Job):
         # Failures of the disk.
         self._failure_count = 0  # since the last successful commit
         self._pause_until = -inf
-        self._is_bypassed = False  # the disk is so late that the ledger is treated as failing
+        self._is_disk_too_late = False  # the disk is so late that the ledger is treated as failing
         self._commits_at_last_outage: int | None = None
 
         # Answers that wait for a commit.
@@ -341,12 +341,12 @@ class LedgerWriter(Job):
         """Whether the disk takes no commits at present, or still has rows that were discarded."""
         return (
             not self.store.is_disk_writable
-            or self._is_bypassed
+            or self._is_disk_too_late
             or self._failure_count > 0
             or self._table.discarded_rows is not None
         )
 
-    def _should_bypass(self, now: float) -> bool:
+    def _should_count_disk_as_late(self, now: float) -> bool:
         """Return whether to treat the ledger as failing, although its disk has not failed.
 
         New persistent entries then stay in memory, where a crash would lose them. So if no other
@@ -410,7 +410,7 @@ class LedgerWriter(Job):
         """Whether the answers of a key's owner are waiting for a commit of this replica."""
         return self._table.awaited_commit > self._table.durable_commit
 
-    def declines_fill(self, key: bytes, slot: int) -> bool:
+    def declines_recomputed_value(self, key: bytes, slot: int) -> bool:
         """Return whether to refuse a recomputed value, to protect last copies on a failing disk.
 
         If the ledger is still trusted, replacing one row would force the cluster to distrust all of
@@ -583,7 +583,7 @@ class LedgerWriter(Job):
     def tick(self, now: float) -> None:
         """Release the answers that need not wait any longer, and send the next command."""
         table = self._table
-        self._is_bypassed = self._should_bypass(now)
+        self._is_disk_too_late = self._should_count_disk_as_late(now)
 
         # The ledger is used once any node of the cluster has persistent entries.
         if self.view.map.has_ledgers:
@@ -691,7 +691,7 @@ class LedgerWriter(Job):
         is_batch_full = (
             len(table.pending_rows) > table.max_rows
             or len(table.pending_expiries) > ENTRIES_PER_TURN
-            or table.is_delete_allowance_used
+            or table.has_max_queued_deletes
             # Begin before writers have to wait, so that they can go on during the commit.
             or table.pending_bytes > min(MAX_LAG_BYTES // 2, self._max_put_bytes)
         )
@@ -711,7 +711,7 @@ class LedgerWriter(Job):
 
         # Updated hit counts do not justify a commit of their own, except the last one before a
         # stop.
-        if table.read_rows and self.store.is_frozen_for_shutdown:
+        if table.pending_hit_counts and self.store.is_frozen_for_shutdown:
             return True
         # Rows that were hidden as possibly outdated have been found to be current. Until that is
         # committed, a crash would hide them again.
@@ -816,7 +816,7 @@ class LedgerWriter(Job):
             puts=puts,
             expiries={row_id: expires for row_id, (_, expires) in table.pending_expiries.items()},
             parts=parts.records_for_commit(table.next_commit),
-            read=dict(islice(table.read_rows.items(), table.max_rows)),
+            read=dict(islice(table.pending_hit_counts.items(), table.max_rows)),
             # What the disk may remove.
             protected_slots=list(self.store.unchecked),
             expired_before=now - REPLICA_EXPIRY_GRACE_S - table.index.shift_s,

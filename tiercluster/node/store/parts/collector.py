@@ -304,7 +304,9 @@ class Collector:
                 table.note_finished(uploads_by_lease_key[key])
 
         return {
-            value for value in values if value.is_finished or value in table.with_stored_manifest
+            value
+            for value in values
+            if value.is_finished or value in table.uploads_with_stored_manifest
         }
 
     def _is_leased_here(self, value: LargeValue) -> bool:

@@ -279,7 +279,7 @@ class SavedParts:
         recorded: The parts that the ledger lists.
 
     Attributes:
-        differing: The parts that are in only one of those two lists.
+        parts_to_correct_in_ledger: The parts that are in only one of those two lists.
         had_parts: Whether the disk has ever had a part, so that it may have stray files.
         clock: A lower bound on the earlier process's `Ranking.clock`.
         written: A lower bound on its `Ranking.written`.
@@ -306,14 +306,16 @@ class SavedParts:
             self._add_part(row)
 
         # The parts whose records the ledger has yet to correct.
-        self.differing = [] if pages is recorded else self._find_differences(recorded)
+        self.parts_to_correct_in_ledger = (
+            [] if pages is recorded else self._find_differences(recorded)
+        )
 
         # Build the table's queues and lookups. The dicts with None values are ordered sets.
         values = self.values.values()
         self.unverified: dict[HeldPart, None] = dict.fromkeys(self.held_parts.values())
         self.unfinished = {value: None for value in values if value.lease_s}
         self.newest = {value.key: value.id for value in values}
-        self.newcomers = dict.fromkeys(sorted(values, key=attrgetter("stamp")))
+        self.recently_written = dict.fromkeys(sorted(values, key=attrgetter("stamp")))
 
     def _find_differences(self, recorded: PartPages) -> list[Part]:
         """Return the parts that are either saved here or recorded in the ledger, but not both."""
@@ -358,8 +360,8 @@ class PartTable:
         unverified: The stored parts whose other copies the replicator has yet to look for.
         extra_copies: The parts that are or were extra copies, in the order of eviction.
         unfinished_uploads: The values whose writers may still be at work.
-        with_stored_manifest: The unfinished values whose manifests have passed this node under the
-            current ring.
+        uploads_with_stored_manifest: The unfinished values whose manifests have passed this node
+            under the current ring.
         deleted: The values whose keys were deleted here since the collector last checked them.
         dead_values: The dead values, whose files stay until their last readers finish or the space
             is needed.
@@ -407,7 +409,7 @@ class PartTable:
         self.unverified = saved.unverified
         self.extra_copies = OrderedDict[HeldPart, None]()
         self.unfinished_uploads = saved.unfinished
-        self.with_stored_manifest: set[LargeValue] = set()
+        self.uploads_with_stored_manifest: set[LargeValue] = set()
         self.deleted_values: dict[LargeValue, None] = {}
         self.dead_values = saved.totals.dead_values
         self.files_to_unlink: list[str] = []
@@ -416,11 +418,11 @@ class PartTable:
         self.uncommitted_parts: dict[Part, int] = {}
         self.unsynced: dict[HeldPart, None] = {}
         self._is_recorded = False
-        self._mismatched_parts = saved.differing
+        self._parts_to_correct_in_ledger = saved.parts_to_correct_in_ledger
 
         # The eviction order. Recently written values (newcomers) go last, the oldest of them first.
         # The others are in a heap of (priority, id), whose priorities may be outdated.
-        self._newcomers = saved.newcomers
+        self._recently_written = saved.recently_written
         self._heap: list[tuple[float, bytes]] = []
 
         # Totals of disk space.
@@ -513,9 +515,9 @@ class PartTable:
     def _make_newest(self, value: LargeValue, added_bytes: int) -> None:
         """Make the value the most recently written one, which protects it from eviction."""
         value.stamp = self._ranking.stamp(added_bytes, value.size_bytes, self._budget.limit)
-        self._budget.note_newcomer(value.stamp, value.size_bytes)
-        self._newcomers.pop(value, None)
-        self._newcomers[value] = None
+        self._budget.note_recent_value(value.stamp, value.size_bytes)
+        self._recently_written.pop(value, None)
+        self._recently_written[value] = None
 
     def shorten(self, held_part: HeldPart, size_bytes: int) -> None:
         """Shrink an arriving part that has turned out shorter than announced, and free the rest."""
@@ -559,7 +561,7 @@ class PartTable:
         """Record that the value's writer no longer has an upload lease."""
         value.is_finished = True
         self.unfinished_uploads.pop(value, None)
-        self.with_stored_manifest.discard(value)
+        self.uploads_with_stored_manifest.discard(value)
         self.end_lease(value)
 
     def end_lease(self, value: LargeValue) -> None:
@@ -576,7 +578,7 @@ class PartTable:
         for key, manifest in zip(keys, manifests, strict=True):
             value = self.values.get(manifest.id) if manifest else None
             if value and value.key == key and not value.is_finished:
-                self.with_stored_manifest.add(value)
+                self.uploads_with_stored_manifest.add(value)
 
     def note_deleted(self, key: bytes) -> None:
         """Have the garbage collector check the deleted key's large value next, if it had one."""
@@ -597,15 +599,15 @@ class PartTable:
                 value.hits = hits
             self._update_priority(value)
 
-    def note_copies(self, held_part: HeldPart, *, is_short: bool) -> None:
+    def note_copies(self, held_part: HeldPart, *, is_under_replicated: bool) -> None:
         """Record whether the part has too few copies."""
-        if held_part.is_under_replicated == is_short:
+        if held_part.is_under_replicated == is_under_replicated:
             return
 
-        held_part.is_under_replicated = is_short
+        held_part.is_under_replicated = is_under_replicated
         value = self.values[held_part.part.id]
         with self._totals.changing(value):
-            if is_short:
+            if is_under_replicated:
                 value.under_replicated_bytes += disk_bytes_of(held_part.part)
             else:
                 value.under_replicated_bytes -= disk_bytes_of(held_part.part)
@@ -633,7 +635,7 @@ class PartTable:
         value = self.values[part.id]
 
         # Take the part out of the table and all of its queues.
-        self.note_copies(held_part, is_short=False)
+        self.note_copies(held_part, is_under_replicated=False)
         del self.held_parts[part]
         del value.parts[value.index_of(part.number)]
         self.arriving.pop(held_part, None)
@@ -654,11 +656,11 @@ class PartTable:
     def _forget_value(self, value: LargeValue) -> None:
         """Remove all traces of a value whose last part on this node has been removed."""
         del self.values[value.id]
-        self.with_stored_manifest.discard(value)
+        self.uploads_with_stored_manifest.discard(value)
         self.unfinished_uploads.pop(value, None)
         self.deleted_values.pop(value, None)
         self.dead_values.pop(value, None)
-        self._newcomers.pop(value, None)
+        self._recently_written.pop(value, None)
         if self._newest_id_by_key.get(value.key) == value.id:
             del self._newest_id_by_key[value.key]
 
@@ -727,7 +729,7 @@ class PartTable:
         size_bytes: int,
         now: float,
         spares_uploads: bool = False,
-        newcomer: LargeValue | None = None,
+        incoming_value: LargeValue | None = None,
         more_bytes: int = 0,
     ) -> list[LargeValue]:
         """Choose values to evict, the lowest rank first.
@@ -736,20 +738,20 @@ class PartTable:
             size_bytes: The space to free.
             now: The monotonic time.
             spares_uploads: Do not choose values that are being written.
-            newcomer: The value that needs the space, which is never chosen.
+            incoming_value: The value that needs the space, which is never chosen.
             more_bytes: The bytes that it is about to add.
 
         Returns:
             Enough values to free the space, or else all that may be evicted.
         """
-        self._expire_newcomers(max(more_bytes, self._budget.requested_bytes))
+        self._move_aged_values_to_heap(max(more_bytes, self._budget.requested_bytes))
 
         # Older values go first, by priority, and recently written ones only after them.
         victims: dict[LargeValue, None] = {}
         popped_values: dict[bytes, LargeValue] = {}
         freed_bytes = 0
-        for value in chain(self._pop_by_priority(popped_values), self._newcomers):
-            is_spared = value is newcomer or (spares_uploads and value.is_being_written(now))
+        for value in chain(self._pop_by_priority(popped_values), self._recently_written):
+            is_spared = value is incoming_value or (spares_uploads and value.is_being_written(now))
             if is_spared or value in victims:
                 continue
             victims[value] = None
@@ -762,17 +764,17 @@ class PartTable:
             heapq.heappush(self._heap, (value.priority, value.id))
         return list(victims)
 
-    def _expire_newcomers(self, more_bytes: int) -> None:
+    def _move_aged_values_to_heap(self, more_bytes: int) -> None:
         """Move the values that no longer count as recently written into the eviction heap.
 
         ``more_bytes`` are about to be written, which ages the earlier values further.
         """
         oldest_recent_stamp = max(self._ranking.oldest_newcomer(self._budget.limit, more_bytes), 1)
         aged_values = list(
-            takewhile(lambda value: value.stamp < oldest_recent_stamp, self._newcomers)
+            takewhile(lambda value: value.stamp < oldest_recent_stamp, self._recently_written)
         )
         for value in aged_values:
-            del self._newcomers[value]
+            del self._recently_written[value]
             value.stamp = 0
             heapq.heappush(self._heap, (value.priority, value.id))
 
@@ -808,8 +810,8 @@ class PartTable:
     def resume_records(self) -> None:
         """Queue the parts in which an adopted ledger differs from the table, and track changes."""
         self._is_recorded = True
-        self.queue_for_ledger(self._mismatched_parts)
-        self._mismatched_parts = []
+        self.queue_for_ledger(self._parts_to_correct_in_ledger)
+        self._parts_to_correct_in_ledger = []
 
     def parts_with_unsettled_records(self) -> list[Part]:
         """Return the parts whose records in the ledger may differ from those of `saved`."""
@@ -884,7 +886,7 @@ class PartTable:
                 continue
 
             # Once its manifest is stored, a value no longer needs the protection of a lease.
-            lease_s = 0.0 if value in self.with_stored_manifest else value.lease_s
+            lease_s = 0.0 if value in self.uploads_with_stored_manifest else value.lease_s
             for held_part in value.parts:
                 if held_part.is_stored:
                     yield (

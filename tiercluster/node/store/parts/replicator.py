@@ -640,7 +640,7 @@ class Replicator:
         """Record whether the part is under-replicated, unless a copy may be on its way."""
         part = held_part.part
         if not self._has_too_few_copies(part, placement, states):
-            self.table.note_copies(held_part, is_short=False)
+            self.table.note_copies(held_part, is_under_replicated=False)
             return
 
         reported_states = {
@@ -651,7 +651,7 @@ class Replicator:
         is_new = PartState.ABSENT in reported_states and held_part.is_active(now, NEW_PART_AGE_S)
         may_be_arriving = PartState.ARRIVING in reported_states or PartState.BUSY in reported_states
         if not (is_new or may_be_arriving):
-            self.table.note_copies(held_part, is_short=True)
+            self.table.note_copies(held_part, is_under_replicated=True)
 
     def _target_nodes(
         self, held_part: HeldPart, placement: PartPlacement, states: States

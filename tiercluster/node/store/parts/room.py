@@ -373,7 +373,7 @@ class Room:
             reserved_by_writer[upload.writer] += upload.size_bytes
 
         victims = self._table.choose_victims(
-            excess_bytes, now, spares_uploads=True, newcomer=value, more_bytes=needed_bytes
+            excess_bytes, now, spares_uploads=True, incoming_value=value, more_bytes=needed_bytes
         )
         row_rank = self._lowest_row_rank
 

@@ -4,7 +4,7 @@ The table is a set of parallel arrays, with one *position* for each block. A blo
 when it is created, and a *serial* when it is written. A *run* is a series of blocks in which both
 are consecutive.
 
-    oldest ....... clock hand ...................... end <-- written
+    oldest ....... rescue scan ..................... end <-- written
       evicted next   '-- `SecondChance` moves what is to stay
 
 The disk knows a block by its *serial*, which counts blocks in the order in which they are written
@@ -29,7 +29,7 @@ from tiercluster.node.store.tiers.warm import Block
 MIN_SEGMENT_BYTES = 2**16  # the store evicts a whole segment at once
 MAX_SEGMENT_BYTES = 2**26
 # While less of the disk is alive, all live entries are moved. That writes each at most five times.
-CROWDED_SHARE = 0.8
+MAX_LIVE_SHARE = 0.8
 HEADER_BYTES = 24  # of a block in the store
 GROUP_BLOCKS = 1024  # whose versions are remembered in one array
 
@@ -40,11 +40,11 @@ class LogTable:
     Attributes:
         first_serial: The serial of the first block here. Evicted blocks are removed in batches.
         oldest_serial: The first serial that the store has not evicted; at least ``first_serial``.
-        clock_hand: The next block to scan for entries to save from eviction (`SecondChance`);
-            between ``oldest_serial`` and `end`.
-        ahead_bytes: The size of the blocks from the clock hand on.
+        rescue_scan_serial: The next block to scan for entries to save from eviction
+            (`SecondChance`); between ``oldest_serial`` and `end`.
+        ahead_bytes: The size of the blocks from the rescue scan on.
         count: The number of live entries.
-        has_leftovers: Whether the store may still have blocks from before `clear`.
+        has_discarded_blocks: Whether the store may still have blocks from before `clear`.
         live_masks: For each block, a bit for each entry that is alive.
         read_masks: For each block, a bit for each entry that has been read.
         disk_bytes: Each block's size on the disk.
@@ -57,10 +57,10 @@ class LogTable:
         self._budget = budget
         self.first_serial = 1  # of the block at position 0
         self.oldest_serial = 1  # of the oldest block that has not been evicted
-        self.clock_hand = 1  # the next block to scan for entries to save from eviction
-        self.ahead_bytes = 0  # the size of the blocks from the clock hand on
+        self.rescue_scan_serial = 1  # the next block to scan for entries to save from eviction
+        self.ahead_bytes = 0  # the size of the blocks from the rescue scan on
         self.count = 0  # the number of live entries
-        self.has_leftovers = False  # the disk may still have blocks from before `clear`
+        self.has_discarded_blocks = False  # the disk may still have blocks from before `clear`
 
         # These arrays have one item for each block. A mask has one bit for each entry of the block.
         self.live_masks = array("Q")  # the mask of live entries
@@ -260,26 +260,28 @@ class LogTable:
             size_bytes += (bits & large_bits).bit_count() * bytes_per_large_entry
         self._budget.add_live(sign * size_bytes)
 
-    def advance_clock_hand(self, serial: int) -> None:
-        """Advance the clock hand, which looks for entries to save from eviction, to this serial."""
-        if serial > self.clock_hand:
+    def advance_rescue_scan(self, serial: int) -> None:
+        """Advance the scan for entries to rescue from eviction to this serial."""
+        if serial > self.rescue_scan_serial:
             self.ahead_bytes -= sum(
-                self.disk_bytes[self.clock_hand - self.first_serial : serial - self.first_serial]
+                self.disk_bytes[
+                    self.rescue_scan_serial - self.first_serial : serial - self.first_serial
+                ]
             )
-            self.clock_hand = serial
+            self.rescue_scan_serial = serial
 
     def rewind(self) -> None:
-        """Move the clock hand back to the oldest block, so that all blocks are examined again."""
+        """Move the rescue scan back to the oldest block, so that all blocks are examined again."""
         self.ahead_bytes += sum(
             self.disk_bytes[
-                self.oldest_serial - self.first_serial : self.clock_hand - self.first_serial
+                self.oldest_serial - self.first_serial : self.rescue_scan_serial - self.first_serial
             ]
         )
-        self.clock_hand = self.oldest_serial
+        self.rescue_scan_serial = self.oldest_serial
 
     def evict(self, oldest_serial: int) -> int:
         """Forget the evicted blocks before this serial. Return their number of live entries."""
-        self.advance_clock_hand(oldest_serial)
+        self.advance_rescue_scan(oldest_serial)
         positions = range(self.oldest_serial - self.first_serial, oldest_serial - self.first_serial)
         live_count = 0
         for position in positions:
@@ -318,22 +320,22 @@ class LogTable:
 
     def clear(self) -> None:
         """Forget all blocks, because the store was emptied or is no longer trusted."""
-        self.has_leftovers |= self.oldest_serial < self.end
-        self.oldest_serial = self.clock_hand = self.end
+        self.has_discarded_blocks |= self.oldest_serial < self.end
+        self.oldest_serial = self.rescue_scan_serial = self.end
         self._drop_evicted(with_columns=True)
         self.ahead_bytes = 0
         self.count = 0
         self._budget.reset_log(0, 0, self._budget.longest_write_bytes)
 
-    def note_leftovers(self, *, are_left: bool) -> None:
+    def note_discarded_blocks(self, *, are_left: bool) -> None:
         """Record whether the store still has blocks from before `clear`."""
-        self.has_leftovers = are_left
+        self.has_discarded_blocks = are_left
 
     def saved_figures(self) -> list[Any]:
         """Return the counters to save for a restart, in the order of the stored format."""
         budget = self._budget
         sizes = budget.log_bytes, budget.live_log_bytes, self.ahead_bytes
-        serials = self.first_serial, self.oldest_serial, self.clock_hand
+        serials = self.first_serial, self.oldest_serial, self.rescue_scan_serial
         return [*sizes, budget.longest_write_bytes, self._segments, self.count, *serials]
 
     def restore(self, figures: Sequence[Any], columns: Iterable[tuple[str, array[int]]]) -> None:
@@ -342,7 +344,7 @@ class LogTable:
             setattr(self, name, column)
         size_bytes, live_bytes, self.ahead_bytes, longest_bytes, segments, self.count = figures[:6]
         self._budget.reset_log(size_bytes, live_bytes, longest_bytes)
-        self.first_serial, self.oldest_serial, self.clock_hand = figures[6:]
+        self.first_serial, self.oldest_serial, self.rescue_scan_serial = figures[6:]
         self._set_segments(segments)
 
     # --- a full log -------------------------------------------------------------------------------
@@ -365,9 +367,9 @@ class LogTable:
         return self.ahead_bytes + lead_bytes - budget.log_limit_bytes
 
     def has_room(self, size_bytes: int) -> bool:
-        """Return whether ``size_bytes`` more live data fit in CROWDED_SHARE of the log's limit."""
+        """Return whether ``size_bytes`` more live data fit in MAX_LIVE_SHARE of the log's limit."""
         return (
-            self._budget.live_log_bytes + size_bytes < self._budget.log_limit_bytes * CROWDED_SHARE
+            self._budget.live_log_bytes + size_bytes < self._budget.log_limit_bytes * MAX_LIVE_SHARE
         )
 
     @property
@@ -376,7 +378,7 @@ class LogTable:
         return self._budget.log_bytes + 2 * self._margin_bytes > self._budget.log_limit_bytes
 
     @property
-    def is_crowded(self) -> bool:
+    def must_evict_live_entries(self) -> bool:
         """Whether the log must evict live entries, because compaction cannot free enough space.
 
         That is so if too little of the log is dead, or if the log is above its limit.
@@ -389,16 +391,20 @@ class LogTable:
             return True
 
         room_bytes = budget.log_limit_bytes
-        max_live_bytes = min(room_bytes * CROWDED_SHARE, room_bytes - 3 * margin_bytes)
+        max_live_bytes = min(room_bytes * MAX_LIVE_SHARE, room_bytes - 3 * margin_bytes)
         return budget.live_log_bytes >= max_live_bytes or budget.log_bytes > room_bytes
 
     @property
-    def waits_for_clock_hand(self) -> bool:
+    def waits_for_rescue_scan(self) -> bool:
         """Whether writes must wait until the oldest blocks' live entries have been rewritten.
 
         A write would otherwise evict entries for which the disk has room.
         """
-        return self.clock_hand < self.end and self.bytes_due_for_scan > 0 and not self.is_crowded
+        return (
+            self.rescue_scan_serial < self.end
+            and self.bytes_due_for_scan > 0
+            and not self.must_evict_live_entries
+        )
 
 
 def _segment_bytes(room_bytes: int) -> int:

@@ -57,8 +57,8 @@ class Missing:
             their ledger.
         evicted: By key, the expiries of the entries that `count_eviction` found forced out.
         parts: The missing parts of large values, each with the cause.
-        excused: The number of valuable values that ordinary writes have evicted meanwhile. As many
-            forced evictions are not counted as losses.
+        ordinary_evictions: The number of valuable values that ordinary writes have evicted
+            meanwhile. As many forced evictions are not counted as losses.
         lost: The losses that are certain, since the process started.
     """
 
@@ -68,7 +68,7 @@ class Missing:
         self.slots = defaultdict[int, _MissingRows](_MissingRows)
         self.evicted: dict[bytes, float] = {}
         self.parts: dict[Part, Loss] = {}
-        self.excused = 0
+        self.ordinary_evictions = 0
         self.lost = Counter[Loss]()
         self._copied_bytes = 0  # the bytes of incoming copies not yet matched with evictions
         self._copied_at = -inf
@@ -194,7 +194,7 @@ class Missing:
         # The disk is evicting valuable values anyway. So one that a fault has forced out would have
         # gone by now, and `count_loss` need not report it.
         if is_valuable(band):
-            self.excused += 1
+            self.ordinary_evictions += 1
         return False
 
     def note_evicted(self, key: bytes, worth: int, expires: float, now: float) -> None:
@@ -203,17 +203,17 @@ class Missing:
         if is_forced and len(self.evicted) < MAX_MISSING:
             self.evicted[key] = expires
 
-    def forget_excused(self) -> None:
+    def reset_ordinary_evictions(self) -> None:
         """Stop excusing forced evictions, because none is in doubt any more."""
-        self.excused = 0
+        self.ordinary_evictions = 0
 
     def count_loss(self, cause: Loss) -> None:
         """Count a value as permanently lost, by cause.
 
         A forced eviction is not counted if clients' writes have since evicted another valuable
-        value (``excused``), because this one would have gone anyway.
+        value (``ordinary_evictions``), because this one would have gone anyway.
         """
-        if cause is Loss.EVICTED and self.excused:
-            self.excused -= 1
+        if cause is Loss.EVICTED and self.ordinary_evictions:
+            self.ordinary_evictions -= 1
         else:
             self.lost[cause] += 1

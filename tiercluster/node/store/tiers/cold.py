@@ -9,7 +9,7 @@ space that valuable rows and parts leave, and at least a fifth of the tier.
 
 - A *newcomer* is a recently written value, which eviction spares.
 - A *loan* lets the tier exceed its configured capacity for a while.
-- The *clock hand* runs ahead of the log's eviction, and rewrites the entries that are to stay.
+- The *rescue scan* runs ahead of the log's eviction, and rewrites the entries that are to stay.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class DiskBudget:
         self.requested_bytes = 0  # the size of a part that is waiting for room
         # The size of the whole value that the waiting part belongs to.
         self._waiting_value_bytes = 0
-        self._largest_newcomer = 0, 0  # the stamp and the size of the largest recent value
+        self._largest_recent_value = 0, 0  # the stamp and the size of the largest recent value
 
         # The limits. A loan lets the tier exceed its configured size for a while.
         self.configured_bytes = capacity_bytes
@@ -228,7 +228,7 @@ class DiskBudget:
         eviction are on the disk again, and no more are due to be saved.
         """
         # The capacity is lowered only as far as the content has shrunk. Each step then works as on
-        # a full disk: the clock hand moves the live entries of one segment, and a write evicts it.
+        # a full disk: the rescue scan moves the live entries of one segment, and a write evicts it.
         # Lowering it in one step would evict the oldest blocks with all their live entries.
         self.capacity = max(self.configured_bytes, min(self.capacity, self.used_bytes))
 
@@ -293,7 +293,7 @@ class DiskBudget:
         """The disk space that the log needs in order to keep all its live entries."""
         live_bytes = self.live_log_bytes + self.next_write_bytes
         needed_bytes = LOG_FACTOR * live_bytes + 3 * self.longest_write_bytes
-        # The clock hand stays two segments ahead. With less room it would move entries forever.
+        # The rescue scan stays two segments ahead. With less room it would move entries forever.
         return int(needed_bytes) + self.old_segment_bytes + self.limit // EVICTION_ZONE_DIVISOR // 2
 
     @property
@@ -397,19 +397,19 @@ class DiskBudget:
             size_bytes + self.limit // NEWCOMERS_SHARE + self.min_reserve_bytes > self.spare_bytes
         )
 
-    def note_newcomer(self, stamp: int, value_bytes: int) -> None:
+    def note_recent_value(self, stamp: int, value_bytes: int) -> None:
         """Track the largest recently written value, after a value has gained a part.
 
         Args:
             stamp: The value's position in the order of writes; see `Ranking.stamp`.
             value_bytes: Its size on this disk now.
         """
-        if value_bytes >= self._largest_newcomer_bytes:
-            self._largest_newcomer = stamp, value_bytes
+        if value_bytes >= self._largest_recent_value_bytes:
+            self._largest_recent_value = stamp, value_bytes
 
     @property
-    def _largest_newcomer_bytes(self) -> int:
-        stamp, value_bytes = self._largest_newcomer
+    def _largest_recent_value_bytes(self) -> int:
+        stamp, value_bytes = self._largest_recent_value
         return value_bytes if stamp >= self.ranking.oldest_newcomer(self.limit) else 0
 
     def _room_up_to(self, highest_band: int) -> int:
@@ -425,7 +425,7 @@ class DiskBudget:
         # They take more if they are rows, which have overhead, or if one of them is very large.
         recent_row_bytes = min(row_bytes, recent_bytes)
         row_overhead_bytes = self.disk_bytes_of_rows(recent_row_bytes) - recent_row_bytes
-        largest_recent_bytes = min(self._largest_newcomer_bytes, part_bytes)
+        largest_recent_bytes = min(self._largest_recent_value_bytes, part_bytes)
         protected_bytes = max(recent_bytes, recent_bytes + row_overhead_bytes, largest_recent_bytes)
 
         return self._free_bytes + max(self._bytes_up_to(highest_band) - protected_bytes, 0)

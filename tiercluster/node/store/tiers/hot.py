@@ -6,7 +6,7 @@ are divided into *buckets* by hash.
 Arrays save 60 to 90 bytes for each entry, and leave the garbage collector nothing to track.
 `HotIndex` finds the position of a key.
 
-A slot with very many keys is *crowded*: scans divide its keys into *buckets* by hash.
+A slot with very many keys is *large*: scans divide its keys into *buckets* by hash.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ FREE_POSITIONS = 1024  # this many unused positions are not charged
 Stamp = tuple[int, int]
 _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
 
-CROWDED_KEYS = 8192  # in a slot; a walk hashes up to so many for a page
+LARGE_SLOT_KEYS = 8192  # in a slot; a walk hashes up to so many for a page
 BUCKET_KEYS = 1024  # a larger bucket is split
 # Hashed in one step, also for splits: buckets fill up at about the same time.
 KEYS_SORTED_PER_STEP = 1000
@@ -174,10 +174,10 @@ class HotTier:
         return self.faults.on_read() or entry.value
 
 
-class CrowdedSlot(dict[bytes, int]):
+class LargeSlot(dict[bytes, int]):
     """Maps keys to positions for a slot with very many keys, and groups them in buckets for scans.
 
-    A slot can get so crowded if many keys share one hash tag. A scan goes in the order of the keys'
+    A slot can get so large if many keys share one hash tag. A scan goes in the order of the keys'
     hashes (see `key_hashes.py`), and a dict has no such order. Hashing all keys of the slot for
     each page would stall the node. So the keys are sorted into buckets once, over many turns, and
     the buckets are kept up to date for as long as scans use them.
@@ -280,23 +280,23 @@ class CrowdedSlot(dict[bytes, int]):
         return len(hashes_by_key)
 
 
-def tidy_crowded(
+def tidy_large_slots(
     positions_by_slot: list[dict[bytes, int]], hash_of: Callable[[bytes], int], now: float
 ) -> None:
     """Prepare slots with very many keys for scans, and free scan buckets no longer in use.
 
-    A slot's dict is converted to `CrowdedSlot` as soon as it exceeds CROWDED_KEYS, while copying it
-    is still cheap.
+    A slot's dict is converted to `LargeSlot` as soon as it exceeds LARGE_SLOT_KEYS, while copying
+    it is still cheap.
     """
-    # Most nodes have no crowded slot, and `map` finds that out much faster than the loop below.
-    are_all_small = max(map(len, positions_by_slot)) <= CROWDED_KEYS
-    if are_all_small and CrowdedSlot not in map(type, positions_by_slot):
+    # Most nodes have no large slot, and `map` finds that out much faster than the loop below.
+    are_all_small = max(map(len, positions_by_slot)) <= LARGE_SLOT_KEYS
+    if are_all_small and LargeSlot not in map(type, positions_by_slot):
         return
     for slot, positions in enumerate(positions_by_slot):
-        if type(positions) is CrowdedSlot:
+        if type(positions) is LargeSlot:
             positions.tidy(now)
-        elif len(positions) > CROWDED_KEYS:
-            positions_by_slot[slot] = CrowdedSlot(positions, hash_of)
+        elif len(positions) > LARGE_SLOT_KEYS:
+            positions_by_slot[slot] = LargeSlot(positions, hash_of)
 
 
 def bucket_of(
@@ -307,14 +307,14 @@ def bucket_of(
 ) -> tuple[Collection[bytes], range]:
     """Return the next hot keys to scan in a slot, and the range of key hashes that they cover.
 
-    These are all keys and all of ``key_hashes``, unless the slot is crowded: see
-    `CrowdedSlot.bucket`.
+    These are all keys and all of ``key_hashes``, unless the slot is large: see
+    `LargeSlot.bucket`.
     """
     positions = positions_by_slot[slot]
-    if len(positions) <= CROWDED_KEYS:
+    if len(positions) <= LARGE_SLOT_KEYS:
         return positions, key_hashes
 
-    if not isinstance(positions, CrowdedSlot):
-        positions = CrowdedSlot(positions, hash_of)
+    if not isinstance(positions, LargeSlot):
+        positions = LargeSlot(positions, hash_of)
         positions_by_slot[slot] = positions
     return positions.bucket(key_hashes)

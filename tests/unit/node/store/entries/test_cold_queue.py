@@ -31,7 +31,7 @@ from tiercluster.node.store.entries.cold_queue import MAX_BATCH_ENTRIES, MAX_REA
 from tiercluster.operations.operations import UNSTORED, Mode
 from tiercluster.tiermap import Tier
 from tiercluster.values.encodings import ENVELOPE
-from tiercluster.values.envelopes import claim_placeholder
+from tiercluster.values.envelopes import encode_claim
 
 
 def on_disk(count: int) -> ShardUnderTest:
@@ -123,7 +123,7 @@ def test_a_fill_is_declined_and_not_retried_while_a_silent_disk_has_its_entry() 
     world.hold_cold = True
     world.send(Get((key(0),)), deadline=world.now + 1)
     world.tick(MAX_SILENCE_S + 0.2)
-    claim = claim_placeholder(1)
+    claim = encode_claim(1)
     add = Store(int(Mode.ADD), (key(0),), (len(claim),), bytes([ENVELOPE]), (None,))
     plain = world.send(add, claim, deadline=world.now + 1)
     fill = world.send(replace(add, is_fill=True), claim, deadline=world.now + 1)
@@ -386,7 +386,7 @@ def test_writers_that_outrun_the_disk_are_refused_before_anything_is_dropped(
         rids += burst(world, 1, 100 * number)
         world.shard.cold_answer(ColdActivity(0.11), world.now)  # the disk is slow, but working
         world.tick(0.11)
-    assert packed.warm.size_bytes + packed.disk_bound.size_bytes < 21 * MiB
+    assert packed.warm.size_bytes + packed.queued_for_disk.size_bytes < 21 * MiB
     statuses = [world.answers[rid][0] for rid in rids]
     taken = statuses.count(Status.OK)
     assert statuses[taken:] == [Status.RETRY] * (10 - taken) != []

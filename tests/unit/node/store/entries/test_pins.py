@@ -13,12 +13,12 @@ from tiercluster.node.store.entries.tiering import MAX_CLAIMED_DIVISOR
 from tiercluster.node.store.tiers.eviction import VALUE_PIN_QUEUE, WORK_PIN_QUEUE, S3Fifo
 from tiercluster.operations.parts import lease_key
 from tiercluster.values.encodings import ENVELOPE, RAW
-from tiercluster.values.envelopes import NO_METADATA, TOKEN_BYTES, claim_placeholder, in_envelope
+from tiercluster.values.envelopes import NO_METADATA, TOKEN_BYTES, encode_claim, in_envelope
 from tiercluster.values.keys import Space
 
 from .pinned_values import A_MANIFEST, TOO_MANY
 
-CLAIM = claim_placeholder(1)
+CLAIM = encode_claim(1)
 PINNED = {
     "claim": (key("claim"), ENVELOPE, CLAIM),
     "lease": (lease_key(bytes(16), b"\0k"), RAW, b""),

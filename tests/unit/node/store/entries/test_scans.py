@@ -88,7 +88,7 @@ def test_a_slot_with_very_many_keys_is_given_in_pages(tier: Tier) -> None:
 @pytest.fixture
 def crowd(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Names that crowd a slot."""
-    for name, small in (("CROWDED_KEYS", 20), ("BUCKET_KEYS", 8), ("KEYS_SORTED_PER_STEP", 10)):
+    for name, small in (("LARGE_SLOT_KEYS", 20), ("BUCKET_KEYS", 8), ("KEYS_SORTED_PER_STEP", 10)):
         monkeypatch.setattr(hot, name, small)
     return [f"{{tag}}{number}" for number in range(300)]
 
@@ -123,7 +123,7 @@ def test_a_prefix_of_a_crowded_slot_is_deleted_and_the_parts_are_freed(crowd: li
         world.store(name, b"v")
     world.tick()
     rows = world.shard.store.hot_index.positions[slot_of(key("{tag}"))]
-    assert isinstance(rows, hot.CrowdedSlot)
+    assert isinstance(rows, hot.LargeSlot)
     world.ask(DeletePrefix(key("{tag}1"), 0))
     world.tick(hot.KEPT_S, times=3)
     assert not world.shard.store.tombstones.count
@@ -264,7 +264,7 @@ def outage(monkeypatch: pytest.MonkeyPatch) -> ShardUnderTest:
 def test_a_dead_disk_whose_entries_have_copies_does_not_stop_prefix_deletes(
     outage: ShardUnderTest,
 ) -> None:
-    outage.shard.store.is_redundant = True
+    outage.shard.store.is_absent_data_replicated = True
     for number in range(10):
         outage.ask(DeletePrefix(key(f"user {number}"), 0))
 

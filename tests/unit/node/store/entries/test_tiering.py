@@ -167,7 +167,7 @@ def test_large_values_count_as_many_and_answers_of_the_disk_do_not_lengthen_a_tu
 def test_values_that_are_replaced_on_their_way_to_the_disk_hold_up_no_writer_afterwards(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(tiering, "MAX_DISK_BOUND_BYTES", 100_000)
+    monkeypatch.setattr(tiering, "MAX_QUEUED_FOR_DISK_BYTES", 100_000)
     world = only(Tier.COLD)
     world.hold_cold = True
     for name in "a" + "b" * 10:
@@ -176,7 +176,7 @@ def test_values_that_are_replaced_on_their_way_to_the_disk_hold_up_no_writer_aft
     world.hold_cold = False
     world.tick()
     world.run()
-    assert not world.shard.store.packed.disk_bound.size_bytes
+    assert not world.shard.store.packed.queued_for_disk.size_bytes
     assert not world.shard.tiering.is_full
 
 

@@ -351,7 +351,7 @@ def test_only_so_many_reads_are_remembered(monkeypatch: pytest.MonkeyPatch) -> N
     node.start()
     assert all(map(node.get, range(4)))
     node.wait(0.2)
-    assert len(node.core.engine.store.ledger_index.read_rows) == 2
+    assert len(node.core.engine.store.ledger_index.pending_hit_counts) == 2
 
 
 def test_only_so_many_keys_that_are_too_large_wait_to_be_reported(

@@ -147,7 +147,7 @@ def test_a_clear_does_not_wait_for_a_failed_disk(node: WatchedNode) -> None:
     node.send(DeletePrefix(NAMESPACE, 0))
     node.fail(Tier.COLD)
     node.wait(2)
-    assert not any(tombstone.ledger_cut for tombstone in node.core.engine.store.tombstones)
+    assert not any(tombstone.detached_rows for tombstone in node.core.engine.store.tombstones)
 
 
 @pytest.mark.parametrize("wait_s", [0.3, 5])

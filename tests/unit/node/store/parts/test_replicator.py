@@ -551,8 +551,8 @@ def test_the_total_at_risk_follows_reads_removals_and_the_end_of_a_value(three: 
     table = three.table("n1")
     (stored,) = table.values.values()
     first, second, *_ = stored.parts
-    table.note_copies(first, is_short=True)
-    table.note_copies(second, is_short=True)
+    table.note_copies(first, is_under_replicated=True)
+    table.note_copies(second, is_under_replicated=True)
     assert table.at_risk.amount == (0, 0)
     table.note_hits(stored, 100)
     table.remove(first)
