@@ -137,13 +137,13 @@ class ReplicationReceiver:
         """
         slot = self._slots[key]
         version_of_map = _core(node).view.map.version
-        kept_by = _core(node).engine.replica_state.table[slot]
+        kept_by = _core(node).engine.replica_state.holders_by_slot[slot]
         if kept_by[:1] != (node.name,):
             return  # an answer that was given before, and is repeated
         for other in self.nodes:
             if other is node or other.name not in kept_by or other.core is None:
                 continue
-            theirs = _core(other).engine.replica_state.table[slot]
+            theirs = _core(other).engine.replica_state.holders_by_slot[slot]
             if _core(other).view.map.version != version_of_map:
                 continue
             if theirs[:1] != (node.name,) or other.name not in theirs:
@@ -241,7 +241,7 @@ class ReplicationReceiver:
         """
         by_name = {node.name: node for node in self.nodes}
         for key, slot in self._slots.items():
-            owner, *others = _core(self.nodes[0]).engine.replica_state.table[slot]
+            owner, *others = _core(self.nodes[0]).engine.replica_state.holders_by_slot[slot]
             owners = visible(by_name[owner], key)
             for other in others:
                 copy = visible(by_name[other], key)

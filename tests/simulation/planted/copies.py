@@ -65,7 +65,7 @@ def _holds_on(original: Any) -> Any:
     def compare(self: ReplicaState, before: Any, *more: Any) -> None:
         min_epochs = list(self.min_epochs)
         original(self, before, *more)
-        for slot, kept_by in enumerate(self.table):
+        for slot, kept_by in enumerate(self.holders_by_slot):
             if self._node in before[slot] and kept_by and self._node not in kept_by:
                 self.min_epochs[slot] = min_epochs[slot]
 
@@ -73,7 +73,9 @@ def _holds_on(original: Any) -> Any:
 
 
 def _knows_of_no_gap(original: Any) -> Any:
-    return lambda self, before, has_gap, old: original(self, before, has_gap=False, old=old)
+    return lambda self, before, may_have_missed_writes, old: original(
+        self, before, may_have_missed_writes=False, old=old
+    )
 
 
 def _drops_what_is_there(original: Any) -> Any:

@@ -95,7 +95,9 @@ class Cluster:
         self.set_tier(name, tier, health=Health.UP, admin=AdminState.IN, **generation)
 
     def holders(self, name: bytes) -> tuple[str, ...]:
-        tables = (node.shard.replica_state.table[slot_of(name)] for node in self.nodes.values())
+        tables = (
+            node.shard.replica_state.holders_by_slot[slot_of(name)] for node in self.nodes.values()
+        )
         return max(tables, key=len)
 
     def keys_of(self, *holders: str, count: int = 1) -> list[bytes]:

@@ -57,12 +57,14 @@ def check(maps: list[TierMap], seen: list[int]) -> None:
     since = {}
     for index in seen:
         replica_state.use_map(maps[index])
-        since[index] = copy(replica_state.since)
+        since[index] = copy(replica_state.last_event_epochs)
         snapshots.append((index, replica_state.epoch, copy(replica_state.min_epochs)))
         for slot in SLOTS:
-            assert replica_state.table[slot] == (tables[index][slot] if ours(maps[index]) else ())
+            assert replica_state.holders_by_slot[slot] == (
+                tables[index][slot] if ours(maps[index]) else ()
+            )
             assert (replica_state.min_epochs[slot] != EPOCH_NOT_KEPT) == (
-                ME in replica_state.table[slot]
+                ME in replica_state.holders_by_slot[slot]
             )
     for at, (early, epoch, min_epochs) in enumerate(snapshots):
         for late, _, min_epochs_then in snapshots[at + 1 :]:

@@ -328,9 +328,9 @@ class ShardCore:
 
         # Record when the previous owners of our slots have stopped serving. That time decides
         # whether a retried write could have been applied by one of them.
-        have_previous_owners_stopped = now >= self._ownership.agreed_at
+        have_previous_owners_stopped = now >= self._ownership.old_owners_stopped_at
         if have_previous_owners_stopped:
-            self.engine.replica_state.dedup_window.note_owners_agreed(now)
+            self.engine.replica_state.dedup_window.note_old_owners_stopped(now)
         self._report_serving(now)
 
         # In a stop of the whole cluster the leases end too, but that is no loss of quorum.
@@ -646,7 +646,7 @@ class ShardCore:
             return True
 
         dedup_window = self.engine.replica_state.dedup_window
-        return now >= dedup_window.ready_at(self._ownership.agreed_at)
+        return now >= dedup_window.ready_at(self._ownership.old_owners_stopped_at)
 
     def serving_state(self, now: float) -> ServingState:
         """Return whether this node serves data requests, and the reason in words."""

@@ -310,7 +310,9 @@ class MapSteps:
 
         # The first holder of a slot is its owner. A slot may have no holders at all.
         this_node = (engine.view.node,)
-        is_owned_by_slot = bytes([holders[:1] == this_node for holders in replica_state.table])
+        is_owned_by_slot = bytes(
+            [holders[:1] == this_node for holders in replica_state.holders_by_slot]
+        )
         engine.store.set_slots(
             change.new.ring_version, replica_state.min_epochs, replica_state.epoch, is_owned_by_slot
         )
@@ -328,7 +330,7 @@ class MapSteps:
         self.engine.sender.use_map(
             tier_map=change.new,
             incarnation=self.ownership.incarnation,
-            table=self.engine.replica_state.table,
+            holders_by_slot=self.engine.replica_state.holders_by_slot,
             now=change.now,
             logs=change.logs_to_send,
         )

@@ -666,7 +666,7 @@ class RequestGate:
     def _check_slots(self, slots: Sequence[int], map_version: int) -> Admission:
         """Check that this node serves all these slots, and has owned them since that map."""
         state_by_slot = self._ownership.slots
-        gained_in_version = self._ownership.gained
+        gained_in_version = self._ownership.gained_in_version
         for slot in slots:
             if state_by_slot[slot] != _SERVED:
                 return _HANDOFF if state_by_slot[slot] == SlotState.HANDOFF else _STALE_MAP
@@ -690,7 +690,7 @@ class RequestGate:
 
     def has_gained(self, slots: Sequence[int], map_version: int) -> bool:
         """Return whether this node gained any of these slots after the map of that version."""
-        gained_in_version = self._ownership.gained
+        gained_in_version = self._ownership.gained_in_version
         return any(gained_in_version[slot] > map_version for slot in slots)
 
 

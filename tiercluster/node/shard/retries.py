@@ -410,7 +410,7 @@ class Retries:
         # 2. The other owns the key, and backfills us with the value before that write.
         # 3. We become the owner, and the retry comes. We remember a write that we no longer have.
         slot = saved_answer.slot
-        if slot is not None and saved_answer.epoch < self._replica_state.since[slot]:
+        if slot is not None and saved_answer.epoch < self._replica_state.last_event_epochs[slot]:
             return False
 
         # A replica rebuilds the answer from the change that it got. The change does not say which
@@ -436,7 +436,7 @@ class Retries:
 
         # It does not help that the write was first sent after this node became the owner: the
         # earlier owner may have lagged behind the map, and still applied it.
-        return replica_state.is_new(slots, now)
+        return replica_state.has_changed_recently(slots, now)
 
     def earlier_versions(
         self, request: Request, slots: Sequence[int], now: float
@@ -506,12 +506,12 @@ class Retries:
             # No earlier attempt is on record. That proves that none was applied only if this node
             # has seen, and still remembers, every write since the first attempt. Otherwise the
             # outcome is unknown, and storing the value again could overwrite a later write.
-            sees_writes_since = self._replica_state.dedup_window.since[slot]
+            sees_writes_since = self._replica_state.dedup_window.sees_all_writes_since[slot]
             knows_all_writes_since = max(sees_writes_since, self._newest_forgotten_at)
             return NOT_STORED if first_sent_at > knows_all_writes_since else None
 
         # A version is valid if this node has kept the slot without a gap since it learned of it.
-        min_epoch = self._replica_state.since[slot]
+        min_epoch = self._replica_state.last_event_epochs[slot]
         valid_versions = [
             version for version, epoch in epoch_by_version.items() if epoch >= min_epoch
         ]

@@ -345,7 +345,9 @@ def test_a_disk_does_not_count_if_its_node_was_backfilling_in_a_map_that_it_skip
 def test_a_replica_that_skips_a_hand_over_keeps_the_slot_or_counts_it(is_displaced: bool) -> None:
     committed, state = Committed(), ReplicaState("n1", "boot")
     state.use_map(committed.map)
-    slots = tuple(slot for slot, kept_by in enumerate(state.table) if kept_by == ("n3", "n1"))
+    slots = tuple(
+        slot for slot, kept_by in enumerate(state.holders_by_slot) if kept_by == ("n3", "n1")
+    )
     state.note_backfilled("n3", slots)
     if is_displaced:
         committed.commit(

@@ -57,7 +57,8 @@ class Grants:
     """Tracks the leases that this node has granted, to tell when previous owners have stopped.
 
     - ``is_grantor``: this process is UP, and one of the map's grantors.
-    - ``confirms``: no node that needs our grant serves under an earlier ring than that of our map.
+    - ``is_map_confirmed``: no node that needs our grant serves under an earlier ring than that of
+      our map.
     """
 
     def __init__(self, settings: DetectorSettings, view: MapView, now: float) -> None:
@@ -74,8 +75,9 @@ class Grants:
         self._grantors_changed_at = now  # initially, when this process started
         self._granting_since_version = 0  # the map version at the last `_begin_granting`
 
-        self.confirms = False
-        # The processes that may still serve under an earlier ring. Empty whenever `confirms`.
+        self.is_map_confirmed = False
+        # The processes that may still serve under an earlier ring. Empty whenever
+        # `is_map_confirmed`.
         self._awaited: set[_Process] = set()
         self._required_version = 0  # the map version that the awaited processes must apply
 
@@ -94,7 +96,7 @@ class Grants:
 
         self.is_grantor = bool(view.incarnation) and view.node in view.lease_grantors
         if not self.is_grantor:
-            self.confirms = False
+            self.is_map_confirmed = False
             self._awaited.clear()
             return
 
@@ -126,7 +128,7 @@ class Grants:
         """Withhold this node's confirmation until all known processes have applied this map."""
         self._required_version = version
         self._awaited = set(self._records)
-        self.confirms = False
+        self.is_map_confirmed = False
 
     def _update_awaited(self, now: float) -> None:
         self._awaited = {process for process in self._awaited if self._must_wait_for(process, now)}
@@ -320,12 +322,12 @@ class Grants:
         Returns:
             True only from the call that makes this change, so that the members are told once.
         """
-        is_newly_confirmed = self.is_grantor and not self.confirms and not self._awaited
+        is_newly_confirmed = self.is_grantor and not self.is_map_confirmed and not self._awaited
         if is_newly_confirmed:
-            self.confirms = True
+            self.is_map_confirmed = True
 
         require(
-            not self.confirms or (self.is_grantor and not self._awaited),
+            not self.is_map_confirmed or (self.is_grantor and not self._awaited),
             "only a grantor that awaits nobody confirms a map",
         )
         return is_newly_confirmed

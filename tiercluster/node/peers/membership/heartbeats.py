@@ -294,7 +294,7 @@ class Heartbeats:
             self.has_news = True
             self._must_ping_all = True
 
-        if self._grants.confirms:
+        if self._grants.is_map_confirmed:
             view = self._view
             self._ownership.confirm(view.node, view.incarnation, view.version, now)
 
@@ -479,7 +479,7 @@ class Heartbeats:
             digest=self._view.map.digest,
             leaving=self.is_leaving,
             fully_synced=is_fully_synced,
-            withholds_confirmation=not self._grants.confirms,
+            withholds_confirmation=not self._grants.is_map_confirmed,
             hands_over=self.hands_over,
             lacking=self._replica_state.incomplete_slot_count,
             wants_ping_back=wants_ping_back,
@@ -521,7 +521,7 @@ class Heartbeats:
             map_version=self._view.version,
             digest=self._view.map.digest,
             lease_ms=int(lease_s * 1000),
-            withholds_confirmation=not self._grants.confirms,
+            withholds_confirmation=not self._grants.is_map_confirmed,
             cluster_id=self._view.map.cluster_id,
         )
 

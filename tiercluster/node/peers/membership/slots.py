@@ -79,10 +79,10 @@ class SlotOwnership:
 
     - ``slots``: a `SlotState` for each slot, as bytes, because the gate reads them for every
       request.
-    - ``gained``: by slot, the ring version at which this node last gained it. The gate refuses
-      requests that were routed by an older map.
-    - ``agreed_at``: since when only the owners in this map can serve; infinite until the grantors
-      have confirmed that.
+    - ``gained_in_version``: by slot, the ring version at which this node last gained it. The gate
+      refuses requests that were routed by an older map.
+    - ``old_owners_stopped_at``: since when only the owners in this map can serve; infinite until
+      the grantors have confirmed that.
     """
 
     def __init__(self, node: str, process_id: str) -> None:
@@ -92,7 +92,7 @@ class SlotOwnership:
         self._map = TierMap()
         # By slot: its `SlotState`, and the version of the ring in which this node last gained it.
         self.slots = bytearray(SLOTS)
-        self.gained = [0] * SLOTS
+        self.gained_in_version = [0] * SLOTS
 
         self._grantors: tuple[str, ...] = ()
         self._grantors_up: list[Member] = []
@@ -102,9 +102,10 @@ class SlotOwnership:
         # The map version that the grantors must confirm before we serve the slots we have gained.
         self._handoff_version: int | None = None
         self._handoff_began = 0.0
-        # The version that they must confirm before `agreed_at` is set, even if we gain no slot.
+        # The version that they must confirm before `old_owners_stopped_at` is set, even if we gain
+        # no slot.
         self._agreement_version: int | None = None
-        self.agreed_at = math.inf
+        self.old_owners_stopped_at = math.inf
 
     @property
     def is_handoff_complete(self) -> bool:
@@ -145,7 +146,7 @@ class SlotOwnership:
         # Until the grantors have confirmed this map, a previous owner may still be serving.
         if has_new_ring or _begins_to_backfill(old.member(self._node), me):
             self._agreement_version = new.version
-            self.agreed_at = math.inf
+            self.old_owners_stopped_at = math.inf
 
         is_first_map = old.version == 0
         if has_new_ring or is_first_map:
@@ -238,7 +239,7 @@ class SlotOwnership:
             self.slots[slot] = new_state
             is_newly_gained = new_state != old_state and new_state == SlotState.HANDOFF
             if is_newly_gained:
-                self.gained[slot] = new.ring_version
+                self.gained_in_version[slot] = new.ring_version
                 has_gained_slots = True
 
         if self._handoff_version is not None:
@@ -297,7 +298,7 @@ class SlotOwnership:
 
         self._handoff_version = None
         self._agreement_version = None
-        self.agreed_at = now
+        self.old_owners_stopped_at = now
         self._apply_to_all_slots(SlotEvent.CONFIRMED)
 
     def _has_confirmed(self, member: Member) -> bool:

@@ -141,10 +141,12 @@ class BackfillRequests(Job):
         if not is_for_this_incarnation or not is_sender_current:
             return _STALE_BACKFILL
 
-        table = self.replica_state.table
+        holders_by_slot = self.replica_state.holders_by_slot
         valid_slots = []
         for slot in message.slots:
-            is_held_by_sender = 0 <= slot < len(table) and message.node in table[slot]
+            is_held_by_sender = (
+                0 <= slot < len(holders_by_slot) and message.node in holders_by_slot[slot]
+            )
             if is_held_by_sender and self.replica_state.owner_of(slot) == self._node:
                 valid_slots.append(slot)
 

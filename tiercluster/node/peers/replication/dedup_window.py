@@ -20,8 +20,9 @@ OBSERVE_WRITES_S = 1.0  # a backfilling member watches writes this long: a clien
 class DeduplicationWindow:
     """Tracks, for each slot, since when this node would recognize the retry of any write.
 
-    ``since`` has that time, in monotonic seconds. A write first sent later either reached this node
-    or was never visible to any client, so an unknown retry of it is safe to apply.
+    ``sees_all_writes_since`` has that time, in monotonic seconds. A write first sent later either
+    reached this node or was never visible to any client, so an unknown retry of it is safe to
+    apply.
 
     A new replica counts from the first message, ping or pong which shows that the owner has the
     same table of holders. It cannot count from the map: the owner may apply that map later, and its
@@ -32,8 +33,8 @@ class DeduplicationWindow:
     def __init__(self, node: str) -> None:
         self._node = node
         # By slot, the time since which this node would recognize the retry of any write.
-        self.since = [math.inf] * SLOTS
-        self._table: Choices = ((),) * SLOTS
+        self.sees_all_writes_since = [math.inf] * SLOTS
+        self._holders_by_slot: Choices = ((),) * SLOTS
         self._owner_changed_at = [-math.inf] * SLOTS  # by slot
         # The cached result of `unheard_slots_by_owner`; None if it must be recomputed.
         self._unheard_slots: dict[str, list[int]] | None = None
@@ -42,34 +43,34 @@ class DeduplicationWindow:
         # By slot, since when the previous owner was the only node serving it, and was replicating
         # every write to this node.
         self._saw_last_owner_since = [math.inf] * SLOTS
-        self._are_owners_agreed = False  # no slot has changed owner since `note_owners_agreed`
+        self._have_old_owners_stopped = False  # reset when a slot changes its owner
         self.written_at = -math.inf  # when a client's write last came in a stream
 
-    def ready_at(self, agreed_at: float) -> float:
+    def ready_at(self, old_owners_stopped_at: float) -> float:
         """Return when a joining member may take over its slots without making retries fail.
 
-        The earliest time is ``agreed_at``, since which no previous owner can be serving. If clients
-        are writing, the member first observes the replicated writes for up to OBSERVE_WRITES_S
-        more, so that it can recognize their retries.
+        The earliest time is ``old_owners_stopped_at``, since which no previous owner can be
+        serving. If clients are writing, the member first observes the replicated writes for up to
+        OBSERVE_WRITES_S more, so that it can recognize their retries.
         """
         # With few entries, a backfill is quicker than a slow call:
         # 1. The owner applies a SET, whose answer waits for a replica on a busy host.
         # 2. We backfill, get the value without its idempotency key, and take the slot over.
         # 3. The owner answers MOVED. We cannot tell whether the retry was applied, so it fails.
-        observe_until = min(agreed_at, self.written_at) + OBSERVE_WRITES_S
-        return max(agreed_at, observe_until)
+        observe_until = min(old_owners_stopped_at, self.written_at) + OBSERVE_WRITES_S
+        return max(old_owners_stopped_at, observe_until)
 
     def note_write(self, now: float) -> None:
         """Record that a client's write has come in a stream."""
         self.written_at = now
 
-    def note_owners_agreed(self, now: float) -> None:
+    def note_old_owners_stopped(self, now: float) -> None:
         """Record that every previous owner has applied the current map or lost its lease.
 
         From now on, only the owners in the current table can serve.
         """
-        if not self._are_owners_agreed:
-            self._are_owners_agreed = True
+        if not self._have_old_owners_stopped:
+            self._have_old_owners_stopped = True
             self._sole_owner_since = [min(since, now) for since in self._sole_owner_since]
 
     def would_have_seen(self, slots: Iterable[int], began: float) -> bool:
@@ -82,7 +83,8 @@ class DeduplicationWindow:
         `shard.retries` would otherwise refuse it.
         """
         return all(
-            began > max(self._saw_last_owner_since[slot], self.since[slot]) for slot in slots
+            began > max(self._saw_last_owner_since[slot], self.sees_all_writes_since[slot])
+            for slot in slots
         )
 
     def begin(self, slot: int) -> None:
@@ -91,21 +93,23 @@ class DeduplicationWindow:
         The slot's copy may now contain writes that this node never saw. The next message from the
         slot's owner starts a new period in which all writes are seen.
         """
-        self.since[slot] = math.inf
+        self.sees_all_writes_since[slot] = math.inf
         self._unheard_slots = None
 
-    def use_table(self, table: Choices, now: float) -> None:
+    def use_table(self, holders_by_slot: Choices, now: float) -> None:
         """Update, for new slot holders, since when this node has seen every write to each slot.
 
-        ``table`` lists the nodes that store each slot, the owner first.
+        ``holders_by_slot`` lists the nodes that store each slot, the owner first.
         """
-        if table is not self._table:
-            for slot, (old_holders, new_holders) in enumerate(zip(self._table, table, strict=True)):
+        if holders_by_slot is not self._holders_by_slot:
+            for slot, (old_holders, new_holders) in enumerate(
+                zip(self._holders_by_slot, holders_by_slot, strict=True)
+            ):
                 has_new_owner = old_holders[:1] != new_holders[:1]
                 if has_new_owner:
                     self._note_new_owner(slot, now)
 
-            self._table = table
+            self._holders_by_slot = holders_by_slot
             self._unheard_slots = None
 
         # In the slots that this node owns, it sees every write from now on.
@@ -113,13 +117,17 @@ class DeduplicationWindow:
 
     def _note_new_owner(self, slot: int, now: float) -> None:
         """Shorten a slot's window, so that it covers only the latest change of owner."""
-        self.since[slot] = max(self.since[slot], self._owner_changed_at[slot])
+        self.sees_all_writes_since[slot] = max(
+            self.sees_all_writes_since[slot], self._owner_changed_at[slot]
+        )
         self._owner_changed_at[slot] = now
-        self._saw_last_owner_since[slot] = max(self.since[slot], self._sole_owner_since[slot])
+        self._saw_last_owner_since[slot] = max(
+            self.sees_all_writes_since[slot], self._sole_owner_since[slot]
+        )
 
-        # The previous owner may still be serving, until `note_owners_agreed` is called.
+        # The previous owner may still be serving, until `note_old_owners_stopped` is called.
         self._sole_owner_since[slot] = math.inf
-        self._are_owners_agreed = False
+        self._have_old_owners_stopped = False
 
     def unheard_slots_by_owner(self) -> dict[str, list[int]]:
         """Return the slots stored here whose writes may not all reach this node yet, by owner.
@@ -128,8 +136,8 @@ class DeduplicationWindow:
         """
         if self._unheard_slots is None:
             self._unheard_slots = {}
-            for slot, slot_holders in enumerate(self._table):
-                if self.since[slot] == math.inf and self._node in slot_holders:
+            for slot, slot_holders in enumerate(self._holders_by_slot):
+                if self.sees_all_writes_since[slot] == math.inf and self._node in slot_holders:
                     owner = slot_holders[0]
                     self._unheard_slots.setdefault(owner, []).append(slot)
 
@@ -142,4 +150,4 @@ class DeduplicationWindow:
         which proves that the owner agrees with this node on who the replicas are.
         """
         for slot in self.unheard_slots_by_owner().pop(owner, ()):
-            self.since[slot] = now
+            self.sees_all_writes_since[slot] = now

@@ -177,11 +177,11 @@ class Offers:
         if len(self._eviction_candidates) < MAX_EVICTION_CANDIDATES:
             self._eviction_candidates[row_id] = self._now + RECENT_WRITE_S
 
-    def use_holders(self, table: Sequence[tuple[str, ...]]) -> None:
+    def use_holders(self, holders_by_slot: Sequence[tuple[str, ...]]) -> None:
         """Update which other disks should store each slot, and start over if that has changed.
 
-        ``table`` lists the nodes that store each slot. Starting over cancels the current pass of
-        offers, and checks again which values the other disks are missing.
+        ``holders_by_slot`` lists the nodes that store each slot. Starting over cancels the current
+        pass of offers, and checks again which values the other disks are missing.
         """
         me = self.view.me
         is_leaving = me is None or not takes_parts(me)  # It stops, or its disk is not usable.
@@ -189,8 +189,8 @@ class Offers:
         needs_all = me is not None and counts_as_copy(me)
 
         previous_disks = self._other_disks
-        self._other_disks = self._other_disks_by_slot(table)
-        self._find_slots_short_of_disks(table)
+        self._other_disks = self._other_disks_by_slot(holders_by_slot)
+        self._find_slots_short_of_disks(holders_by_slot)
 
         is_same_role = is_leaving == self.is_leaving and needs_all == self._needs_all_disks
         if is_same_role and previous_disks == self._other_disks:
@@ -208,7 +208,9 @@ class Offers:
         self._pass.cancel()
         self._next_pass_at = -inf
 
-    def _other_disks_by_slot(self, table: Sequence[tuple[str, ...]]) -> list[tuple[_Disk, ...]]:
+    def _other_disks_by_slot(
+        self, holders_by_slot: Sequence[tuple[str, ...]]
+    ) -> list[tuple[_Disk, ...]]:
         """Return, for each slot, the disks of its other holders that count as a copy."""
         disk_by_node = {
             member.id: _Disk(member.id, member.incarnation, member.tier(Tier.COLD).generation)
@@ -219,9 +221,9 @@ class Offers:
         # Many slots have the same holders, so each tuple of disks is built only once.
         disks_by_holders = {
             holders: tuple(disk_by_node[node] for node in holders if node in disk_by_node)
-            for holders in set(table)
+            for holders in set(holders_by_slot)
         }
-        return [disks_by_holders[holders] for holders in table]
+        return [disks_by_holders[holders] for holders in holders_by_slot]
 
     def _recheck_changed_slots(self, previous_disks: Sequence[tuple[_Disk, ...]]) -> None:
         """Queue the slots whose values may now be missing on another disk, to be offered again.
@@ -239,14 +241,14 @@ class Offers:
             if has_new_disk or not self._needs_all_disks:
                 self._slots_to_recheck.add(slot)
 
-    def _find_slots_short_of_disks(self, table: Sequence[tuple[str, ...]]) -> None:
+    def _find_slots_short_of_disks(self, holders_by_slot: Sequence[tuple[str, ...]]) -> None:
         """Work out which of this node's slots have too few other disks, or none at all.
 
-        ``table`` lists the nodes that store each slot. The results are kept in
+        ``holders_by_slot`` lists the nodes that store each slot. The results are kept in
         `under_replicated_slots` and `slots_without_other_disk`.
         """
         view = self.view
-        held_slots = [slot for slot, holders in enumerate(table) if view.node in holders]
+        held_slots = [slot for slot, holders in enumerate(holders_by_slot) if view.node in holders]
 
         needed_disks = others_needed(view.me, view.map)
         self.under_replicated_slots = {

@@ -72,7 +72,7 @@ class Peering(Job):
         self._view = view
         self._store = store
         self._logs = store.change_log.slots
-        self._state = state
+        self._replica_state = state
         self._sender = sender
         # The last tier map that was applied.
         self._map = TierMap()
@@ -163,7 +163,7 @@ class Peering(Job):
         store = self._store
         if not store.ledger_index.is_used:
             return
-        hidden_slots = store.slots_hidden_by(self._state.min_epochs)  # by the new map
+        hidden_slots = store.slots_hidden_by(self._replica_state.min_epochs)  # by the new map
         if not hidden_slots:
             return
 
@@ -192,7 +192,7 @@ class Peering(Job):
         return {
             slot
             for slot, old_holders in enumerate(_holders_in(old))
-            if _begins_interval(old_holders, self._state.table[slot], continuing)
+            if _begins_interval(old_holders, self._replica_state.holders_by_slot[slot], continuing)
         }
 
     def use_map(self, now: float) -> list[SlotHistory]:
@@ -214,7 +214,7 @@ class Peering(Job):
 
         # The logs are useless if this node has stopped receiving writes, or if an operator has
         # replaced the voters by force, which starts a new history of the map.
-        holds_slots = bool(self._state.incarnation)
+        holds_slots = bool(self._replica_state.incarnation)
         was_reconfigured_by_force = new.recovery != old.recovery
         if was_reconfigured_by_force or not holds_slots:
             self._logs.clear()
@@ -306,8 +306,8 @@ class Peering(Job):
             self._interval_began[slot] = change.new.holders_version
 
         # Only a node that has kept its copy of the slot throughout has seen every change.
-        is_holder = self._view.node in self._state.table[slot]
-        is_copy_new = slot in self._state.reset_slots
+        is_holder = self._view.node in self._replica_state.holders_by_slot[slot]
+        is_copy_new = slot in self._replica_state.reset_slots
         if not is_holder or is_copy_new:
             self._logs.pop(slot, None)
 
@@ -337,7 +337,7 @@ class Peering(Job):
             change: What the change of map means for all slots.
             previous_start: The map version with which the previous interval began.
         """
-        is_copy_new = slot in self._state.reset_slots
+        is_copy_new = slot in self._replica_state.reset_slots
         log = self._logs.setdefault(
             slot,
             SlotLog(since=previous_start, began=previous_start, was_owner_incomplete=is_copy_new),
@@ -388,7 +388,7 @@ class Peering(Job):
         if not old.is_stopped:
             return False
 
-        replicas = self._state.table[slot][1:]
+        replicas = self._replica_state.holders_by_slot[slot][1:]
         return any(self._view.members[node].intact_version for node in replicas)
 
     # --- losses -----------------------------------------------------------------------------------
@@ -448,8 +448,8 @@ class Peering(Job):
         """
         slots = sorted(slots)
         self._restore(slots)
-        table = self._state.table
-        return [self._logs[slot].history(slot) for slot in slots if len(table[slot]) > 1]
+        holders_by_slot = self._replica_state.holders_by_slot
+        return [self._logs[slot].history(slot) for slot in slots if len(holders_by_slot[slot]) > 1]
 
     def adopt_owner_logs(self, owner: str, histories: Sequence[SlotHistory]) -> None:
         """As a replica, adopt an owner's change logs, and restore the rows that have not changed.
@@ -460,8 +460,10 @@ class Peering(Job):
         updated_slots = []
         for history in histories:
             slot = history.slot
-            is_held_here = slot < SLOTS and self._view.node in self._state.table[slot]
-            if not is_held_here or self._state.owner_of(slot) != owner:
+            is_held_here = (
+                slot < SLOTS and self._view.node in self._replica_state.holders_by_slot[slot]
+            )
+            if not is_held_here or self._replica_state.owner_of(slot) != owner:
                 continue
 
             began = self._interval_began[slot]

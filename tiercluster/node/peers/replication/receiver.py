@@ -299,7 +299,7 @@ class ReplicationReceiver(Job):
 
         state = self.replica_state
         # The first holder of a slot is its owner, and the others are its replicas.
-        replicates_all = all(self._node in state.table[slot][1:] for slot in slots)
+        replicates_all = all(self._node in state.holders_by_slot[slot][1:] for slot in slots)
         return replicates_all and state.has_same_holders_as(version)
 
     def _refusal(self, message: Replicate, map_version: int, own_incarnation: str) -> str:
@@ -402,7 +402,7 @@ class ReplicationReceiver(Job):
         """
         replicated_slots = {
             slot
-            for slot, slot_holders in enumerate(self.replica_state.table)
+            for slot, slot_holders in enumerate(self.replica_state.holders_by_slot)
             if self._node in slot_holders and slot_holders[0] == message.node
         }
         slots = sorted(replicated_slots.intersection(message.cleared))

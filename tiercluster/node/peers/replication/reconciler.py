@@ -232,7 +232,7 @@ class Reconciler(Job):
         """Return, for each other node, those of the keys whose slot that node holds."""
         keys_by_node = defaultdict[str, list[bytes]](list)
         for key, slot in keys:
-            for node in self.replica_state.table[slot]:
+            for node in self.replica_state.holders_by_slot[slot]:
                 keys_by_node[node].append(key)
 
         keys_by_node.pop(self.view.node, None)
@@ -436,7 +436,7 @@ class Reconciler(Job):
         temporary_slots = self.postponed_slots(now)
         states = bytearray()
         for key, slot, worth in zip(offer.keys, slots_of(offer.keys), offer.worths, strict=True):
-            is_holder = self.view.node in self.replica_state.table[slot]
+            is_holder = self.view.node in self.replica_state.holders_by_slot[slot]
             if is_holder:
                 self._ledger_index.note_hits(key, slot, hits_of_worth(worth))
                 states.append(self.intake.consider(key, slot, worth, offer, temporary_slots, now))
@@ -450,7 +450,7 @@ class Reconciler(Job):
         """Request the offered values that this node wants. They always come through their owner."""
         keys_by_owner = defaultdict[str, list[bytes]](list)
         for key in self.intake.pop_keys_to_request():
-            owner = self.replica_state.table[slot_of(key)][0]
+            owner = self.replica_state.holders_by_slot[slot_of(key)][0]
             keys_by_owner[owner].append(key)
 
         for owner, keys in keys_by_owner.items():

@@ -115,7 +115,7 @@ class ReplicaReads:
         self.timeout_multiplier = 1.0
         self._complete_on_replica: set[int] = set()  # see `has_complete_replica`
         self.forget = self.sender.unwatch
-        self.is_new = self.replica_state.is_new
+        self.has_changed_recently = self.replica_state.has_changed_recently
 
     def use_timeout_multiplier(self, factor: float) -> None:
         self.timeout_multiplier = factor

@@ -19,7 +19,8 @@ This node's copy of each slot is in one `CopyState`. `TRANSITIONS` has every cha
 
 Gaining a slot, or missing writes of it, hides the entries that this process stored in it before.
 Every event but RELEASED also ends what the node can conclude from the writes that it has seen,
-which `shard.retries` needs to know: see `DeduplicationWindow` and `ReplicaState.is_new`.
+which `shard.retries` needs to know: see `DeduplicationWindow` and
+`ReplicaState.has_changed_recently`.
 
 Whether a kept slot has *all* its entries is a separate question, because a failed tier changes the
 answer too. `Completeness` tracks that, and the events here report to it. A pure core.
@@ -125,14 +126,14 @@ class ReplicaState:
     """Tracks which slots this node owns or replicates, and which entries may be stale.
 
     Attributes:
-        table: By slot, its holders: the owner, and then the replicas.
-        regular_holders: Like ``table``, but without the guest replicas.
+        holders_by_slot: By slot, its holders: the owner, and then the replicas.
+        regular_holders: Like ``holders_by_slot``, but without the guest replicas.
         states: By slot, its `CopyState`.
         epoch: The current epoch, which only rises.
         min_epochs: By slot, the epoch below which entries are hidden; EPOCH_NOT_KEPT if this node
             does not hold the slot.
-        since: By slot, the epoch of its last event other than RELEASED. A write that was seen in an
-            earlier epoch may no longer be in the copy.
+        last_event_epochs: By slot, the epoch of its last event other than RELEASED. A write that
+            was seen in an earlier epoch may no longer be in the copy.
         reset_slots: The slots whose copies have started from scratch with the last map.
         slots_lost: How often the last node that may have had all entries of a slot has gone.
     """
@@ -147,14 +148,14 @@ class ReplicaState:
         self.incarnation = ""
         self._holders_signature: object = None
         # By slot, the nodes that store it, with and without the guest replicas.
-        self.table: Choices = ((),) * SLOTS
-        self.regular_holders: Choices = self.table
+        self.holders_by_slot: Choices = ((),) * SLOTS
+        self.regular_holders: Choices = self.holders_by_slot
         self.holders_changed_version = 0  # the version of the map that last changed the table
         self.min_epochs = [EPOCH_NOT_KEPT] * SLOTS
         self.states = [CopyState.NEVER_KEPT] * SLOTS
         self.epoch = 1
         self._completeness = completeness or Completeness()
-        self.since = [0] * SLOTS  # by slot, the epoch from which the writes seen here still count
+        self.last_event_epochs = [0] * SLOTS
         self._epoch_began_at = OrderedDict[int, float]()  # when the newest epochs began
         self._last_timed_epoch = 0
         self.dedup_window = DeduplicationWindow(node)
@@ -178,7 +179,7 @@ class ReplicaState:
 
     def owner_of(self, slot: int) -> str:
         """Return the id of the slot's owner, or "" if it has none."""
-        slot_holders = self.table[slot]
+        slot_holders = self.holders_by_slot[slot]
         return slot_holders[0] if slot_holders else ""
 
     def slots_to_backfill_by_owner(self, now: float = math.inf) -> dict[str, list[int]]:
@@ -207,7 +208,7 @@ class ReplicaState:
 
         # During skipped maps, this node may have lost slots for a while, and missed their writes.
         has_skipped_maps = not new.follows(old)
-        has_gap = has_skipped_maps and not new.has_kept_slots(self._node, old)
+        may_have_missed_writes = has_skipped_maps and not new.has_kept_slots(self._node, old)
 
         # A node starts empty whenever it rejoins (with a new incarnation). It must also do so if
         # its entries became invalid in a map that it has skipped, for example because all its tiers
@@ -217,14 +218,16 @@ class ReplicaState:
         if starts_empty:
             self._drop_all()
             self.incarnation = me.incarnation
-        elif new.holders_signature == self._holders_signature and not has_gap:
+        elif new.holders_signature == self._holders_signature and not may_have_missed_writes:
             return False
 
-        self._change_holders(old, me, has_gap=has_gap, starts_empty=starts_empty)
+        self._change_holders(
+            old, me, may_have_missed_writes=may_have_missed_writes, starts_empty=starts_empty
+        )
         return True
 
     def _change_holders(
-        self, old: TierMap, me: Member, *, has_gap: bool, starts_empty: bool
+        self, old: TierMap, me: Member, *, may_have_missed_writes: bool, starts_empty: bool
     ) -> None:
         """Switch to the slot owners and replicas of the current map, and count the lost slots.
 
@@ -233,7 +236,7 @@ class ReplicaState:
         Args:
             old: The previous map.
             me: This node's record in the current map.
-            has_gap: Whether this node may have missed writes, because it has skipped some maps.
+            may_have_missed_writes: This node has skipped maps that may have taken its slots away.
             starts_empty: Whether this node has just joined, or has otherwise lost all its slots.
         """
         new = self._map
@@ -246,7 +249,7 @@ class ReplicaState:
         if has_any_member_left:
             self._completeness.treat_expected_as_lost()
 
-        old_table = self.table
+        old_holders_by_slot = self.holders_by_slot
         self._use_holders(new, me.guest_slots)
 
         # A cluster's id is its founder's incarnation. A new cluster has no entries to lose.
@@ -255,18 +258,20 @@ class ReplicaState:
             # The node serves at once, which means that no member was left to backfill it.
             lost_slots = [slot for slot in range(SLOTS) if self.owner_of(slot) == self._node]
         else:
-            lost_slots = self._find_lost_slots(old_table, old, has_gap=has_gap)
+            lost_slots = self._find_lost_slots(
+                old_holders_by_slot, old, may_have_missed_writes=may_have_missed_writes
+            )
 
-        self._update_local_copies(old_table, has_gap, old)
+        self._update_local_copies(old_holders_by_slot, may_have_missed_writes, old)
         self.count_lost(lost_slots)
-        self._record_losses_on_departed_nodes(old_table)
+        self._record_losses_on_departed_nodes(old_holders_by_slot)
 
-    def _record_losses_on_departed_nodes(self, old_table: Choices) -> None:
+    def _record_losses_on_departed_nodes(self, old_holders_by_slot: Choices) -> None:
         """Note the slots that may have lost values because another node has stopped storing them.
 
         If this node's disk was too small for a slot, some values existed only on the other nodes.
-        Those values are out of reach once such a node is offline. ``old_table`` lists the nodes
-        that stored each slot under the previous tier map.
+        Those values are out of reach once such a node is offline. ``old_holders_by_slot`` lists the
+        nodes that stored each slot under the previous tier map.
         """
         offline_nodes_with_data = {
             member.id
@@ -276,7 +281,7 @@ class ReplicaState:
 
         affected_slots = []
         for slot in self._completeness.partly_stored:
-            former_holders = set(old_table[slot]) - set(self.table[slot])
+            former_holders = set(old_holders_by_slot[slot]) - set(self.holders_by_slot[slot])
             if former_holders & offline_nodes_with_data:
                 affected_slots.append(slot)
 
@@ -284,7 +289,7 @@ class ReplicaState:
 
     def _use_holders(self, tier_map: TierMap, guest_slots: Iterable[int]) -> None:
         """Take each slot's holders from a map. ``guest_slots`` are those that this node joins."""
-        self.table = holders_and_guests(tier_map)
+        self.holders_by_slot = holders_and_guests(tier_map)
         self.regular_holders = holders(tier_map)
         self._completeness.set_guest_slots(
             slot for slot in guest_slots if self._node not in self.regular_holders[slot]
@@ -312,7 +317,7 @@ class ReplicaState:
 
         # A slot that was not saved gets the new epoch as its minimum, which hides its old entries.
         self.epoch += 1
-        for slot, slot_holders in enumerate(self.table):
+        for slot, slot_holders in enumerate(self.holders_by_slot):
             if self._node in slot_holders:
                 self.min_epochs[slot] = saved_min_epochs.get(slot, self.epoch)
                 self._forget_writes(slot, CopyEvent.RESUMED)
@@ -339,30 +344,36 @@ class ReplicaState:
         if self._map.copies == 1:
             # Without replicas, losses are expected and not counted. So skip the slots whose extra
             # holder is only a guest.
-            slots = [slot for slot in slots if self.table[slot] == self.regular_holders[slot]]
+            slots = [
+                slot for slot in slots if self.holders_by_slot[slot] == self.regular_holders[slot]
+            ]
 
         self.count_lost(slot for slot in slots if self._completeness.has_permanent_loss(slot))
 
-    def _find_lost_slots(self, old_table: Choices, old: TierMap, *, has_gap: bool) -> list[int]:
+    def _find_lost_slots(
+        self, old_holders_by_slot: Choices, old: TierMap, *, may_have_missed_writes: bool
+    ) -> list[int]:
         """Return the slots in which this node is missing entries that no other node can supply.
 
         Args:
-            old_table: The nodes that stored each slot in the previous map.
+            old_holders_by_slot: The nodes that stored each slot in the previous map.
             old: The previous map.
-            has_gap: Whether this node may have missed writes, because it has skipped some maps.
+            may_have_missed_writes: This node has skipped maps that may have taken its slots away.
         """
         surviving_nodes = self._surviving_sources(old) - {self._node}
 
         lost_slots = []
-        for slot, old_holders in enumerate(old_table):
+        for slot, old_holders in enumerate(old_holders_by_slot):
             # In a cluster without replicas, losing the only copy is expected, and is not counted.
             was_unreplicated = old.copies == 1 and len(old_holders) == 1
             if not old_holders or was_unreplicated:
                 continue
-            if not self._needs_entries(slot, old_holders, has_gap=has_gap):
+            if not self._needs_entries(
+                slot, old_holders, may_have_missed_writes=may_have_missed_writes
+            ):
                 continue
 
-            remaining_holders = set(old_holders) & set(self.table[slot])
+            remaining_holders = set(old_holders) & set(self.holders_by_slot[slot])
             if remaining_holders.isdisjoint(surviving_nodes):
                 lost_slots.append(slot)
 
@@ -383,21 +394,23 @@ class ReplicaState:
         }
         return {member.id for member in self._map.members if member.incarnation in incarnations}
 
-    def _needs_entries(self, slot: int, old_holders: Sequence[str], *, has_gap: bool) -> bool:
+    def _needs_entries(
+        self, slot: int, old_holders: Sequence[str], *, may_have_missed_writes: bool
+    ) -> bool:
         """Return whether this node must get entries of a slot from other nodes after a new map.
 
-        ``old_holders`` are the slot's previous owner and replicas. ``has_gap`` says that this node
-        has skipped some maps, during which a replica may have missed writes.
+        ``old_holders`` are the slot's previous owner and replicas. ``may_have_missed_writes`` says
+        that this node has skipped some maps, during which a replica may have missed writes.
         """
         if self._node not in old_holders:
             # A new replica is filled by its owner, so only a new owner can come up short.
             return self.owner_of(slot) == self._node
-        if self._node not in self.table[slot]:
+        if self._node not in self.holders_by_slot[slot]:
             return False
 
         was_owner = old_holders[0] == self._node
-        may_have_missed_writes = has_gap and not was_owner
-        return may_have_missed_writes or self._completeness.may_be_missing_entries(slot)
+        is_copy_outdated = may_have_missed_writes and not was_owner
+        return is_copy_outdated or self._completeness.may_be_missing_entries(slot)
 
     def _drop_all(self) -> bool:
         """Stop storing all slots, and return whether this process stored any until now."""
@@ -413,29 +426,35 @@ class ReplicaState:
         self._completeness.release(range(SLOTS))
         return True
 
-    def _update_local_copies(self, old_table: Choices, has_gap: bool, old: TierMap) -> None:
+    def _update_local_copies(
+        self, old_holders_by_slot: Choices, may_have_missed_writes: bool, old: TierMap
+    ) -> None:
         """Compare each slot's old and new holders, and update this node's copy of the slot.
 
         Args:
-            old_table: Each slot's previous holders.
-            has_gap: Whether this node may have missed writes, because it has skipped some maps.
+            old_holders_by_slot: Each slot's previous holders.
+            may_have_missed_writes: This node has skipped maps that may have taken its slots away.
             old: The previous map.
         """
-        if self.table is old_table and not has_gap:
+        if self.holders_by_slot is old_holders_by_slot and not may_have_missed_writes:
             return
 
         next_epoch = self.epoch + 1  # All the slots that this map affects share one new epoch.
-        has_skipped = not self._map.follows(old)
+        has_skipped_maps = not self._map.follows(old)
 
-        for slot, slot_holders in enumerate(self.table):
-            if slot_holders == old_table[slot] and not has_gap:
+        for slot, slot_holders in enumerate(self.holders_by_slot):
+            if slot_holders == old_holders_by_slot[slot] and not may_have_missed_writes:
                 continue
             if self._node not in slot_holders:
                 self._release(slot)
                 continue
 
             event = self._event_for(
-                slot, old_table[slot], old, has_gap=has_gap, has_skipped=has_skipped
+                slot,
+                old_holders_by_slot[slot],
+                old,
+                may_have_missed_writes=may_have_missed_writes,
+                has_skipped_maps=has_skipped_maps,
             )
             if event is None:
                 continue
@@ -453,8 +472,8 @@ class ReplicaState:
         old_holders: tuple[str, ...],
         old: TierMap,
         *,
-        has_gap: bool,
-        has_skipped: bool,
+        may_have_missed_writes: bool,
+        has_skipped_maps: bool,
     ) -> CopyEvent | None:
         """Return how the new map affects this node's copy of a slot, or None if it does not.
 
@@ -464,22 +483,25 @@ class ReplicaState:
             slot: A slot that this node holds in the new map.
             old_holders: The slot's holders in the previous map, the owner first.
             old: The previous map.
-            has_gap: Whether this node may have missed writes, because it has skipped some maps.
-            has_skipped: Whether this node has skipped any map, even one that left its slots alone.
+            may_have_missed_writes: This node has skipped maps that may have taken its slots away.
+            has_skipped_maps: It has skipped any map, even one that left its slots alone.
         """
         owner = self.owner_of(slot)
         # A copy that may have missed writes is treated like one that is new here.
         is_gained = self._node not in old_holders or self._is_outdated_by_skip(
-            old_holders[0], owner, has_gap=has_gap, has_skipped=has_skipped
+            old_holders[0],
+            owner,
+            may_have_missed_writes=may_have_missed_writes,
+            has_skipped_maps=has_skipped_maps,
         )
         if is_gained:
-            return self._gained_event(slot, old_holders, has_skipped=has_skipped)
+            return self._gained_event(slot, old_holders, has_skipped_maps=has_skipped_maps)
 
         # The copy is current, but under a new owner it may differ in the old owner's last writes.
         if owner not in old_holders:
             # The new owner was not a replica of the old one, so it cannot resend the last changes
             # to make the replicas equal. It takes its entries from only one of them instead.
-            remaining_holders = [node for node in self.table[slot] if node in old_holders]
+            remaining_holders = [node for node in self.holders_by_slot[slot] if node in old_holders]
             source = _choose_source_replica(remaining_holders, slot, old_holders[0], old)
             if source != self._node:
                 return CopyEvent.WRITES_MISSED
@@ -489,7 +511,7 @@ class ReplicaState:
         return None
 
     def _is_outdated_by_skip(
-        self, old_owner: str, owner: str, *, has_gap: bool, has_skipped: bool
+        self, old_owner: str, owner: str, *, may_have_missed_writes: bool, has_skipped_maps: bool
     ) -> bool:
         """Return whether this node's copy of a slot may have missed writes during skipped maps.
 
@@ -498,8 +520,8 @@ class ReplicaState:
         Args:
             old_owner: The slot's owner in the previous map that this node applied.
             owner: The slot's owner now.
-            has_gap: Whether this node may have missed writes, because it has skipped some maps.
-            has_skipped: Whether this node has skipped any map, even one that left its slots alone.
+            may_have_missed_writes: This node has skipped maps that may have taken its slots away.
+            has_skipped_maps: It has skipped any map, even one that left its slots alone.
         """
         # A replica must start over after a gap, even if the holders look the same:
         # 1. We replicate a slot of A, and fall behind with the map.
@@ -508,15 +530,15 @@ class ReplicaState:
         # An owner can ignore skipped maps: no other node can have served the slot before the owner
         # had confirmed the map that moved it.
         is_still_owner = old_owner == self._node and owner == self._node
-        if has_gap and not is_still_owner:
+        if may_have_missed_writes and not is_still_owner:
             return True
 
         # The changes that a new owner resends cover only a change of owner that both nodes saw.
         has_another_owner = owner not in (self._node, old_owner)
-        return has_skipped and has_another_owner
+        return has_skipped_maps and has_another_owner
 
     def _gained_event(
-        self, slot: int, old_holders: tuple[str, ...], *, has_skipped: bool
+        self, slot: int, old_holders: tuple[str, ...], *, has_skipped_maps: bool
     ) -> CopyEvent:
         """Classify a slot that this node starts to store, by whether other nodes have its entries.
 
@@ -524,18 +546,20 @@ class ReplicaState:
         nobody to copy from, it is GAINED_EMPTY, or GAINED_UNREPLICATED in a cluster without
         replicas.
 
-        ``old_holders`` stored the slot in the last map that this node applied, and ``has_skipped``
-        says that there were other maps in between.
+        ``old_holders`` stored the slot in the last map that this node applied, and
+        ``has_skipped_maps`` says that there were other maps in between.
         """
-        owner, *replicas = self.table[slot]
+        owner, *replicas = self.holders_by_slot[slot]
         if owner != self._node:
             return CopyEvent.GAINED
 
-        if has_skipped:
+        if has_skipped_maps:
             # Any of the replicas may have received entries in the meantime.
             others_may_have_entries = bool(old_holders and replicas)
         else:
-            others_may_have_entries = any(node in old_holders for node in self.table[slot])
+            others_may_have_entries = any(
+                node in old_holders for node in self.holders_by_slot[slot]
+            )
 
         if others_may_have_entries:
             return CopyEvent.GAINED
@@ -558,9 +582,11 @@ class ReplicaState:
         The caller must have raised the epoch first.
         """
         # In an epoch that the slot has been in before, old entries would pass for new ones.
-        require(self.since[slot] < self.epoch, "each event of a slot has a higher epoch")
+        require(
+            self.last_event_epochs[slot] < self.epoch, "each event of a slot has a higher epoch"
+        )
         self.states[slot] = next_state(self.states[slot], event)
-        self.since[slot] = self.epoch
+        self.last_event_epochs[slot] = self.epoch
 
     def _forget_writes(self, slot: int, event: CopyEvent) -> None:
         """Apply an event to a slot, and stop using its past writes to deduplicate retries.
@@ -603,7 +629,7 @@ class ReplicaState:
         Call this whenever the holders change, or the epoch rises. A write that was first sent
         before then may have been applied without this node seeing it.
         """
-        self.dedup_window.use_table(self.table, now)
+        self.dedup_window.use_table(self.holders_by_slot, now)
         if self.epoch <= self._last_timed_epoch:
             return
 
@@ -621,13 +647,13 @@ class ReplicaState:
         """Return whether that tier map version surely has the same owners and replicas as ours."""
         return self.holders_changed_version <= version <= self._map.version
 
-    def is_new(self, slots: Sequence[int], now: float) -> bool:
+    def has_changed_recently(self, slots: Sequence[int], now: float) -> bool:
         """Return whether a client may still retry a write to these slots that this node never saw.
 
         That is possible for RETRY_PERIOD_S after a `CopyEvent`, such as a change of owner.
         """
         for slot in slots:
-            last_event_at = self._epoch_began_at.get(self.since[slot], -math.inf)
+            last_event_at = self._epoch_began_at.get(self.last_event_epochs[slot], -math.inf)
             if now - last_event_at < RETRY_PERIOD_S:
                 return True
         return False
@@ -672,7 +698,9 @@ class ReplicaState:
         """
         self.epoch += 1
         self._enter_epoch(slot, CopyEvent.DIVERGED)
-        self.dedup_window.since[slot] = max(self.dedup_window.since[slot], now)
+        self.dedup_window.sees_all_writes_since[slot] = max(
+            self.dedup_window.sees_all_writes_since[slot], now
+        )
         self.note_time(now)
 
 

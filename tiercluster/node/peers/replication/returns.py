@@ -53,7 +53,7 @@ class ReturnNotices(Job):
         self._view = view
         self._store = store
         self._completeness = store.completeness
-        self._state = state
+        self._replica_state = state
         self._peers = peers
         self._next_notice_at = 0.0
         # The slots whose skipped entries are readable again, here or on a replica.
@@ -92,7 +92,7 @@ class ReturnNotices(Job):
 
         moved_slots = set(skipped_slots).difference(store.kept_slots)
         self._completeness.clear_unshared_entries(moved_slots)
-        self._state.count_lost(moved_slots)
+        self._replica_state.count_lost(moved_slots)
 
         is_serving = self._view.me in self._view.map.serving
         recoverable_slots = moved_slots if is_serving else set()
@@ -124,7 +124,7 @@ class ReturnNotices(Job):
                 self._completeness.clear_unshared_entries(tuple(skipped_slots))
 
         is_notice_due = self._slots_to_announce and now >= self._next_notice_at
-        holds_slots = bool(self._state.incarnation)
+        holds_slots = bool(self._replica_state.incarnation)
         if is_notice_due and holds_slots:
             self._next_notice_at = now + NOTICE_INTERVAL_S
             self._announce_slots(now)
@@ -166,7 +166,7 @@ class ReturnNotices(Job):
         # A node that has just lost the slot still passes the notice on:
         # 1. A restores x, and tells us, the owner. B has been backfilled without x.
         # 2. A takes the slot back before we have notified B, which would stay without x.
-        holders = self._state.table[slot]
+        holders = self._replica_state.holders_by_slot[slot]
         if len(holders) <= 1:
             return ()
 
@@ -179,7 +179,7 @@ class ReturnNotices(Job):
         """Tell a node that there are more entries to fetch in these slots."""
         notice = StartBackfill(
             node=self._view.node,
-            incarnation=self._state.incarnation,
+            incarnation=self._replica_state.incarnation,
             to=self._view.members[node].incarnation,
             slots=slots,
             has_more=True,
@@ -207,17 +207,21 @@ class ReturnNotices(Job):
         Returns:
             An acknowledgment, or a request to retry if the two maps may name different holders.
         """
-        table = self._state.table
+        holders_by_slot = self._replica_state.holders_by_slot
         this_node = self._view.node
 
-        holds_all = all(0 <= slot < SLOTS and this_node in table[slot] for slot in notice.slots)
-        agrees_on_holders = holds_all and self._state.has_same_holders_as(version)
-        if not agrees_on_holders or notice.to != self._state.incarnation:
+        holds_all = all(
+            0 <= slot < SLOTS and this_node in holders_by_slot[slot] for slot in notice.slots
+        )
+        agrees_on_holders = holds_all and self._replica_state.has_same_holders_as(version)
+        if not agrees_on_holders or notice.to != self._replica_state.incarnation:
             return RETRY_LATER_ANSWER
 
         self._completeness.expect(notice.slots)
 
         # An owner passes the notice on to its replicas.
-        owned_slots = [slot for slot in notice.slots if self._state.owner_of(slot) == this_node]
+        owned_slots = [
+            slot for slot in notice.slots if self._replica_state.owner_of(slot) == this_node
+        ]
         self._slots_to_announce.update(owned_slots)
         return ACK

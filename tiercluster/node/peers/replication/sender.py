@@ -92,11 +92,11 @@ class OwnedSlots:
     - ``peers``: the nodes that replicate any owned slot. Each needs a stream.
     """
 
-    def __init__(self, node: str, table: Choices = ()) -> None:
-        self.table = table
+    def __init__(self, node: str, holders_by_slot: Choices = ()) -> None:
+        self.holders_by_slot = holders_by_slot
         self.replicas = {
             slot: holders[1:]
-            for slot, holders in enumerate(table)
+            for slot, holders in enumerate(holders_by_slot)
             if holders and holders[0] == node
         }
         self.peers = dict.fromkeys(peer for peers in self.replicas.values() for peer in peers)
@@ -154,7 +154,7 @@ class ReplicationSender(Job):
         self,
         tier_map: TierMap,
         incarnation: str,
-        table: Choices,
+        holders_by_slot: Choices,
         now: float,
         logs: Sequence[SlotHistory] = (),
     ) -> None:
@@ -165,14 +165,14 @@ class ReplicationSender(Job):
         Args:
             tier_map: The new map.
             incarnation: This node's incarnation, or "" if it has none.
-            table: The holders of each slot, the owner first.
+            holders_by_slot: The holders of each slot, the owner first.
             now: Monotonic seconds.
             logs: The change logs to send to the replicas ahead of any later change.
         """
         self.now = now
         if incarnation != self._incarnation:
             self._reset_for_incarnation(incarnation, now)
-        self._update_owned_slots(table)
+        self._update_owned_slots(holders_by_slot)
         self._members_with_disk = {
             member.id for member in tier_map.members if member.tier(Tier.COLD).is_readable
         }
@@ -204,11 +204,11 @@ class ReplicationSender(Job):
         self.contact.clear(now)
         self._incarnation = incarnation
 
-    def _update_owned_slots(self, table: Choices) -> None:
+    def _update_owned_slots(self, holders_by_slot: Choices) -> None:
         """Work out from a new table of holders which slots this node owns, and their replicas."""
         previous = self.owned
-        if table is not previous.table:
-            self.owned = OwnedSlots(self._node, table)
+        if holders_by_slot is not previous.holders_by_slot:
+            self.owned = OwnedSlots(self._node, holders_by_slot)
 
         if previous.replicas != self.owned.replicas:
             self._invalidate_watches(_ALL_KEYS)

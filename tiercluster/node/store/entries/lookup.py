@@ -291,7 +291,9 @@ class Lookup(Job):
 
         # This is a retry of a write such as INCR, which the previous owner may have applied. The
         # entry fetched from a replica could already include it, and a new owner cannot tell.
-        if origin.is_in_doubt and self.replicas.is_new([slot for _, slot in query.keys], now):
+        if origin.is_in_doubt and self.replicas.has_changed_recently(
+            [slot for _, slot in query.keys], now
+        ):
             return _MAY_BE_APPLIED
         return None
 
@@ -341,7 +343,7 @@ class Replicas(Protocol):
     def has_complete_replica(self, slot: int) -> bool:
         """Whether a replica reported having all of this slot's entries in its last key listing."""
 
-    def is_new(self, slots: Sequence[int], now: float) -> bool:
+    def has_changed_recently(self, slots: Sequence[int], now: float) -> bool:
         """Whether these slots may have recent writes whose idempotency keys this node lacks."""
 
     def forget(self, from_replicas: ReplicaEntries) -> None: ...

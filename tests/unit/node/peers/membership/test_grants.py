@@ -34,7 +34,7 @@ class Grantor:
     def confirms(self, now: float) -> bool:
         self.grants.tick(now)
         self.grants.confirm_if_safe()
-        return self.grants.confirms
+        return self.grants.is_map_confirmed
 
 
 def granting(member: Member = NON_VOTER) -> Grantor:

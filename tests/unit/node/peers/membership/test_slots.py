@@ -79,7 +79,7 @@ def test_lost_slots_stop_at_once_and_come_back_with_a_higher_min_epoch():
     lost = lent - {s for s in range(SLOTS) if ownership.slots[s]}
     assert lost
     ownership.use_map(tier_map(4, THREE[0], down, THREE[2]), 0.0)
-    assert all(ownership.gained[s] == 4 for s in lost)
+    assert all(ownership.gained_in_version[s] == 4 for s in lost)
     assert all(ownership.slots[s] == SlotState.HANDOFF for s in lost)
 
 
@@ -88,7 +88,7 @@ def test_a_new_incarnation_starts_without_slots():
     again = member("n1", incarnation="n1#1")
     ownership.use_map(tier_map(9, again, *THREE[1:]), 0.0)
     assert count(ownership, SlotState.SERVED) == 0
-    assert all(ownership.gained[s] == 9 for s in range(SLOTS) if ownership.slots[s])
+    assert all(ownership.gained_in_version[s] == 9 for s in range(SLOTS) if ownership.slots[s])
 
 
 def test_a_node_gets_no_slots_of_another_process_with_its_id():
@@ -200,9 +200,9 @@ def test_a_member_that_backfills_learns_from_the_grantors_when_the_owners_are_ag
     ownership = SlotOwnership("n1", "n1")
     ownership.use_map(tier_map(3, replace(THREE[0], backfilling=True), *THREE[1:]), 1.0)
     ownership.confirm("n2", "n2#0", 3, 1.1)
-    assert ownership.agreed_at == float("inf")
+    assert ownership.old_owners_stopped_at == float("inf")
     ownership.confirm("n3", "n3#0", 3, 1.2)
-    assert ownership.agreed_at == 1.2
+    assert ownership.old_owners_stopped_at == 1.2
 
 
 def test_a_member_that_backfills_counts_the_confirmations_that_came_before_the_map():
@@ -215,7 +215,7 @@ def test_a_member_that_backfills_counts_the_confirmations_that_came_before_the_m
     for node in ("n2", "n3"):
         ownership.confirm(node, f"{node}#0", 4, 1.1)
     ownership.use_map(tier_map(4, *members), 1.2)
-    assert ownership.agreed_at == 1.2
+    assert ownership.old_owners_stopped_at == 1.2
 
 
 def test_the_table_has_every_event_in_every_state_and_only_these_changes():

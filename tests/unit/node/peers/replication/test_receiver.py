@@ -60,7 +60,9 @@ class ReceiverUnderTest:
 
     def key_of(self, *kept_by: str, number: int = 0) -> bytes:
         names = [key(f"k{i}") for i in range(3000)]
-        return [k for k in names if self.shard.replica_state.table[slot_of(k)] == kept_by][number]
+        return [
+            k for k in names if self.shard.replica_state.holders_by_slot[slot_of(k)] == kept_by
+        ][number]
 
     def take(
         self,
@@ -221,7 +223,7 @@ def test_a_message_from_before_a_gap_is_refused_after_it() -> None:
     name = next(
         k
         for k in (world.key_of("n1", "n3", number=i) for i in range(99))
-        if ReceiverUnderTest(ALL).shard.replica_state.table[slot_of(k)] == ("n1", "n2")
+        if ReceiverUnderTest(ALL).shard.replica_state.holders_by_slot[slot_of(k)] == ("n1", "n2")
     )
     world.use(replace(ALL, version=2, ring_version=2))
     world.use(map_of(3, N1, replace(N2, state=NodeState.DOWN, since_version=3), N3, N4))

@@ -48,7 +48,7 @@ def state_after(*maps: TierMap, node: str = "n3") -> ReplicaState:
 
 
 def slots_where(replica_state: ReplicaState, *kept_by: str) -> list[int]:
-    found = [s for s in range(SLOTS) if replica_state.table[s] == kept_by]
+    found = [s for s in range(SLOTS) if replica_state.holders_by_slot[s] == kept_by]
     assert found
     return found
 
@@ -63,7 +63,7 @@ def hidden(replica_state: ReplicaState, slots: list[int], born: int) -> set[int]
 
 def test_a_slot_kept_for_the_first_time_has_no_min_epoch_and_other_slots_are_invisible() -> None:
     replica_state = state_after(map_of(1, *ALL))
-    kept = [s for s in range(SLOTS) if "n3" in replica_state.table[s]]
+    kept = [s for s in range(SLOTS) if "n3" in replica_state.holders_by_slot[s]]
     assert {replica_state.min_epochs[s] for s in kept} == {0}
     assert {replica_state.min_epochs[s] for s in set(range(SLOTS)) - set(kept)} == {EPOCH_NOT_KEPT}
     assert all(keeps(replica_state, s) == (s in set(kept)) for s in range(SLOTS))
@@ -74,7 +74,7 @@ def test_a_slot_that_came_back_has_the_min_epoch_of_its_new_epoch() -> None:
     lent = slots_where(replica_state, "n1", "n3")
     epoch = replica_state.epoch
     replica_state.use_map(map_of(3, N1, joined(N2, 3), N3, N4))
-    lost = [s for s in lent if "n3" not in replica_state.table[s]]
+    lost = [s for s in lent if "n3" not in replica_state.holders_by_slot[s]]
     assert {replica_state.min_epochs[s] for s in lost} == {EPOCH_NOT_KEPT}
     replica_state.use_map(map_of(4, N1, down(joined(N2, 4), 4), N3, N4))
     assert hidden(replica_state, lost, epoch) == set(lost)
@@ -83,7 +83,10 @@ def test_a_slot_that_came_back_has_the_min_epoch_of_its_new_epoch() -> None:
 
 def test_slots_kept_while_other_members_change_stay_visible() -> None:
     replica_state = state_after(map_of(1, *ALL))
-    epoch, kept = replica_state.epoch, [s for s in range(SLOTS) if "n3" in replica_state.table[s]]
+    epoch, kept = (
+        replica_state.epoch,
+        [s for s in range(SLOTS) if "n3" in replica_state.holders_by_slot[s]],
+    )
     replica_state.use_map(map_of(2, N1, N2, N3, down(N4, 2)))
     assert not hidden(replica_state, kept, epoch)
 
@@ -101,7 +104,10 @@ def test_a_replica_that_becomes_the_owner_is_complete_at_once() -> None:
 
 def test_a_new_incarnation_begins_with_nothing() -> None:
     replica_state = state_after(map_of(1, *ALL))
-    epoch, kept = replica_state.epoch, [s for s in range(SLOTS) if "n3" in replica_state.table[s]]
+    epoch, kept = (
+        replica_state.epoch,
+        [s for s in range(SLOTS) if "n3" in replica_state.holders_by_slot[s]],
+    )
     assert replica_state.use_map(map_of(2, N1, N2, joined(N3, 2), N4))
     assert hidden(replica_state, kept, epoch) == set(kept)
 
@@ -132,14 +138,15 @@ def test_two_replicas_of_a_lost_owner_may_differ() -> None:
     both = [
         s
         for s in range(SLOTS)
-        if replica_state.table[s][:1] == ("n1",) and replica_state.table[s][1:3] == ("n2", "n3")
+        if replica_state.holders_by_slot[s][:1] == ("n1",)
+        and replica_state.holders_by_slot[s][1:3] == ("n2", "n3")
     ]
     epoch = replica_state.epoch
     replica_state.use_map(map_of(2, down(N1, 2), N2, N3, N4, replicas=3))
     assert both
     assert all(replica_state.owner_of(s) == "n2" for s in both)
     assert not hidden(replica_state, both, epoch)
-    assert all(replica_state.since[s] > epoch for s in both)
+    assert all(replica_state.last_event_epochs[s] > epoch for s in both)
 
 
 def test_an_owner_that_becomes_a_replica_keeps_its_entries() -> None:
@@ -149,7 +156,7 @@ def test_an_owner_that_becomes_a_replica_keeps_its_entries() -> None:
     owned = [s for s in range(SLOTS) if replica_state.owner_of(s) == "n4"]
     epoch = replica_state.epoch
     replica_state.use_map(map_of(2, *ALL))
-    mine = [s for s in owned if replica_state.table[s] == ("n3", "n4")]
+    mine = [s for s in owned if replica_state.holders_by_slot[s] == ("n3", "n4")]
     assert mine
     assert not hidden(replica_state, mine, epoch)
 
@@ -160,7 +167,7 @@ def test_an_owner_that_becomes_a_replica_keeps_its_entries() -> None:
 def test_skipped_maps_hide_replicated_entries() -> None:
     """Another node may have owned them in between, and replicated to other nodes."""
     replica_state = state_after(map_of(1, *ALL))
-    copies = [s for s in range(SLOTS) if "n3" in replica_state.table[s][1:]]
+    copies = [s for s in range(SLOTS) if "n3" in replica_state.holders_by_slot[s][1:]]
     epoch = replica_state.epoch
     assert replica_state.use_map(map_of(3, *ALL))
     assert hidden(replica_state, copies, epoch) == set(copies)
@@ -208,8 +215,8 @@ def test_a_slot_is_new_for_as_long_as_an_earlier_call_may_be_retried() -> None:
     replica_state = state_after(map_of(1, *ALL))
     replica_state.note_time(100.0)
     slot = slots_where(replica_state, "n1", "n3")[0]
-    assert replica_state.is_new([slot], 100.0 + RETRY_PERIOD_S - 0.1)
-    assert not replica_state.is_new([slot], 100.0 + RETRY_PERIOD_S)
+    assert replica_state.has_changed_recently([slot], 100.0 + RETRY_PERIOD_S - 0.1)
+    assert not replica_state.has_changed_recently([slot], 100.0 + RETRY_PERIOD_S)
 
 
 # --- losses ---------------------------------------------------------------------------------------
@@ -266,18 +273,18 @@ def test_a_slot_is_counted_as_lost_once_until_it_is_complete_again(is_backfilled
 
 
 @pytest.mark.parametrize(
-    ("agreed_at", "heard_at", "is_sure"),
+    ("old_owners_stopped_at", "heard_at", "is_sure"),
     [(1.0, 1.0, True), (None, 1.0, False), (1.0, None, False), (2.5, 1.0, False)],
 )
 def test_an_unseen_write_was_not_applied_if_we_had_the_only_owners_stream(
-    agreed_at: float | None, heard_at: float | None, is_sure: bool
+    old_owners_stopped_at: float | None, heard_at: float | None, is_sure: bool
 ) -> None:
     dedup_window = DeduplicationWindow("n1")
     dedup_window.use_table((("n2", "n1"),) * SLOTS, 0.5)
     if heard_at:
         dedup_window.note_message_from("n2", heard_at)
-    if agreed_at:
-        dedup_window.note_owners_agreed(agreed_at)
+    if old_owners_stopped_at:
+        dedup_window.note_old_owners_stopped(old_owners_stopped_at)
     dedup_window.use_table((("n1", "n2"),) * SLOTS, 3.0)
     assert dedup_window.would_have_seen([0], began=2.0) is is_sure
 
@@ -298,13 +305,13 @@ def test_a_new_owner_without_entries_relies_on_a_replica_outside_the_lost_host()
     slots = [
         s for s in slots_where(state, "n1", "n3", "n4") if ring_of(before).preference(s)[1] == "n2"
     ]
-    since = [state.since[slot] for slot in slots]
+    since = [state.last_event_epochs[slot] for slot in slots]
     state.use_map(
         map_of(2, down(one, 2), replace(two, out_of_sync=(), catching_up=("n1",)), three, four)
     )
     assert slots
     assert all(keeps(state, slot) for slot in slots)
-    assert [state.since[slot] for slot in slots] == since
+    assert [state.last_event_epochs[slot] for slot in slots] == since
 
 
 # --- the table of transitions ---------------------------------------------------------------------
@@ -334,7 +341,9 @@ def test_each_event_leads_from_each_state_to_one_state_or_is_illegal(event: Copy
 
 def test_a_slot_is_kept_while_the_map_names_this_node_and_dropped_afterwards() -> None:
     replica_state = state_after(map_of(1, *ALL))
-    assert replica_state.states == [KEPT if "n3" in who else NEW for who in replica_state.table]
+    assert replica_state.states == [
+        KEPT if "n3" in who else NEW for who in replica_state.holders_by_slot
+    ]
     replica_state.use_map(TierMap())
     assert set(replica_state.states) == {NEW, DROPPED}
 

@@ -37,7 +37,7 @@ def test_the_replica_of_a_drained_node_owns_its_keys_then(node: str) -> None:
     maps = [_map(*step) for step in _STEPS]
     replica_state = ReplicaState(node, node)
     replica_state.use_map(maps[0])
-    before, min_epochs = replica_state.table, list(replica_state.min_epochs)
+    before, min_epochs = replica_state.holders_by_slot, list(replica_state.min_epochs)
     for later in maps[1:]:
         replica_state.use_map(later)
     for slot, kept_by in enumerate(before):

@@ -60,7 +60,7 @@ def test_a_peers_silence_counts_only_under_a_map_of_this_incarnation() -> None:
 
 def streams_of(tier_map: TierMap) -> ReplicationSender:
     streams = new_sender("n2", Outbox())
-    streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).table, 1.0)
+    streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).holders_by_slot, 1.0)
     return streams
 
 
@@ -68,7 +68,7 @@ def test_a_peer_is_silent_only_since_this_node_has_pinged_it() -> None:
     tier_map = with_3_replicas(5, *ALL)
     streams = new_sender("n2", Outbox())
     streams.use_map(tier_map, "", [()] * SLOTS, 1.0)
-    streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).table, 9.0)
+    streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).holders_by_slot, 9.0)
     assert not streams.unreachable(9.1, 0.5)
     assert streams.unreachable(9.6, 0.5) == {"n1", "n3"}
 
@@ -78,7 +78,7 @@ def test_a_new_incarnation_does_not_inherit_the_silence_of_the_last() -> None:
     streams.contact.pong_received("n1", 8.9)
     again = replace(member("n3", 2), since_version=6)
     tier_map = with_3_replicas(6, *ALL[:2], again)
-    streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).table, 9.0)
+    streams.use_map(tier_map, "n2#1", replica_state("n2", tier_map).holders_by_slot, 9.0)
     assert not streams.unreachable(9.1, 0.5)
     health = ReplicaHealth("n2")
     health.proposals(with_3_replicas(5, *ALL), "n2#1", 8.0)
