@@ -24,34 +24,39 @@ class Admitted:
     def __init__(
         self, credentials: Mapping[bytes, Credential], before: Mapping[bytes, Credential]
     ) -> None:
-        """Compare the new ``credentials`` with those from ``before``. Both are by public key."""
+        """Compare the credentials after a reload with those from ``before``, to find revoked ones.
+
+        Both arguments map public keys to credentials. Each credential belongs to a named
+        application.
+        """
         self._credentials = credentials
-        self._rights = {
+        self._rights_by_application = {
             credential.application: credential.rights for credential in credentials.values()
         }
 
-        # An application that has kept its name but none of its keys was replaced, not rotated. What
-        # it has acquired with the old keys is revoked.
+        # In a key rotation, an application's old and new keys overlap. If none of its old keys is
+        # left, it was replaced instead, and loses whatever it has acquired with the old keys.
         old_applications = {credential.application for credential in before.values()}
-        still_listed = old_applications.intersection(self._rights)
-        with_a_kept_key = {
+        surviving_applications = old_applications.intersection(self._rights_by_application)
+        applications_with_old_key = {
             credential.application for key, credential in before.items() if key in credentials
         }
-        with_only_new_keys = still_listed - with_a_kept_key
-        self._replaced = frozenset(with_only_new_keys - {TRUSTED})
+        replaced_applications = surviving_applications - applications_with_old_key
+        # TRUSTED stands for the nodes and operators, who keep everything.
+        self._replaced = frozenset(replaced_applications - {TRUSTED})
 
     def knows(self, application: int) -> bool:
         """Return whether this application is still accepted after the reload."""
         if application == TRUSTED:
             return True
-        return application in self._rights and application not in self._replaced
+        return application in self._rights_by_application and application not in self._replaced
 
     def may_write(self, application: int, key: bytes) -> bool:
         """Return whether the reloaded credentials let this application write the cache key."""
         if application == TRUSTED:
             return True
 
-        rights = self._rights.get(application)
+        rights = self._rights_by_application.get(application)
         return rights is not None and rights.allows(Right.WRITE, key)
 
     def allows(self, sender: Sender, needed: Right, key: bytes) -> bool:

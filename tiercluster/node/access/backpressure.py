@@ -73,10 +73,10 @@ class Output:
         self.is_full = self.size_bytes > MAX_OUTPUT_BYTES
 
     def take(self) -> bytes | memoryview:
-        """Remove and return the oldest unsent bytes, at most MAX_OUTPUT_BYTES.
+        """Remove and return the next bytes to send, at most MAX_OUTPUT_BYTES.
 
-        A little output is joined and returned at once. Otherwise it is returned in portions, so
-        that large pieces need not be copied.
+        Small answers are joined, to save system calls. A large answer is returned as it is, to
+        avoid copying it.
         """
         if self.size_bytes <= MAX_JOINED_BYTES:
             joined = b"".join(self._pieces)
@@ -84,7 +84,7 @@ class Output:
             self.size_bytes = 0
             return joined
 
-        # Take the first piece, filled up to LARGE_BYTES from the next pieces if it is small.
+        # Take the whole first piece. If that is small, add the next pieces up to LARGE_BYTES.
         portion_bytes = max(len(self._pieces[0]), LARGE_BYTES)
         pieces = self._take_oldest(min(portion_bytes, MAX_OUTPUT_BYTES))
         if len(pieces) == 1:
@@ -119,7 +119,7 @@ class Connection:
 
     Attributes:
         application: The application whose credential the client has shown.
-        is_identified: Whether the client has authenticated, and so may stay idle.
+        is_authenticated: Whether the client has authenticated, and so may stay idle.
         held_bytes: The memory taken by its requests.
         unsent: Bytes taken from the output that the socket has not accepted yet.
         counted_bytes: The connection's memory at the last count.
@@ -129,7 +129,7 @@ class Connection:
 
     progress_at: float
     application: int = TRUSTED
-    is_identified: bool = False
+    is_authenticated: bool = False
     output: Output = field(default_factory=Output)
     unsent: bytes | memoryview = b""
     held_bytes: int = 0
@@ -150,7 +150,7 @@ class Connection:
             self.unsent = memoryview(output)[count:]
         else:
             self.unsent = b""
-        if count and self.is_identified:
+        if count and self.is_authenticated:
             self.progress_at = now
 
 
@@ -172,7 +172,7 @@ class ConnectionLimits(Generic[C]):
         self._memory = memory
         self._drop = drop
         self._open: dict[C, None] = {}  # oldest first
-        self._held_bytes = 0
+        self._total_bytes = 0
 
     def __len__(self) -> int:
         return len(self._open)
@@ -194,15 +194,14 @@ class ConnectionLimits(Generic[C]):
         connection.counted_answer_bytes = answer_bytes
 
         held_bytes = request_bytes + answer_bytes
-        self._held_bytes += held_bytes - connection.counted_bytes
+        self._total_bytes += held_bytes - connection.counted_bytes
         connection.counted_bytes = held_bytes
         return held_bytes
 
     def count_memory(self, connection: C) -> None:
-        """Update the connection's memory count, and enforce the port's limit.
+        """Record how much memory a connection now takes, and keep the port within its limit.
 
-        While the port is above the limit, the largest connections are dropped: first
-        unauthenticated ones, then those of the application that holds most.
+        If all connections together take too much, the largest ones are dropped until the rest fit.
         """
         connection_bytes = self._recount(
             connection, request_bytes=connection.held_bytes, answer_bytes=connection.unsent_bytes
@@ -211,11 +210,12 @@ class ConnectionLimits(Generic[C]):
             return  # A connection that holds so little never causes others to be dropped.
 
         limit_bytes = self._memory.direct_port_bytes
-        if self._held_bytes <= limit_bytes:
+        if self._total_bytes <= limit_bytes:
             return
 
         for victim in self._connections_to_drop_first():
-            if self._held_bytes <= limit_bytes or connection not in self._open:
+            # Also stop once the connection that caused the excess has itself been dropped.
+            if self._total_bytes <= limit_bytes or connection not in self._open:
                 return
             if victim in self._open:
                 self._drop(victim, "memory")
@@ -233,7 +233,7 @@ class ConnectionLimits(Generic[C]):
         def drop_priority(connection: C) -> tuple[bool, int, int]:
             is_large = connection.counted_bytes > SMALL_CONNECTION_BYTES
             return (
-                is_large and not connection.is_identified,
+                is_large and not connection.is_authenticated,
                 bytes_by_application[connection.application],
                 connection.counted_bytes,
             )
@@ -242,19 +242,23 @@ class ConnectionLimits(Generic[C]):
         return sorted(candidates, key=drop_priority, reverse=True)
 
     def drop_slow(self, now: float) -> None:
-        """Drop the clients that do not read their answers, or do not authenticate."""
+        """Drop the clients that take too long to authenticate, or to read their answers."""
         for connection in self:
-            if not connection.is_identified:
+            if not connection.is_authenticated:
                 if now > connection.progress_at + CLIENT_TIMEOUT_S:
                     self._drop(connection, "unknown")
-            elif connection.unsent_bytes == 0:
+                continue
+
+            if connection.unsent_bytes == 0:
                 connection.progress_at = now  # An authenticated client may stay idle.
-            else:
-                # Wait less for a client whose unread answers hold up its application's other reads.
-                holds_up_reads = self._answers.is_crowded(connection.application)
-                timeout_s = CROWDED_TIMEOUT_S if holds_up_reads else CLIENT_TIMEOUT_S
-                if now > connection.progress_at + timeout_s:
-                    self._drop(connection, "not_reading")
+                continue
+
+            # An application's clients share a budget for unsent answers. Once that is used up, a
+            # slow client blocks the others, so it gets less time.
+            is_blocking_others = self._answers.has_used_up_share(connection.application)
+            timeout_s = SHORT_TIMEOUT_S if is_blocking_others else CLIENT_TIMEOUT_S
+            if now > connection.progress_at + timeout_s:
+                self._drop(connection, "not_reading")
 
 
 class UnauthenticatedConnections(Generic[C]):
@@ -309,7 +313,7 @@ MIN_COUNTED_BYTES = 2**10
 RECEIPT_BYTES = 2**19  # of answers between two receipts
 CLOGGED_BYTES = 16 * 2**20  # of answers to one connection; above it, its reads wait
 # In place of CLIENT_TIMEOUT_S, while all reads of the client's application wait.
-CROWDED_TIMEOUT_S = 2.0
+SHORT_TIMEOUT_S = 2.0
 # At this multiple of the budget for answers, those to reads that had already begun are dropped.
 OVERFLOW_FACTOR = 2
 
@@ -376,17 +380,19 @@ class UnreadAnswers:
         is_sending: Callable[[int], bool] = lambda _: False,
         memory: MemoryBudget = AMPLE,
     ) -> None:
-        self._identities = identities
-        self._hang_up = hang_up
-        self._application_of = application_of
-        self._is_sending = is_sending
+        """Start to count the bytes of answers that wait in ZeroMQ's send queues."""
+        self._identities = identities  # each client's ZeroMQ identity, by file descriptor
+        self._hang_up = hang_up  # closes a connection
+        self._application_of = application_of  # maps a client's identity to its application
+        self._is_sending = is_sending  # tells whether a connection is making any progress
         self._memory = memory
 
-        # By the client's identity.
+        # Tracking an answer is expensive, so only some answers are tracked. For each client, these
+        # hold the tracked answers, and the bytes that were queued since the last of those.
         self._queues: dict[bytes, _Answers] = {}
-        self._uncounted: dict[bytes, int] = {}  # the bytes sent since the last tracked answer
+        self._untracked_bytes: dict[bytes, int] = {}
 
-        # The bytes of all counted answers that have not been sent yet.
+        # The bytes that are still waiting to be sent: in total, and for each application.
         self.size_bytes = 0
         self._bytes_by_application = Counter[int]()
 
@@ -395,7 +401,7 @@ class UnreadAnswers:
         """Whether the answers of all applications together exceed their budget."""
         return self.size_bytes > self._memory.answer_bytes
 
-    def is_crowded(self, application: int) -> bool:
+    def has_used_up_share(self, application: int) -> bool:
         """Return whether an application has used up its share, so that its reads must wait."""
         return not may_take(self._bytes_by_application, application, self._memory.answer_bytes, 0)
 
@@ -413,29 +419,31 @@ class UnreadAnswers:
 
     def needs_receipt(self, identity: bytes, size: int) -> bool:
         """Return whether the next answer, of ``size`` bytes, must be sent with a tracker."""
-        return size + self._uncounted.get(identity, 0) >= RECEIPT_BYTES
+        return size + self._untracked_bytes.get(identity, 0) >= RECEIPT_BYTES
 
     def sent(self, identity: bytes, size: int, receipt: Receipt | None, now: float) -> None:
         """Record that an answer of ``size`` bytes was queued for the client with this identity.
 
-        A ``receipt`` tells when ZeroMQ has really sent an answer. Only some answers get one. The
-        others are added to the client's next answer that has a receipt, because they are sent
-        before it.
+        A ``receipt`` reports when an answer has left ZeroMQ's queue. Receipts are expensive, so
+        only some answers get one. Answers leave in order, so a receipt also covers the earlier
+        ones.
         """
-        uncounted_bytes = size + self._uncounted.pop(identity, 0)
+        bytes_since_last_receipt = size + self._untracked_bytes.pop(identity, 0)
 
         if receipt is not None:
             queue = self._queues.setdefault(identity, _Answers(now, self._application_of(identity)))
-            queue.receipts.append(_TrackedAnswers(receipt, uncounted_bytes))
-            queue.size_bytes += uncounted_bytes
-            self.add(queue.application, uncounted_bytes)
+            queue.receipts.append(_TrackedAnswers(receipt, bytes_since_last_receipt))
+            queue.size_bytes += bytes_since_last_receipt
+            self.add(queue.application, bytes_since_last_receipt)
             return
 
-        self._uncounted[identity] = uncounted_bytes
-        if len(self._uncounted) > 2 * len(self._identities):
+        self._untracked_bytes[identity] = bytes_since_last_receipt
+        if len(self._untracked_bytes) > 2 * len(self._identities):
             # Most of these counts belong to closed connections, so keep only the open ones.
             open_clients = self._identities.values()
-            self._uncounted = {client: self._uncounted.get(client, 0) for client in open_clients}
+            self._untracked_bytes = {
+                client: self._untracked_bytes.get(client, 0) for client in open_clients
+            }
 
     def is_clogged(self, identity: bytes) -> bool:
         """Return whether to delay a client's read requests because too many answers are unsent.
@@ -443,32 +451,35 @@ class UnreadAnswers:
         The backlog of the connection and that of its whole application both count, as of the last
         `recount`.
         """
-        if self.is_crowded(self._application_of(identity)):
+        if self.has_used_up_share(self._application_of(identity)):
             return True
 
         queue = self._queues.get(identity)
         return queue is not None and queue.size_bytes > CLOGGED_BYTES
 
     def recount(self, now: float) -> None:
-        """Stop counting answers that ZeroMQ has sent, and disconnect clients that do not read."""
-        applications_at_limit = [
+        """Stop counting answers that ZeroMQ has sent, and disconnect clients that do not read.
+
+        An application's clients share a budget for unsent answers. Once that is used up, a slow
+        client blocks the others. It then gets a shorter timeout, and no credit for reading slowly.
+        """
+        blocked_applications = [
             application
             for application in self._bytes_by_application
-            if self.is_crowded(application)
+            if self.has_used_up_share(application)
         ]
 
         for identity, queue in tuple(self._queues.items()):
             self._release_sent_answers(queue, now)
-            if not queue.receipts:
+            if not queue.receipts:  # Everything has been sent.
                 del self._queues[identity]
                 continue
 
-            # Be stricter with a client that holds up the other reads of its application.
-            is_at_limit = queue.application in applications_at_limit
-            timeout_s = CROWDED_TIMEOUT_S if is_at_limit else CLIENT_TIMEOUT_S
+            is_blocking_others = queue.application in blocked_applications
+            timeout_s = SHORT_TIMEOUT_S if is_blocking_others else CLIENT_TIMEOUT_S
             if now > queue.progress_at + timeout_s:
-                queue.progress_at = now
-                self._drop(identity, queue.size_bytes, keep_if_sending=not is_at_limit)
+                queue.progress_at = now  # Restart the timeout, in case the client is kept.
+                self._drop(identity, queue.size_bytes, keep_if_sending=not is_blocking_others)
 
         # The unary plus removes the counts that are zero.
         self._bytes_by_application = +self._bytes_by_application
@@ -542,7 +553,7 @@ class UnreadRequests:
         self._received = received
         self._hang_up = hang_up
         self._queues: dict[int, _Requests] = {}
-        self._uncounted_in_round: list[int] = []  # yet to be counted
+        self._left_in_round: list[int] = []  # yet to be counted
         self._read_bytes = defaultdict[int, int](int)  # bytes since the last count
         self._growing_descriptors: list[int] = []  # those whose unread bytes grew at the last count
         self.dropped: set[bytes] = set()
@@ -552,30 +563,26 @@ class UnreadRequests:
         self._read_bytes[descriptor] += sum(map(len, frames)) + FRAME_BYTES * len(frames)
 
     def recount(self, now: float) -> list[bytes]:
-        """Update the estimates of how many bytes of requests are queued on each connection.
+        """Estimate how many bytes of requests are queued on each connection, and enforce the limit.
 
-        To keep each call short, it covers only the next batch of connections, and those whose
-        queues were growing. After a round through all of them, the connection with the longest
-        queue is closed if their total exceeds the limit.
+        Checking all connections at once would take too long, so a round through them is spread over
+        several calls. Connections whose backlog is growing are checked at every call.
 
         Returns:
-            The identities of the connections whose unread bytes have grown.
+            The identities of the connections whose backlog has grown.
         """
-        if not self._uncounted_in_round:
+        if not self._left_in_round:
             self._begin_round(now)
 
-        next_batch = self._uncounted_in_round[-RECOUNT_BATCH_SIZE:]
-        del self._uncounted_in_round[-RECOUNT_BATCH_SIZE:]
-        due_descriptors = {*next_batch, *self._growing_descriptors[:RECOUNT_BATCH_SIZE]}
-        still_open = self._queues.keys() & due_descriptors
-
+        descriptors_to_check = self._take_next_batch()
         self._growing_descriptors = []
-        for descriptor in still_open:
+        for descriptor in descriptors_to_check:
             is_growing = self._update_estimate(descriptor, now)
             if is_growing:
                 self._growing_descriptors.append(descriptor)
 
-        if not self._uncounted_in_round:
+        is_round_complete = not self._left_in_round
+        if is_round_complete:
             self._enforce_limit()
 
         return [
@@ -584,12 +591,19 @@ class UnreadRequests:
             if descriptor in self._identities
         ]
 
+    def _take_next_batch(self) -> set[int]:
+        """Return the round's next connections and those with a growing backlog, if still open."""
+        next_batch = self._left_in_round[-RECOUNT_BATCH_SIZE:]
+        del self._left_in_round[-RECOUNT_BATCH_SIZE:]
+        descriptors = {*next_batch, *self._growing_descriptors[:RECOUNT_BATCH_SIZE]}
+        return self._queues.keys() & descriptors
+
     def _begin_round(self, now: float) -> None:
         """Start to count all open connections again, and forget the closed ones."""
-        self._uncounted_in_round = list(self._open)
+        self._left_in_round = list(self._open)
         self._queues = {
             descriptor: self._queues.get(descriptor) or _Requests(now)
-            for descriptor in self._uncounted_in_round
+            for descriptor in self._left_in_round
         }
 
     def _enforce_limit(self) -> None:
@@ -601,14 +615,16 @@ class UnreadRequests:
             self._drop(largest)
 
     def _update_estimate(self, descriptor: int, now: float) -> bool:
-        """Re-estimate one connection's unread request bytes, and return whether they are growing.
+        """Re-estimate one connection's backlog of requests, and return whether it is growing.
 
-        A backlog that small requests and heartbeats can explain does not count.
+        ZeroMQ does not tell the size of its queue. So the backlog is what the kernel has received
+        on the connection, minus what this node has read, minus an allowance for ZeroMQ's
+        heartbeats.
         """
         queue = self._queues[descriptor]
         total_received = self._received(descriptor)
         if total_received < queue.received:
-            # The descriptor has been reused for a new connection.
+            # The count has restarted, so the descriptor now belongs to a new connection.
             queue = _Requests(now)
             self._queues[descriptor] = queue
 

@@ -67,7 +67,7 @@ def _need_to_find(request: FindParts) -> Need:
 
 
 def _need_to_move(request: MovePart) -> Need:
-    """Return the right, and the key, that a request to read or write a large value's part needs.
+    """Return the right and the key that are needed to read or write a part of a large value.
 
     Raises:
         SerializationError: The part to be written has an id that was made for another key.
@@ -76,10 +76,11 @@ def _need_to_move(request: MovePart) -> Need:
     if not request.is_write:
         return _READ, (part.key,)
 
-    # Nodes know a large value by its id alone, so the id must be derived from the key. Otherwise:
-    # 1. A writer stores a part under its own key, with the id of a value that it may only read.
+    # Rights apply to keys, but nodes identify a large value by its id. So an id is derived from the
+    # key and a random number, and must be checked here. Otherwise:
+    # 1. A writer stores a part under its own key, with the id of somebody else's value.
     # 2. That part is evicted, and the node tells all others to drop the value with this id.
-    expected_id = value_id(part.key, random=part.id)  # reuses the id's random half
+    expected_id = value_id(part.key, random=part.id)  # takes the random number from the given id
     if part.id != expected_id:
         raise SerializationError("this part of a large value has an id that does not match its key")
     return _WRITE, (part.key,)
@@ -175,10 +176,10 @@ class AccessCheck:
             None if the request is allowed, and otherwise the status and the message to answer with.
             One forbidden key denies the whole request.
         """
-        if kind in sender.forbidden:
+        if kind in sender.forbidden:  # The sender's role never allows this kind of request.
             return self._refuse_role(sender, kind)
 
-        if kind in sender.restricted:
+        if kind in sender.restricted:  # This kind is allowed only for certain namespaces.
             try:
                 needed_right, keys = REQUIRED_RIGHTS[kind](fields)
             except SerializationError as error:
@@ -230,22 +231,26 @@ class AccessCheck:
                 self._audit_prefix_delete(sender, selector)
 
     def _audit_prefix_delete(self, sender: Credential, selector: bytes) -> None:
-        """Write a prefix delete to the audit log, unless it affects only one slot."""
-        # Each `invalidate` of a cached function deletes within one slot, and would flood the log.
+        """Write to the audit log that a client has asked to delete all keys with some prefix.
+
+        ``selector`` is the encoded form in which the request names that prefix.
+        """
+        # Skip a delete within one slot. Each `invalidate` of a cached function makes such a delete,
+        # and they would flood the log.
         affected_slots = slots_with(prefix_of(selector))
         if len(affected_slots) <= 1:
             return
 
-        # An encoded prefix is the namespace's length (one byte), the namespace, and the user's
-        # prefix. The user's prefix may contain a secret, so only its length is logged.
-        prefix = _guarded_prefix(selector)
-        namespace_bytes = prefix[0]
+        # The full prefix is: the namespace's length (one byte) | the namespace | the user's prefix.
+        full_prefix = _guarded_prefix(selector)
+        namespace_length = full_prefix[0]
+        user_prefix_length = len(full_prefix) - 1 - namespace_length
         self._audit.note(
             "prefix_delete_requested",
             sender.name,
-            namespace=_namespace_label(scope_of(prefix)),
-            prefix_bytes=len(prefix) - 1 - namespace_bytes,
-            internal=selector != EVERYTHING and is_internal(prefix),
+            namespace=_namespace_label(scope_of(full_prefix)),
+            prefix_bytes=user_prefix_length,  # The prefix itself may contain a secret.
+            internal=selector != EVERYTHING and is_internal(full_prefix),
         )
 
 
@@ -262,15 +267,15 @@ def _describe_command(command: bytes) -> str:
 
 
 def bind(sender: Credential, request: Request) -> Request:
-    """Attach the sender to a request, and make an application's client ids private to it.
+    """Return a copy of a request that names its authenticated sender, and is safe to carry out.
 
-    Answers saved for retries are found by the client id, which the sender chooses. So each
-    credential has ids of its own. That includes credentials with unrestricted rights: otherwise a
-    write that is retried just after its credential was restricted would be applied twice.
+    A node saves its answers by client id, so that a retry gets the same answer. Clients choose
+    their own ids, so one application could fetch another's answers. To prevent that, the id is
+    replaced by one that is private to the sender's credential.
     """
     if sender.role is not Role.CLIENT:
         # Nodes and operators are trusted. Only a transfer of a large value needs their identity.
-        if request.kind is _MOVE:
+        if request.kind is _MOVE:  # reads or writes a part of a large value
             return replace(request, sender=sender.as_sender)
         return request
 
@@ -278,6 +283,9 @@ def bind(sender: Credential, request: Request) -> Request:
     if type(fields) is Subscribe:
         # Only nodes may replay old tier maps, which reveal the names of namespaces.
         fields = replace(fields, replay=False)
+
+    # Do this even if the sender has all rights. Otherwise its id would change when its rights are
+    # restricted, and a write that it retries just then would be applied twice.
     private_client_id = _private_client_id(sender, request.client)
 
     # Hot path: copied field by field, because `replace` takes five times as long.
@@ -299,18 +307,18 @@ def bind(sender: Credential, request: Request) -> Request:
 
 
 def without_denied_claims(sender: Credential, request: Request) -> Request:
-    """Remove from a GET the claims on keys that its sender may not write.
+    """Remove from a GET request the claims on keys that its sender may not write.
 
-    A claim makes the node store an entry on a miss, so it is a write. The GET still reads those
-    keys.
+    A claim says "if this key is missing, I will compute it". The node then stores a placeholder, so
+    a claim needs the right to write. The GET still reads all of its keys.
     """
     fields = request.fields
     if type(fields) is not Get or not fields.claims:
         return request
 
     allowed_claims = tuple(
-        token if sender.rights.allows(_WRITE, key) else _NO_CLAIM
-        for key, token in zip(fields.keys, fields.claims, strict=True)
+        claim if sender.rights.allows(_WRITE, key) else _NO_CLAIM
+        for key, claim in zip(fields.keys, fields.claims, strict=True)
     )
     if allowed_claims == fields.claims:
         return request

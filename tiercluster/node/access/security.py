@@ -146,6 +146,7 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
     # operator's.
     operator_key_file = _client_key_file(directory)
 
+    # During a key rotation, `read_generations` returns both the old and the new key for a file.
     keys = NodeKeys(
         server=KeyPair(*read_pair(directory / f"{SERVER}{SECRET}")),
         own=KeyPair(*read_pair(directory / NODES / f"{node}{SECRET}")),
@@ -156,6 +157,7 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
         old_folders=old_folders,
     )
 
+    # Operators and nodes have all rights. Refuse a file that pretends to restrict them.
     for file in (operator_key_file, *node_files):
         if rights_in(file).is_restricted:
             raise ValueError(
@@ -168,9 +170,10 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
 def find_new_application(
     directory: Path, public_key: bytes, known: Mapping[bytes, Credential]
 ) -> dict[bytes, Credential]:
-    """Look for the application with this key among those that were added to the directory.
+    """Look for an application that was added to the directory since the keys were loaded.
 
-    Only new names count. Replacing an application's key revokes the old one, and takes a reload.
+    This lets a new application connect without a reload. Only folders with new names are searched,
+    because replacing an existing application's key must wait for a reload.
 
     Args:
         directory: The directory of the keys.
@@ -178,7 +181,7 @@ def find_new_application(
         known: The credentials that the node accepts now.
 
     Returns:
-        The application's credential under each of its keys; nothing if there is none.
+        The application's credential under each of its keys; empty if no application has that key.
 
     Raises:
         ValueError: The application's file has invalid rights, or ``clients/`` is unreadable.
@@ -192,8 +195,8 @@ def find_new_application(
 
     files_with_key = []
     for file in new_files[:MAX_KEYS]:
-        with suppress(ValueError):  # Somebody else's file may be half copied.
-            if public_key in read_generations(file):
+        with suppress(ValueError):  # Skip a file that is still being copied.
+            if public_key in read_generations(file):  # A file has several keys during a rotation.
                 files_with_key.append(file)
     return _load_applications(files_with_key)
 
@@ -222,7 +225,7 @@ def _load_applications(files: list[Path]) -> dict[bytes, Credential]:
     """
     credentials: dict[bytes, Credential] = {}
     for file in files:
-        for public_key in read_generations(file):
+        for public_key in read_generations(file):  # A file has several keys during a rotation.
             credential = Credential(_application_name(file.parent), Role.CLIENT, rights_in(file))
 
             first_with_key = credentials.setdefault(public_key, credential)
@@ -248,6 +251,7 @@ def rights_in(file: Path) -> Rights:
             _check_key_section(text)
             return UNRESTRICTED
 
+        # The file has the key first, then the heading, and then the rights.
         _check_key_section(text[: heading.start()])
         return parse_rights(text[heading.end() :].encode())
     except (OSError, ValueError, RecursionError) as error:

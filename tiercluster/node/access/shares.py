@@ -20,10 +20,12 @@ MAX_USED_TO_FREE_RATIO = 8  # so one application alone gets 8/9 of a limit
 
 
 def may_take(usage: Mapping[int, int], application: int, limit: int, amount: int = 1) -> bool:
-    """Return whether an application may take more of a limited resource.
+    """Return whether an application may take more of a limited resource, such as connections.
 
-    An application may hold at most MAX_USED_TO_FREE_RATIO times what would still be free, so it
-    always leaves something for the others. The application TRUSTED may take all that is free.
+    An application must always leave something for the others. It may hold at most
+    MAX_USED_TO_FREE_RATIO times what stays free: with a ratio of 8, a lone application gets about
+    800 of 900. Nodes and operators count as the application TRUSTED, which may take all that is
+    free.
 
     Args:
         usage: The amount that each application holds.
@@ -31,16 +33,17 @@ def may_take(usage: Mapping[int, int], application: int, limit: int, amount: int
         limit: The total amount of the resource.
         amount: How much more the application wants.
     """
-    # Work out how much would be free afterwards. Another application may be above its largest
-    # share, for example after one large answer. Count it only up to that share, or it would leave
-    # nothing for anybody else.
+    # The most that a lone application can get under that rule.
     largest_share = (MAX_USED_TO_FREE_RATIO * limit + 1) // (MAX_USED_TO_FREE_RATIO + 1)
+
     free_afterwards = limit - amount
-    for other, used_amount in usage.items():
-        if other in (application, TRUSTED):
-            free_afterwards -= used_amount
+    for holder, held_amount in usage.items():
+        if holder in (application, TRUSTED):
+            free_afterwards -= held_amount
         else:
-            free_afterwards -= min(used_amount, largest_share)
+            # Another application may have overshot, as with one large answer. Ignore its excess, or
+            # it would lock everybody else out.
+            free_afterwards -= min(held_amount, largest_share)
 
     if application == TRUSTED:
         return free_afterwards >= 0

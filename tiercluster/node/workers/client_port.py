@@ -92,15 +92,18 @@ class ClientPort:
         counters: Counter[str],
         admit: Admit | None = None,
     ) -> None:
+        """Create the socket. ``keys`` has the security keys, or is None to run without any."""
         self._poller = poller
         self._counters = counters
-        self._sockets = OpenSockets()
-        self._is_private = keys is None and settings.is_private
-        self._has_restrictions = bool(keys and keys.restrictions)
-        self._server_key = keys.server if keys else None
-        self._is_discarding = False  # frames of a refused message are still to be read
-        self._last_caller = b"", b""  # the identity and the key of the last request
+        self._sockets = OpenSockets()  # tells whether a client is still connected
+        self._is_discarding = False  # whether the rest of an oversized message is still to be read
+        self._last_caller = b"", b""  # the identity and the public key of the last request's sender
         self._next_full_warning_at = 0.0
+
+        # Who may use the port. A private node serves only the user who started it.
+        self._is_private = keys is None and settings.is_private
+        self._has_restrictions = bool(keys and keys.restrictions)  # some keys have limited rights
+        self._server_key = keys.server if keys else None
 
         if keys or self._is_private:
             _randomize_routing_ids()
@@ -111,7 +114,7 @@ class ClientPort:
         )
 
         # Track how much memory each connection's answers and requests take.
-        self._identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
+        self._identities: dict[int, bytes] = {}  # each client's identity, by file descriptor
         self.unread_answers = UnreadAnswers(
             self._identities, self._drop, self._application_of, _is_sending, settings.memory
         )
@@ -119,6 +122,7 @@ class ClientPort:
             self.connections, self._identities, _received_bytes, self._drop, settings.memory
         )
 
+        # With keys, a thread checks the key of each new connection.
         self._authorizer: KeyAuthorizer | None = None
         self._authenticator: ThreadAuthenticator | None = None
         if keys and settings.credentials:
@@ -171,21 +175,22 @@ class ClientPort:
             if self._is_discarding:
                 self._discard_frames()
             else:
-                message = [router.recv(NOBLOCK, copy=False)]
-                while message[-1].more and len(message) <= MAX_FRAMES:
-                    message.append(router.recv(NOBLOCK, copy=False))
-                self._is_discarding = message[-1].more
-                self._dispatch(message)
+                frames = [router.recv(NOBLOCK, copy=False)]
+                while frames[-1].more and len(frames) <= MAX_FRAMES:
+                    frames.append(router.recv(NOBLOCK, copy=False))
+                self._is_discarding = frames[-1].more
+                self._dispatch(frames)
         except zmq.Again:  # The poller reported a change of the socket's state, not a message.
             pass
 
         if self._is_private:
+            # A reused descriptor is distrusted until its old connection's messages have been read.
             self.connections.end_doubts()
         if is_readable(router):
             return True
 
-        # The socket is empty, so the poller can rely on its descriptor again.
-        self._poller.used.discard(router)
+        # The socket is empty, so the poller need not check it again until new input arrives.
+        self._poller.sockets_to_recheck.discard(router)
         return False
 
     def _discard_frames(self) -> None:
@@ -284,11 +289,16 @@ class ClientPort:
     ) -> bool:
         """Send an answer without blocking, and return False if there is no room to queue it.
 
-        An answer to a client that has disconnected is dropped, and counts as sent.
+        The size of a large answer is counted until it has left ZeroMQ's queue, to limit the memory
+        that a slow client can take. An answer to a disconnected client is dropped, and returns
+        True.
 
-        With encryption, ZeroMQ reports an answer as sent once it has made an encrypted copy, which
-        stays in memory until the client has read it. A ``trailer`` is a small message that follows
-        a large answer and is tracked in its place, so that the copy is counted too.
+        Args:
+            identity: The client's routing id, followed by its public key if it has one.
+            frames: The encoded answer.
+            now: The monotonic time.
+            trailer: A small message to send after an encrypted answer. ZeroMQ reports the answer as
+                sent once it has made an encrypted copy, so the trailer is tracked instead.
         """
         # If some clients may not read everything, never answer a closed connection. Otherwise:
         # 1. A client asks for a value, and disconnects.
@@ -298,7 +308,7 @@ class ClientPort:
             return True
 
         routing_id = identity[:-KEY_CHARACTERS] if self._authorizer else identity
-        self._poller.used.add(self.socket)
+        self._poller.sockets_to_recheck.add(self.socket)
         size = sum(map(len, frames))
         unread = self.unread_answers
         try:
@@ -307,14 +317,14 @@ class ClientPort:
             elif not unread.has_room_for(identity, size):
                 return False
             elif unread.needs_receipt(identity, size):
-                # The receipt tells later when ZeroMQ has released the message's memory.
+                # A receipt reports when ZeroMQ has sent this message and all earlier ones.
                 receipt = self._send_with_receipt(routing_id, frames)
                 if trailer is not None:
                     receipt = self._send_with_receipt(routing_id, trailer)
                 unread.sent(identity, size, receipt, now)
             else:
                 send_frames(self.socket, [routing_id, *frames])
-                unread.sent(identity, size, None, now)
+                unread.sent(identity, size, receipt=None, now=now)
         except zmq.Again:
             return False
         except zmq.ZMQError as error:
@@ -335,7 +345,7 @@ class ClientPort:
         connections = self.connections
         connections.read_monitor()
         connections.end_doubts()
-        self._poller.used.add(self.socket)
+        self._poller.sockets_to_recheck.add(self.socket)
         self._counters["hung_up"] = connections.hung_up
 
         if connections.without_room and now >= self._next_full_warning_at:
@@ -343,26 +353,31 @@ class ClientPort:
             log.warning("connections_full", connections=len(connections), remedy=REMEDY)
 
     def _make_room_for(self, descriptor: int, sender: Credential) -> None:
-        """Admit a connection over the limit, if another application has more connections.
+        """On a full port, let a new connection take the place of a busier application's connection.
 
-        The new connection displaces the oldest one of the application that has the most. This is
-        decided at its first request, because its own application is unknown until then.
+        The application with the most connections loses its oldest one, provided that it has more
+        than the application of the new connection. This is decided only once, at the new
+        connection's first request, which shows the application that it belongs to.
         """
         connections = self.connections
-        has_sent_before = descriptor in connections.keys
-        if has_sent_before:
+        is_first_request = descriptor not in connections.keys
+        if not is_first_request:
             return
 
-        admitted = [fd for fd in connections if fd not in connections.without_room]  # oldest first
-        applications = [self._application_of(connections.keys.get(fd, b"")) for fd in admitted]
-        connection_counts = Counter(applications)
+        # Count the connections that are within the port's limit. They are listed oldest first.
+        application_by_fd = {
+            fd: self._application_of(connections.keys.get(fd, b""))
+            for fd in connections
+            if fd not in connections.without_room
+        }
+        connection_counts = Counter(application_by_fd.values())
         del connection_counts[TRUSTED]  # The links between nodes are never displaced.
 
-        larger_applications = holding_more(connection_counts, sender.application)
-        if larger_applications:
-            largest_application = larger_applications[0]
-            oldest_descriptor = admitted[applications.index(largest_application)]
-            connections.displace(oldest_descriptor, descriptor)
+        busier_applications = holding_more(connection_counts, sender.application)
+        if busier_applications:
+            busiest = busier_applications[0]
+            oldest_fd = next(fd for fd, owner in application_by_fd.items() if owner == busiest)
+            connections.displace(oldest_fd, descriptor)
 
     def count_unread_requests(self, now: float) -> list[bytes]:
         """Measure the requests that ZeroMQ is buffering, to enforce the limits on their memory.
@@ -439,15 +454,18 @@ class OpenSockets(OrderedDict[bytes, tuple[int, int | None]]):
     """
 
     def note(self, identity: bytes, descriptor: int) -> None:
-        """Remember the socket of a new identity, and gradually forget closed sockets."""
+        """Remember which socket a client uses, and gradually forget the sockets that have closed.
+
+        The inode is stored with the descriptor, because the system reuses descriptors.
+        """
         if identity in self:
             return
         self[identity] = descriptor, _inode_of(descriptor)
         if len(self) <= SPARE_SOCKETS:
             return
 
-        # Check the two oldest entries, and forget those that are closed. Checking two for each new
-        # entry ensures that about half of the table, or more, is open sockets.
+        # The table is large, so check its two oldest entries. Checking two for each new entry keeps
+        # the share of closed sockets at about a half or less.
         for _ in range(2):
             oldest_identity = next(iter(self))
             if self.is_open(oldest_identity):

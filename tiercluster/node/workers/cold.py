@@ -54,6 +54,7 @@ PART_COMMANDS_LIMIT = 2 * MAX_TRANSFERS
 SOCKET_BYTES = 2**20  # the system may give less
 EXIT_TIMEOUT_S = 1.0  # wait for the exit code after the process's sockets close
 
+NO_DESCRIPTOR = -1  # while no process is running
 _READ = int(zmq.POLLIN)
 _READ_WRITE = int(zmq.POLLIN | zmq.POLLOUT)  # combining enums is slow
 
@@ -97,9 +98,9 @@ class ColdProcess:
         self._child: _Child | None = None
         self._unreaped: list[subprocess.Popen[bytes]] = []  # killed, but stuck in disk I/O
 
-        self.descriptor = -1
+        self.descriptor = NO_DESCRIPTOR
         self._poller = poller
-        self._polled_descriptor = -1
+        self._polled_descriptor = NO_DESCRIPTOR
         self._polled_events = 0
 
     @property
@@ -139,10 +140,10 @@ class ColdProcess:
             return answers
 
         try:
-            child.send()
+            child.send()  # First continue with any command that is only partly sent.
             while frame := child.frames.next():
                 match decode(frame):
-                    case ColdNote(level, event, fields):
+                    case ColdNote(level, event, fields):  # a line for the node's log
                         getattr(log, level)(event, **dict(fields))
                     case ColdDied(reason):
                         child.cause_of_death = reason  # reported together with the exit code
@@ -151,14 +152,16 @@ class ColdProcess:
                     ) as notification:  # not the answer to a command
                         answers.append(notification)
                     case ColdOpened() as opened:
-                        del frame  # the node is about to unpack the index, and needs the memory
+                        # This message has the whole saved index, which the node is about to unpack.
+                        # Free the raw copy first, to make room for that.
+                        del frame
                         return_free_pages()
                         child.count_answer(opened)
                         answers.append(opened)
                     case answer:
                         child.count_answer(answer)
                         answers.append(answer)
-        except EOFError:
+        except EOFError:  # The process has closed its socket.
             if child.has_ended():
                 answers.append(self._reap(child))
 
@@ -190,6 +193,7 @@ class ColdProcess:
 
     def _start(self) -> _Child | None:
         """Start the cold process, or return None on failure. Blocks for a few milliseconds."""
+        # Forget the earlier processes that were stuck on the disk, and have exited since.
         self._unreaped = [process for process in self._unreaped if process.poll() is None]
         try:
             return _Child(self._store)
@@ -231,16 +235,17 @@ class ColdProcess:
 
         It is watched for reading, and also for writing while a command is only partly sent.
         """
-        descriptor = self._child.fileno() if self._child else -1
+        descriptor = self._child.fileno() if self._child else NO_DESCRIPTOR
         self.descriptor = descriptor
         events = _READ_WRITE if self.wants_write else _READ
         is_unchanged = descriptor == self._polled_descriptor and events == self._polled_events
         if self._poller is None or is_unchanged:
             return
 
-        if self._polled_descriptor not in (-1, descriptor):  # It belongs to an earlier process.
+        is_polling_old_process = self._polled_descriptor not in (NO_DESCRIPTOR, descriptor)
+        if is_polling_old_process:
             self._poller.unregister(self._polled_descriptor)
-        if descriptor != -1:
+        if descriptor != NO_DESCRIPTOR:
             self._poller.register(descriptor, events)
         self._polled_descriptor = descriptor
         self._polled_events = events
@@ -254,6 +259,7 @@ class _Child:
     """
 
     def __init__(self, store: _StoreArguments) -> None:
+        """Start the cold process, with three sockets between it and this process."""
         self._socket, child_commands = socketpair()  # for commands and their answers
         self._fault_socket, child_faults = socketpair()  # for injected faults
         self._handoff_socket, child_handoffs = socketpair()  # for passing on TCP connections
@@ -277,9 +283,12 @@ class _Child:
 
         self.frames = ColdFrameReader(self._socket)
         self.unsent: deque[Buffer] = deque()
-        self._pending_sizes: deque[int] = deque()  # of the unanswered commands, oldest first
+
+        # The unanswered commands. Most are answered in order, so only their sizes are kept. Those
+        # about large values or the ledger are answered in any order, so their ids are kept.
+        self._pending_sizes: deque[int] = deque()
         self._pending_bytes = 0
-        self._pending_part_requests: set[int] = set()  # ids of unanswered part and ledger commands
+        self._pending_part_requests: set[int] = set()
 
     def wait_until_ready(self, timeout_s: float) -> None:
         """Block until an answer can be read, or more of a buffered command can be sent."""
@@ -312,6 +321,7 @@ class _Child:
 
     def tell(self, command: ColdCommand) -> bool:
         """Send or buffer a command, and return False if too many are unanswered."""
+        # Three kinds of commands must not be held back by the limit on ordinary ones.
         if isinstance(command, ColdFault):
             return self._tell_fault(command)
         if isinstance(command, ColdKill):
@@ -320,6 +330,7 @@ class _Child:
             return True
         if isinstance(command, ColdPartCommand | ColdLedgerCommand):
             return self._tell_part_command(command)
+
         if self._is_full() and not isinstance(command, ColdStop):
             return False
 
@@ -339,13 +350,14 @@ class _Child:
         """
         limit = PART_COMMANDS_LIMIT
         if isinstance(command, ColdLedgerCommand):
-            limit += 1  # Part commands cannot use up the room for a ledger command.
+            limit += 1  # One extra place is kept free for the ledger.
         if len(self._pending_part_requests) >= limit:
             return False
 
         if isinstance(command, ColdMovePart) and command.descriptor >= 0:
             # Pass on the connection over which the cold process will transfer the part.
             try:
+                # A descriptor can only be sent along with some data, hence the dot.
                 send_fds(self._handoff_socket, [b"."], [command.descriptor])
             except OSError:
                 return False

@@ -62,14 +62,18 @@ class ControlWorker:
         saved: MapState = NO_STATE,
         save: Callable[[MapState], None] = lambda _: None,
     ) -> None:
+        """Create the thread that decides about membership and failures, without starting it."""
         self.inbox: Inbox[ControlMessage] = Inbox(INBOX_LIMIT)
+        self.consensus = make_consensus(self.inbox.tell)  # the source of tier maps, such as Raft
+
+        # Callbacks into the rest of the node.
         self.tell_shard = tell_shard
-        self.consensus = make_consensus(self.inbox.tell)
         self.ask_statuses = ask_statuses
         self._on_ready = on_ready
         self._on_end = on_end
-        self._save = save
+        self._save = save  # stores the tier map, which the next start gets back as `saved`
 
+        # The coordinator makes the decisions, and the loop carries them out.
         self._coordinator = Coordinator(
             settings=settings,
             process_id=process_id,
@@ -78,16 +82,18 @@ class ControlWorker:
             now=monotonic(),
             saved=saved,
             hash_secret=token_bytes(16),
-            room=RoomStage.DUE,
+            room=RoomStage.DUE,  # The check for enough disk space is still to be done.
         )
         self._loop = ControlLoop(self._coordinator, self.consensus, self)
-        self._view = self._coordinator.view()
+        self._view = self._coordinator.view()  # a snapshot for other threads to read
+
+        # The shard's thread watches this one, and stops serving if this one hangs.
+        self._last_iteration_at = self._shard_reported_at = monotonic()
+        self._hang_watch = HangWatch(self._last_iteration_at)
+        self._is_hung = False
 
         self._log = log.bind(node=settings.id)
         self._is_stopping = threading.Event()
-        self._turned_at = self._shard_reported_at = monotonic()
-        self._hang_watch = HangWatch(self._turned_at)
-        self._is_hung = False  # as the shard was last told
         self._thread = threading.Thread(target=self._run, name="control", daemon=True)
 
     # --- from any thread ------------------------------------------------------------------------
@@ -98,7 +104,7 @@ class ControlWorker:
     def report(self, report: ShardReport) -> bool:
         """Queue a report from the shard; return False if the queue is full."""
         now = self._shard_reported_at = monotonic()
-        is_hung = self._hang_watch.is_hung(self._turned_at, now)
+        is_hung = self._hang_watch.is_hung(self._last_iteration_at, now)
         if is_hung != self._is_hung:
             self._report_hang(is_hung)
 
@@ -144,7 +150,9 @@ class ControlWorker:
 
     def life(self) -> Life:
         """Return the node's status line and when its threads last ran, for health checks."""
-        return Life.of(self._view, self._turned_at, self._shard_reported_at, self.is_stopping)
+        return Life.of(
+            self._view, self._last_iteration_at, self._shard_reported_at, self.is_stopping
+        )
 
     def is_alive(self) -> bool:
         """Return whether both this thread and the shard have run recently."""
@@ -182,7 +190,7 @@ class ControlWorker:
 
             # Publish the new state for the other threads.
             self._view = self._coordinator.view()
-            self._turned_at = monotonic()
+            self._last_iteration_at = monotonic()
             self._save(self._coordinator.state)
 
     def become_ready(self) -> None:

@@ -1,7 +1,7 @@
 """The direct port, on which our own clients send requests over TCP instead of through ZeroMQ.
 
-With security keys, a connection uses TLS and begins with an access *token*. It is *identified* once
-that token is accepted. A *turn* is one iteration of the node's event loop.
+With security keys, a connection uses TLS, and authenticates with an access *token* at its start. A
+*turn* is one iteration of the node's event loop.
 
 A request costs half as much here, because no other thread is involved. Clients that cannot reach
 the port fall back to ZeroMQ. With keys it has TLS, and trust comes from the client port:
@@ -99,37 +99,42 @@ class DirectPort:
         memory: MemoryBudget = AMPLE,
         is_private: bool = False,
     ) -> None:
-        self._is_private = is_private
+        """Set up the port, which passes each request to ``serve``. Call `listen` to open it."""
         self.serve = serve
-        self.on_arriving: Callable[[bytes], None] = lambda identity: None
-        self.on_channel: Callable[[bytes, int], None] | None = None
         self._poller = poller
         self._counters = counters
-        self._answers = answers
+        self._answers = answers  # counts the memory of unsent answers
+        self._is_private = is_private  # whether only this process's own user may connect
 
+        # Optional callbacks: while a long request is arriving, and for a large value's connection.
+        self.on_arriving: Callable[[bytes], None] = lambda identity: None
+        self.on_channel: Callable[[bytes, int], None] | None = None
+
+        # The open connections, and their limits.
         self._listener: socket.socket | None = None
         self._is_accept_paused = False  # after an error, until the next call of `_do_housekeeping`
-        self._limit = limit
+        self._limit = limit  # on the number of connections
         self._clients = ConnectionLimits[TcpClient](self._drop_and_report, answers, memory)
         self._unauthenticated = UnauthenticatedConnections[TcpClient]() if keys else None
         self._connections: dict[bytes, TcpClient] = {}  # by identity
         self._connection_counts = Counter[int]()  # authenticated connections, by application
         self.connection_ids = itertools.count(1)
 
-        # The connections with work to do, oldest first, each with its ready events.
-        self._queue: dict[TcpClient, int] = {}
-        # The unauthenticated connections with work to do. The key None stands for the listener.
+        # The connections with work to do, oldest first. Unauthenticated ones wait in a queue of
+        # their own, in which the key None stands for the listening socket.
+        self._ready_clients: dict[TcpClient, int] = {}  # with their poll events
         self._unauthenticated_queue: dict[TcpClient | None, None] = {}
         self.time_slice = TimeSlice(monotonic)
         self._now = 0.0
         self._next_housekeeping_at = 0.0
-        self.due = 0.0
+        self.due = 0.0  # when the event loop must next call `turn`
 
+        # Encryption and authentication. `use_keys` fills these in.
         self.tls: ssl.SSLContext | None = None
         self.server_key: KeyPair | None = None
         self._credentials: Mapping[bytes, Credential] = {}
         self._tokens = Tokens()
-        self._certificate_pem = self._fingerprint = b""  # empty without a certificate
+        self._certificate_pem = self._fingerprint = b""
         if keys is not None:
             self.use_keys(keys)
 
@@ -219,7 +224,7 @@ class DirectPort:
         if client is None:
             return False
         client.output.add(pieces(frames))
-        if not client.is_serving:
+        if not client.is_collecting_answers:
             self._flush(client)
         return True
 
@@ -228,7 +233,9 @@ class DirectPort:
         client = self._connections.get(identity)
         if client is None:
             return False
-        return client.unsent_bytes > CLOGGED_BYTES or self._answers.is_crowded(client.application)
+        return client.unsent_bytes > CLOGGED_BYTES or self._answers.has_used_up_share(
+            client.application
+        )
 
     def __len__(self) -> int:
         """Return the number of open connections."""
@@ -252,7 +259,9 @@ class DirectPort:
     # --- turns ----------------------------------------------------------------------------------
 
     def turn(self, ready: Mapping[object, int], now: float) -> None:
-        """Serve the connections that have work to do, accept new ones, and do the housekeeping.
+        """Do this port's share of one iteration of the event loop: serve and accept clients.
+
+        Afterwards, ``self.due`` says when to call this again if nothing arrives.
 
         Args:
             ready: The poller's events by source, which include sources other than this port's.
@@ -260,16 +269,16 @@ class DirectPort:
         """
         self._now = now
 
-        # Queue the ready clients. Those that have not authenticated get a separate, limited share
-        # of the time, so that strangers cannot slow the others down.
-        queue = self._queue
+        # Queue the ready clients. If the node requires authentication, clients that still lack it
+        # get a separate queue with limited time, so that strangers cannot slow the others down.
+        queue = self._ready_clients
         for client, events in ready.items():
             if type(client) is not TcpClient:
                 continue
-            if self._unauthenticated is None or client.is_identified:
+            if self._unauthenticated is None or client.is_authenticated:
                 queue[client] = events
             elif not client.is_closed:
-                self._watch(client, may_read=False)
+                self._watch(client, may_read=False)  # Stop polling it while it is queued.
                 self._unauthenticated_queue[client] = None
 
         # Clients that do not fit into this turn's time slice stay queued for the next turn.
@@ -289,7 +298,7 @@ class DirectPort:
             next_turn_at = self._serve_unauthenticated(now)
         else:
             next_turn_at = self._next_housekeeping_at
-        self.due = 0.0 if queue else next_turn_at
+        self.due = 0.0 if queue else next_turn_at  # 0.0 means at once.
 
     def _on_listener_ready(self) -> None:
         """Accept new connections now or, with keys, in the time for unauthenticated clients."""
@@ -300,29 +309,29 @@ class DirectPort:
             self._unauthenticated_queue[None] = None
 
     def _serve_unauthenticated(self, now: float) -> float:
-        """Serve unauthenticated clients while their time budget lasts; return when to continue.
+        """Serve the clients that have not authenticated yet, and return when to continue.
 
-        Clients are not polled while they are queued. The budget is measured in CPU time, so that
-        other processes on a busy host do not use it up.
+        Anybody can open such connections, so together they get only a small share of the CPU. Each
+        step is charged to that budget, which postpones the next step until ``unauthenticated.due``.
         """
         queue = self._unauthenticated_queue
         unauthenticated = self._unauthenticated
         assert unauthenticated is not None
 
         while queue and now >= unauthenticated.due:
+            cpu_time_before = time.thread_time()  # Unlike the clock, this ignores other processes.
             client = next(iter(queue))
-            cpu_time_before = time.thread_time()
             del queue[client]
 
             if client is None:  # None stands for the listening socket.
-                self._watch_listener(READ)
+                self._watch_listener(READ)  # Nothing is polled while queued, so resume that.
                 self._accept(max_connections=1)
             elif unauthenticated.may_read(client):
                 self._watch(client, may_read=True)
                 self._serve(client, READ)
-                if client.is_identified:
+                if client.is_authenticated:
                     unauthenticated.remove(client)
-            else:
+            else:  # It has needed too many reads without authenticating.
                 self._drop_and_report(client, reason="unknown")
 
             unauthenticated.spend(time.thread_time() - cpu_time_before, now)
@@ -332,16 +341,16 @@ class DirectPort:
         return self._next_housekeeping_at
 
     def _serve(self, client: TcpClient, events: int) -> None:
-        """Start a client's delayed requests, read its new ones, and send its answers."""
+        """Start a client's waiting requests, read its new ones, and send its answers."""
         if client.is_closed:
             return
-        if client.is_paused:
-            client.resume()
+        if client.has_waiting_requests:
+            client.start_requests()
 
-        is_readable = events & client.events & READ
+        is_readable = events & client.events & READ  # reported by the poller, and still wanted
         if is_readable and client.may_read():
-            if client.is_new and not self._route_new_connection(client):
-                return
+            if client.awaits_first_bytes and not self._route_new_connection(client):
+                return  # Nothing has arrived, or the connection is not one for requests.
             client.read()
 
         self._flush(client)
@@ -349,8 +358,9 @@ class DirectPort:
     def _route_new_connection(self, client: TcpClient) -> bool:
         """Peek at a new connection's first bytes, and return whether to read requests from it.
 
-        Return False if nothing has arrived yet, or if the connection is a channel that transfers a
-        part of a large value. A channel is handed over to `on_channel`.
+        Clients also use this port for *channels*: extra connections that carry the bytes of large
+        values. A channel begins with MAGIC and the number of its transfer, and goes to
+        `on_channel`.
         """
         assert self.on_channel is not None
         try:
@@ -358,16 +368,16 @@ class DirectPort:
             is_channel = preamble.startswith(MAGIC)
             if is_channel:
                 client.socket.recv(PREAMBLE_BYTES)  # Consume the bytes that were only peeked at.
-        except BlockingIOError:
+        except BlockingIOError:  # Nothing has arrived yet.
             return False
         except OSError:  # The ordinary read will deal with the broken socket.
             is_channel = False
 
-        client.is_new = False
+        client.awaits_first_bytes = False
         if is_channel:
             ticket_number = preamble.removeprefix(MAGIC)
             self.on_channel(ticket_number, client.socket.fileno())
-            self._drop(client)
+            self._drop(client)  # The callback has passed on a copy of the descriptor.
         return not client.is_closed
 
     def _do_housekeeping(self, now: float) -> None:
@@ -446,9 +456,10 @@ class DirectPort:
         self._poller.watch(connection.fileno(), client.events, client)
 
     def _flush(self, client: TcpClient) -> None:
-        """Send a client's pending answers, and update the events for which it is polled.
+        """Send a client's pending answers, and then decide what its connection does next.
 
-        A finished connection is closed once it has nothing left to send.
+        The connection is closed if it is finished, or queued if it can start more requests. Its
+        poll events and its memory count are brought up to date.
         """
         if client.is_closed:
             return
@@ -459,14 +470,15 @@ class DirectPort:
         has_output_room = not client.output.is_full
         if client.stream.is_over and client.wants_input:  # The client has hung up.
             client.eof_received()
-        if client.is_finished and not client.unsent_bytes:
+        if client.should_close and not client.unsent_bytes:
             self._drop(client)
             return
 
-        if client.is_paused and has_output_room and not client.unsent:
-            # No socket event will announce the delayed requests, so queue them for the next turn.
-            self._queue.setdefault(client, 0)
-            self.due = 0.0
+        if client.has_waiting_requests and has_output_room and not client.unsent:
+            # These requests were held back, and can start now. They have already been read, so no
+            # socket event will announce them.
+            self._ready_clients.setdefault(client, 0)  # 0: no poll events
+            self.due = 0.0  # Ask for the next turn at once.
 
         self._watch(client, client.may_read())
         self._clients.count_memory(client)
@@ -487,7 +499,7 @@ class DirectPort:
         self._counters[f"direct_clients_dropped_{reason}"] += 1
 
         # Anybody can open an unauthenticated connection, so those are counted but not logged.
-        if self._unauthenticated is None or client.is_identified:
+        if self._unauthenticated is None or client.is_authenticated:
             log.warning(
                 "direct_client_dropped",
                 address=client.address,
@@ -532,20 +544,22 @@ class TcpClient(Connection):
     Attributes:
         events: The events for which the socket is polled.
         is_broken: Whether the socket has failed, so that answers are thrown away.
-        is_new: Whether its first bytes are still to come. They show whether the connection carries
-            requests, or transfers a part of a large value.
+        awaits_first_bytes: Whether its first bytes are still to come. They show whether the
+            connection carries requests, or transfers a part of a large value.
         sender: The client's credential. With keys, it is None until a valid token has come.
-        is_serving: Whether requests are being served now. Their answers are sent together
-            afterwards.
+        is_collecting_answers: Whether requests are being served now. Their answers are sent
+            together afterwards.
         wants_input: Whether more input may be read, because no request is waiting to start.
-        is_paused: Whether a received request is held back until `resume` is called, because the
-            port has used up its time in this turn, or too much output is unsent.
-        is_finished: Whether the connection is to be closed once all output is sent.
+        has_waiting_requests: Whether a received request is held back until `start_requests` is
+            called, because the port has used up its time in this turn, or too much output is
+            unsent.
+        should_close: Whether the connection is to be closed once all output is sent.
     """
 
     def __init__(
         self, port: DirectPort, connection: socket.socket, address: str, now: float
     ) -> None:
+        """Set up the state of a connection that ``port`` has just accepted."""
         super().__init__(now)
         self._port = port
         self.socket = connection
@@ -553,20 +567,25 @@ class TcpClient(Connection):
         self.address = address
         self.identity = next(port.connection_ids).to_bytes(ID_BYTES, "big")
 
-        self.key = b""  # the client's public key, once its access token has arrived
-        self._token = b""  # as much of that token as has arrived
-        self.sender = None if port.server_key else ANYBODY
+        # If the node has security keys, the client must first send an access token.
+        self.key = b""  # the client's public key, once its token has arrived
+        self._partial_token = b""  # as much of the token as has arrived
+        self.sender = None if port.server_key else ANYBODY  # its credential; None until it is known
 
+        # Incoming requests.
         self._reader = FrameReader()
-        self._body: Body | None = None  # the buffer into which a large body is read directly
+        self._large_body: Body | None = None  # the buffer into which a large body is read directly
         self._requests: deque[list[bytes]] = deque()  # received, but not started yet
-        self._next_report_at: float | None = None  # set while a request is partly received
+        self._next_progress_notice_at: float | None = None  # set while a request is partly received
 
-        self.events = READ
+        self.events = READ  # what the socket is polled for
         self.wants_input = True
-        self.is_new = port.on_channel is not None
-        self.is_serving = self.is_paused = False
-        self.is_finished = self.is_broken = self.is_closed = False
+        self.awaits_first_bytes = port.on_channel is not None  # They show the connection's purpose.
+        self.is_collecting_answers = False  # so as to send several together
+        self.has_waiting_requests = False
+        self.should_close = False  # once all answers are sent
+        self.is_broken = False
+        self.is_closed = False
 
     def is_idle(self) -> bool:
         """Return whether nothing is buffered for the client, and its socket awaits input."""
@@ -581,42 +600,48 @@ class TcpClient(Connection):
         return self.wants_input and not self.output.is_full
 
     def read(self) -> None:
-        """Read what has arrived on the socket, and start the requests that it completes."""
+        """Read what has arrived on the socket, and start the requests that it completes.
+
+        Normally that takes one read. The body of a large request goes straight into a buffer of its
+        own, `_large_body`, and gets several reads in a row.
+        """
         stream = self.stream
-        # Limit the time that a TLS client can take before it has authenticated.
-        may_read_fully = type(stream) is TcpStream or self.is_identified
+        # Decrypting takes time, so read only a little from a TLS client until it has authenticated.
+        may_read_fully = type(stream) is TcpStream or self.is_authenticated
         max_bytes = READ_BYTES if may_read_fully else UNAUTHENTICATED_READ_BYTES
 
         for _ in range(READS_PER_TURN):
             try:
-                data = stream.receive(self._body, most=max_bytes)
+                data = stream.receive(self._large_body, most=max_bytes)
             except BlockingIOError:
                 break
-            except OSError:
+            except OSError:  # The connection has failed, so no more input will come.
                 stream.is_over = True
                 self._shut_down()
                 break
 
-            if data or self._body is not None:
+            # `data` is empty if the bytes went into `_large_body`.
+            if data or self._large_body is not None:
                 self._data_received(data)
 
-            # Read again in this turn only while a large body is arriving.
-            if self._body is None or not self.wants_input or stream.is_over:
+            if self._large_body is None or not self.wants_input or stream.is_over:
                 break
 
     def send(self, now: float) -> None:
         """Send some of the buffered answers. If the socket has failed, discard them instead."""
         for _ in range(SENDS_PER_TURN):
+            # `unsent` is the rest of a portion that the socket has accepted only in part.
             output = self.unsent or self.output.take()
             if not output:
                 break
 
+            # On a failed socket, count the bytes as sent, which discards them.
             try:
                 sent_bytes = len(output) if self.is_broken else self.stream.send(output)
             except OSError:
                 sent_bytes = len(output)
                 self._shut_down()
-            self.sent(output, sent_bytes, now)
+            self.sent(output, sent_bytes, now)  # This keeps any remainder in `unsent`.
 
             # Stop if the socket is full, or if nothing is left to send.
             if self.unsent or not self.output.size_bytes:
@@ -637,79 +662,85 @@ class TcpClient(Connection):
         try:
             self._requests += reader.feed(data)
         except WireError:  # The peer does not speak our protocol.
-            self.is_finished = True
-        self._body = reader.body  # The rest of a large body is read directly into this buffer.
-        self.resume()  # This starts the requests, and updates `is_paused` and `held_bytes`.
+            self.should_close = True
+        self._large_body = reader.body  # The rest of a large body is read directly into this.
+        self.start_requests()
 
-        if self.is_paused:
-            # Requests are waiting to start, so count their memory. This is an upper bound, and
-            # `resume` sets the exact size once no request is waiting.
+        # `held_bytes` is the memory that this client's requests take.
+        if self.has_waiting_requests:
+            # This is an upper bound. `start_requests` sets the exact size once none is waiting.
             self.held_bytes += len(data) + reader.held_bytes
-        elif self.held_bytes:  # A request is only partly received.
-            self._report_arrival(monotonic())
+        elif self.held_bytes:  # A request is only partly received. Keep its client from timing out.
+            self._notify_progress_if_due(monotonic())
         else:
-            self._next_report_at = None
+            self._next_progress_notice_at = None
 
-    def _report_arrival(self, now: float) -> None:
+    def _notify_progress_if_due(self, now: float) -> None:
         """Call the port's `on_arriving` every RECEIVING_S while a long request is arriving."""
-        if self._next_report_at is None:  # The request has only just begun.
-            self._next_report_at = now + RECEIVING_S
+        if self._next_progress_notice_at is None:  # The request has only just begun.
+            self._next_progress_notice_at = now + RECEIVING_S
             return
-        if now < self._next_report_at:
+        if now < self._next_progress_notice_at:
             return
 
-        self.is_serving = True  # Buffer the callback's reply, instead of sending it mid-read.
+        # Buffer the callback's reply, instead of sending it in the middle of a read.
+        self.is_collecting_answers = True
         self._port.on_arriving(self.identity)
-        self.is_serving = False
-        self._next_report_at = now + RECEIVING_S
+        self.is_collecting_answers = False
+        self._next_progress_notice_at = now + RECEIVING_S
 
     def _read_token(self, data: bytes) -> bytes:
         """Collect and check the access token with which a connection begins.
 
         Return the bytes that follow the token, or no bytes if it is incomplete or refused.
         """
-        self._token += data
-        if len(self._token) < TOKEN_BYTES:
+        self._partial_token += data
+        if len(self._partial_token) < TOKEN_BYTES:
             return b""
 
-        token = self._token[:TOKEN_BYTES]
-        remainder = self._token[TOKEN_BYTES:]
-        self._token = b""
+        token = self._partial_token[:TOKEN_BYTES]
+        remainder = self._partial_token[TOKEN_BYTES:]
+        self._partial_token = b""
 
+        # `sender` is the client's credential, or None if the token is refused.
         self.key, self.sender = self._port.admit(self, token)
-        self.is_identified = self.sender is not None
-        self.is_finished = not self.is_identified
-        return remainder if self.is_identified else b""
+        self.is_authenticated = self.sender is not None
+        self.should_close = not self.is_authenticated
+        return remainder if self.is_authenticated else b""
 
     def eof_received(self) -> None:
         """Stop reading, and have the connection closed once its answers are sent."""
         self.wants_input = False
-        self.is_finished = True
+        self.should_close = True
 
-    def resume(self) -> None:
-        """Start the received requests, until the output is full or the port's time is used up."""
+    def start_requests(self) -> None:
+        """Pass the received requests to the node, until it has to pause this client.
+
+        A client is paused when too many of its answers are unsent, or when the port has used up its
+        time in this iteration of the event loop.
+        """
         requests = self._requests
-        self.is_serving = True
+        self.is_collecting_answers = True  # The answers are sent together afterwards.
         while requests and self.sender is not None and not self.output.is_full:
             self._port.serve(self.identity, requests.popleft(), self.sender)
-            self.is_identified = True
+            self.is_authenticated = True  # On a node without keys, any valid request is enough.
             if requests and not self._port.time_slice.has_time():
                 break
-        self.is_serving = False
+        self.is_collecting_answers = False
 
         if requests:  # Read no more until the remaining requests have started.
-            self.is_paused = True
+            self.has_waiting_requests = True
             self.wants_input = False
         else:
-            self.is_paused = False
-            self.wants_input = not self.is_finished
-            self.held_bytes = self._reader.held_bytes
+            self.has_waiting_requests = False
+            self.wants_input = not self.should_close
+            self.held_bytes = self._reader.held_bytes  # the memory of a partly received request
 
     def connection_lost(self) -> None:
         """Discard all buffered input."""
         self._requests.clear()
         self._reader = FrameReader()
-        self._body = None
+        self._large_body = None
         self.held_bytes = 0
 
 

@@ -32,6 +32,7 @@ def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> dict[str
     The document contains no cache keys and no arguments.
     """
 
+    # The query is a generator of operations on the cluster. `run` passes each one to this function.
     def run_step(step: Step) -> None:
         assert isinstance(step, Operation)
         pool.call(step, TIMEOUT_S)

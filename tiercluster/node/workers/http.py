@@ -243,7 +243,7 @@ def make_handler(
             node_view = view()
             if page.hides_names:
                 node_view = _without_names(node_view)
-            with_member_states = query != OWN_ONLY
+            with_member_states = query != OWN_ONLY  # A caller may ask for this node's figures only.
             return metrics_text(node_view, counters, with_member_states)
 
     def respond(path: str, query: str) -> Response:
@@ -410,27 +410,31 @@ class StatusPage:
     """The dashboard's static files and its briefly cached JSON documents. It is thread-safe."""
 
     def __init__(self, view: Callable[[], NodeView], members: MemberReports) -> None:
+        """Set up the dashboard. ``view`` gives this node's state; ``members`` asks the others."""
         self._view = view
         self._members = members
         self.files = _load_static_files()
-        self.hides_names = False
+        self.hides_names = False  # whether to leave out the names of namespaces and functions
         self._lock = threading.Lock()
         self._last_viewed_at = -math.inf
 
-        # Each document is cached, together with the time at which it was built.
+        # Three documents are cached, each with the time at which it was built.
+        # 1. The cluster's state. In a large cluster, the members are polled in turns.
         self._status_rotation = RoundRobin[NodeStatus](view().node, MAX_MEMBERS)
-        self._changes = Changes()
+        self._changes = Changes()  # recent events, already encoded as JSON
         self._snapshot = PageState()
         self._snapshot_at = -math.inf
 
+        # 2. The usage by namespace.
         self._usage_rotation = RoundRobin[NodeUsage](view().node, MAX_MEMBERS)
         self._usage = b""
         self._usage_at = -math.inf
 
+        # 3. The statistics of cached functions.
         self._functions_lock = threading.Lock()
         self._functions: dict[str, Any] = {"functions": [], "time": None}
         self._functions_at = -math.inf
-        self._situation_at_last_read: tuple[int, bool] | None = None  # see `functions`
+        self._cluster_state_at_last_read: tuple[int, bool] | None = None  # (map version, serving)
 
     def document(self, since: int) -> bytes:
         """Return the cluster's state as JSON, with the changes after map version ``since``."""
@@ -458,15 +462,17 @@ class StatusPage:
             return b'{"functions": [], "partial": false, "outdated": false, "time": null}'
 
         with self._functions_lock:
-            # Refresh the figures early after the loss of a tier, a node or the quorum.
             view = self._view()
-            situation = view.map.version, view.serving
-            has_expired = monotonic() - self._functions_at >= FUNCTIONS_TTL_S
-            has_changed = situation != self._situation_at_last_read
-            may_refresh_early = monotonic() - self._functions_at >= SNAPSHOT_TTL_S
-            if has_expired or (has_changed and may_refresh_early):
+            age_s = monotonic() - self._functions_at
+
+            # A change in the cluster, such as a lost node, can make the figures wrong early.
+            cluster_state = view.map.version, view.serving
+            has_cluster_changed = cluster_state != self._cluster_state_at_last_read
+            needs_early_refresh = has_cluster_changed and age_s >= SNAPSHOT_TTL_S
+
+            if age_s >= FUNCTIONS_TTL_S or needs_early_refresh:
                 self._refresh_functions(view.map)
-                self._situation_at_last_read = situation
+                self._cluster_state_at_last_read = cluster_state
             return json.dumps(self._functions).encode()
 
     def _refresh_functions(self, tier_map: TierMap) -> None:
@@ -482,24 +488,28 @@ class StatusPage:
         """Ask the next batch of members for their usage, and rebuild the cached document."""
         view = self._view()
         rotation = self._usage_rotation
-        batch = rotation.due(view.map)
-        rotation.answered(batch, self._members.usages(batch))
+        batch = rotation.next_batch(view.map)
+        rotation.record_answers(batch, self._members.usages(batch))
 
         self._usage = usage_document(view, rotation.statuses, rotation.unasked, self.hides_names)
         self._usage_at = monotonic()
 
     def _refresh_snapshot(self) -> None:
-        """Ask the next batch of members for their status, and rebuild the cached cluster state."""
+        """Rebuild the dashboard's cached picture of the cluster.
+
+        In a large cluster, each refresh polls only a batch of the members. For the others, their
+        last answers are used.
+        """
         view = self._view()
         rotation = self._status_rotation
-        has_keys = self._members.has_keys
-        batch = rotation.due(view.map)
-        rotation.answered(batch, self._members.collect(batch))
+        batch = rotation.next_batch(view.map)
+        rotation.record_answers(batch, self._members.collect(batch))
 
+        has_security_keys = self._members.has_keys
         self._snapshot = snapshot(
-            view, rotation.statuses, self._changes, time.time(), has_keys, rotation.unasked
+            view, rotation.statuses, self._changes, time.time(), has_security_keys, rotation.unasked
         )
-        self._changes = self._snapshot.changes
+        self._changes = self._snapshot.changes  # Keep the encoded events, for reuse next time.
         self._snapshot_at = monotonic()
 
     def use_keys(self, keys: NodeKeys) -> None:
@@ -594,6 +604,8 @@ class MemberReports:
             if member.state is NodeState.UP and member.id != self._node
         ]
         addresses = {member.id: member.address for member in members[:MAX_MEMBERS]}
+
+        # Allow more time if a connection has to be opened first.
         linked_addresses = {node: link.address for node, link in self._links.items()}
         is_connected_to_all = addresses.items() <= linked_addresses.items()
         timeout_s = ANSWER_S if is_connected_to_all else CONNECT_S
@@ -602,6 +614,7 @@ class MemberReports:
             self._update_links(addresses)
         except (zmq.ZMQError, TierclusterError):  # out of file descriptors
             self.close()
+        # This stores the answers in `_answers`, where those of earlier queries are, too.
         self._gather(kind, fields, tier_map.cluster_id, deadline=monotonic() + timeout_s)
 
         cutoff = monotonic() - max_age_s
@@ -645,7 +658,7 @@ class MemberReports:
                 return
 
             for node, link in list(unanswered_links.items()):
-                link.read_monitor(now)
+                link.read_monitor(now)  # Update whether the link is connected.
                 if node in unsent_requests and link.send(encode_request(unsent_requests[node])):
                     del unsent_requests[node]
                 if self._receive(node, link, now):

@@ -62,10 +62,10 @@ class NonBlockingStream:
     def _take_pending_text(self) -> str:
         """Wait for queued text, and return all of it. The writing thread calls this when idle."""
         with self._changed:
-            # Tell `flush` that the previous write has finished.
+            # The previous write has finished. Wake any thread that is waiting for that.
             self._is_writing = False
             if not self._pending:
-                self._is_lagging = False
+                self._is_lagging = False  # The writer has caught up.
             self._changed.notify_all()
 
             self._changed.wait_for(lambda: self._pending)

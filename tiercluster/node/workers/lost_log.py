@@ -47,16 +47,20 @@ def rebuild_lost_log(settings: NodeSettings) -> str | None:
     lock = lock_directory(settings.data)
     try:
         stored = examine(settings.data)
-        saved_map = stored.saved.map
-        # Each set of voters has its own log, numbered by the map version that named those voters.
-        has_log_of_later_voters = stored.group > saved_map.voters_since
-        if not is_only_machine(settings, stored) or has_log_of_later_voters:
+        if not is_only_machine(settings, stored):
             return None
 
-        directory = groups.directory_of(settings.data, saved_map.voters_since)
-        problem = _find_problem(directory, saved_map.version)
+        # Each change of the voters starts a new log, which is numbered by the map version of that
+        # change. If the disk has a later log than the saved map's, that map is too old to use.
+        saved_map = stored.saved.map
+        newest_log_number = stored.group
+        if newest_log_number > saved_map.voters_since:
+            return None
+
+        log_directory = groups.directory_of(settings.data, saved_map.voters_since)
+        problem = _find_problem(log_directory, saved_map.version)
         if problem is not None:
-            _replace_log(settings, directory, _newest_saved_state(settings.data, stored.saved))
+            _replace_log(settings, log_directory, _newest_saved_state(settings.data, stored.saved))
         return problem
     finally:
         os.close(lock)
@@ -76,7 +80,8 @@ def _find_problem(directory: Path, saved_version: int) -> str | None:
 def _replay(directory: Path) -> MapState:
     """Return the state at the end of a Raft log, by applying its commands to its snapshot.
 
-    Raises FileNotFoundError if the log is missing, or the snapshot of its trimmed entries is.
+    Raises:
+        FileNotFoundError: The log is missing, or so is the snapshot that replaced its old entries.
     """
     if read_marker(directory) is None or not (directory / "journal").exists():
         raise FileNotFoundError(directory)
@@ -92,7 +97,8 @@ def _replay(directory: Path) -> MapState:
             raise FileNotFoundError(directory / "snapshot")
         if index > applied_index:
             applied_index = index
-            state = apply_frame(state, frame_of(command) or b"")  # An empty frame is a no-op.
+            payload = frame_of(command) or b""  # Raft's own entries have none, and change nothing.
+            state = apply_frame(state, payload)
     return state
 
 
@@ -107,7 +113,10 @@ def _newest_saved_state(data: Path, own_state: MapState) -> MapState:
 
 
 def _replace_log(settings: NodeSettings, directory: Path, state: MapState) -> None:
-    """Move a log aside, and begin a new one with this state. A crash in between is harmless."""
+    """Rename a damaged Raft log, and create a new one that starts from ``state``.
+
+    This node is the new log's only voter. A crash between the two steps is harmless.
+    """
     if directory.is_symlink() or directory.is_mount():
         raise JournalError(f"{directory} is on a disk of its own")
     if directory.exists():
@@ -121,4 +130,4 @@ def _replace_log(settings: NodeSettings, directory: Path, state: MapState) -> No
         cluster=settings.cluster,
         group=state.map.voters_since,
     )
-    groups.enter(raft_settings, encode_state(state), has_vote=True)
+    groups.enter(raft_settings, encode_state(state), has_vote=True)  # This writes the new log.

@@ -52,7 +52,8 @@ def machine_handler(
     def respond(path: str, query: str) -> Response:
         """Combine all nodes' answers for metrics and health checks, and forward any other GET."""
         machine = view()
-        if path not in locks:
+        needs_all_nodes = path in locks
+        if not needs_all_nodes:
             target = quote(f"{path}?{query}", safe="/?=", errors="replace")
             return _forward_to_healthy_node(machine.ports, target)
 
@@ -63,7 +64,7 @@ def machine_handler(
                 return Response(200, body, METRICS)
             answers = ask_all(machine.ports, path, CHECK_TIMEOUT_S)
 
-        # /readyz fails until all nodes have become ready, whatever they answer.
+        # /readyz fails until the machine has finished starting, whatever its nodes answer.
         can_succeed = machine.is_ready or path == "/healthz"
         status, body = verdict(answers, can_succeed)
         return Response(status, body, TEXT)

@@ -109,17 +109,18 @@ class MapOnEtcd:
     def _exchange_with_etcd(self) -> None:
         """Write the queued commands to etcd, and deliver the changes that were committed there."""
         commands = self._drain_inbox()
-        watch_reported_change = self._etcd.poll_watch()
+        watch_reported_change = self._etcd.poll_watch()  # A watch is etcd's stream of changes.
         events = self._driver.exchange(uuid.uuid4().hex, commands)
         self._deliver_all(events)
 
         if commands:
-            self._compact()
+            self._compact()  # Remove old versions of the tier map from etcd.
             return
 
+        # A change that the watch did not announce shows that it is broken. A new one is opened.
         has_map_changed = any(isinstance(event, Applied) for event in events)
         if has_map_changed and not watch_reported_change:
-            self._etcd.close_watch()  # The watch has missed a change, so have it replaced.
+            self._etcd.close_watch()
 
     def _drain_inbox(self) -> list[bytes]:
         """Take messages from the inbox, and return the tier map commands among them.

@@ -58,6 +58,16 @@ class MapSubscriberWorker:
         state: MapState | None = None,
         first: str = "",
     ) -> None:
+        """Create the thread, without starting it.
+
+        Args:
+            node: This node's id.
+            seed: Comma-separated addresses of members to subscribe to.
+            deliver: Receives each new tier map and other events.
+            keys: The node's security keys, if it has any.
+            state: The last known tier map, if there is one.
+            first: An address to try before those in ``seed``.
+        """
         self._node = node
         self._deliver = deliver
         self._subscriber = MapSubscriber(node, seed, first, state or MapState(), self, deliver)
@@ -132,7 +142,7 @@ class MapSubscriberWorker:
 
     def _check_link(self, link: Link, now: float) -> None:
         """Tell the subscriber the connection's state, and log if the member refuses our key."""
-        previous_epoch = link.epoch
+        previous_epoch = link.epoch  # This number changes when the connection does.
         link.read_monitor(now)
         has_connection_changed = link.epoch != previous_epoch
         self._subscriber.renew_if_due(link.is_up, has_connection_changed, now)

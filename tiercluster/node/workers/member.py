@@ -53,22 +53,26 @@ def main() -> Exit:
 
     try:
         with open(STDIN, "rb", buffering=0, closefd=False) as pipe:
-            settings, lent_bytes = pickle.load(pipe)  # noqa: S301 - from our parent
+            settings, temporary_disk_bytes = pickle.load(pipe)  # noqa: S301 - from our parent
     except (EOFError, pickle.UnpicklingError):  # The supervisor is gone.
         return Exit.DONE
 
     try:
-        return _run(settings, lent_bytes)
+        return _run(settings, temporary_disk_bytes)
     except StartError as error:
         _tell_supervisor(f"error {error}")
-        exit_codes = {WrongSettings: Exit.WRONG_SETTINGS, Dismissed: Exit.DISMISSED}
-        return exit_codes.get(type(error), Exit.CANNOT_START)
+        exit_code_by_error = {WrongSettings: Exit.WRONG_SETTINGS, Dismissed: Exit.DISMISSED}
+        return exit_code_by_error.get(type(error), Exit.CANNOT_START)
 
 
-def _run(settings: NodeSettings, lent_bytes: int) -> Exit:
-    """Run the node until it stops, and report its progress to the supervisor."""
+def _run(settings: NodeSettings, temporary_disk_bytes: int) -> Exit:
+    """Run the node until it stops, and report its progress to the supervisor.
+
+    ``temporary_disk_bytes`` is a higher limit for the node's disk use, which applies while keys
+    move between the machine's members.
+    """
     terminated = threading.Event()
-    node: Node
+    node: Node  # set by `before_start`
 
     def on_sigterm(number: int, frame: object) -> None:
         # Ignore a second SIGTERM: systemd may signal the members as well as their supervisor.
@@ -82,7 +86,7 @@ def _run(settings: NodeSettings, lent_bytes: int) -> Exit:
         signal.signal(signal.SIGTERM, on_sigterm)
         signal.signal(signal.SIGHUP, node.on_hangup)
 
-        node.lend_disk(lent_bytes)
+        node.lend_disk(temporary_disk_bytes)
         threading.Thread(target=_follow_orders, args=(node,), name="stdin", daemon=True).start()
         _tell_supervisor(f"http {node.http_address}")
         _tell_supervisor(ALIVE)

@@ -24,15 +24,17 @@ log = structlog.get_logger("tiercluster.node")
 
 
 def read_missed_changes(data: Path) -> bytes:
-    """Return the saved missed changes, or empty bytes if there are none. A damaged file is removed.
+    """Read the changes that the previous process could not write to its ledger (its database).
+
+    The result is empty if there are none, or if the file is damaged. A damaged file is removed.
 
     Raises:
-        OSError: The node must not start. A later process might read the file, and could not tell
-            that this one had used the ledger without it.
+        OSError: The file cannot be read. The node must not start then: it would change the ledger
+            without the file, and a later process could not tell that the file is outdated.
     """
     path = data / NAME
     try:
-        return unseal(path, MAGIC, path.read_bytes())
+        return unseal(path, MAGIC, path.read_bytes())  # This verifies the checksum.
     except FileNotFoundError:
         return b""
     except JournalError:
@@ -48,11 +50,14 @@ def read_missed_changes(data: Path) -> bytes:
 
 
 def save_missed_changes(settings: NodeSettings, closed: StoreClosed) -> StoreClosed:
-    """Save the missed changes when the node stops, or delete the file if there are none.
+    """When the node stops, save the changes that have not reached its ledger (its database).
+
+    The ledger misses changes while its disk is failing. Without this file, the next process could
+    not tell which of the ledger's entries are outdated, and might have to discard all of them.
 
     Returns:
-        The report ``closed``, with its entries counted as lost if they depended on the file and it
-        could not be written.
+        The stop's report ``closed``. If the file was essential but could not be written, the
+        report's saved entries are counted as lost.
     """
     path = settings.data / NAME
     if not closed.missed_changes:
@@ -65,9 +70,10 @@ def save_missed_changes(settings: NodeSettings, closed: StoreClosed) -> StoreClo
     def write_file() -> None:
         replace_file(path, content, mode=0o600)
 
-    # If the cold tier's disk was closed cleanly, the file is only a precaution. Otherwise it is
-    # essential, and may use the disk space that is reserved for Raft.
-    is_essential = not closed.has_marker
+    # After a clean close of the disk, the file is only a precaution. Otherwise it is essential, and
+    # may use the emergency reserve of disk space that is kept for Raft's log.
+    was_disk_closed_cleanly = closed.has_marker
+    is_essential = not was_disk_closed_cleanly
     try:
         if is_essential:
             with_reserve(largest_reserve(settings.node_data), write_file)

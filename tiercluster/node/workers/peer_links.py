@@ -95,16 +95,24 @@ class PeerLinks:
         self._node = node
         self._keys = keys
         self._map = TierMap()
-        self._links: dict[str, _Link] = {}  # by member, the main connection
-        self._ping_links: dict[str, _Link] = {}  # by member, if it has a second one
-        self._incarnations: dict[str, str] = {}  # by member
-        self._logged_protocols: dict[str, int] = {}  # by member, the version that was logged
-        self.receivers: dict[object, Callable[[], bool]] = {}  # by socket; see `_receive`
         self._on_reply = on_reply
         self._on_bad_reply = on_bad_reply
 
+        # These are keyed by the other member's id.
+        self._links: dict[str, _Link] = {}  # the main connection
+        self._ping_links: dict[str, _Link] = {}  # a second connection, only for pings
+        self._incarnations: dict[str, str] = {}  # changes each time the member joins
+        self._logged_protocols: dict[str, int] = {}  # a mismatched version that we have logged
+
+        # For each socket, the function that the event loop calls when the socket is readable.
+        self.receivers: dict[object, Callable[[], bool]] = {}
+
     def use_map(self, tier_map: TierMap) -> None:
-        """Open, renew and close connections so that they match the members of a new tier map."""
+        """Open, renew and close connections so that they match the members of a new tier map.
+
+        Each member gets a main connection, and some get a second one for pings. A member's
+        incarnation changes whenever it rejoins the cluster, as after a restart.
+        """
         self._map = tier_map
         addresses = self._member_addresses()
         ping_addresses = self._choose_ping_addresses(addresses)
@@ -122,7 +130,8 @@ class PeerLinks:
             if node not in self._links:
                 self._links[node] = self._connect(node, address, for_pings=False)
             elif this_node_rejoined or old_incarnations[node] != new_incarnations[node]:
-                # Writes now wait for this member, so do not wait for ZeroMQ's next reconnect.
+                # One side has just rejoined, so the old connection may be dead. Writes depend on
+                # it, so reconnect now instead of waiting for ZeroMQ's next attempt.
                 self._renew(node)
 
             if node in ping_addresses and node not in self._ping_links:
@@ -208,21 +217,25 @@ class PeerLinks:
     def send(
         self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes = b""
     ) -> bool:
-        """Send a request to a member; return False, without queuing it, if it cannot be sent."""
+        """Send a request to a member; return False, without queuing it, if it cannot be sent.
+
+        ``rid`` is the request's id, and ``version`` is this node's version of the tier map. Pings
+        take a second connection if the member has one, so that large messages cannot delay them.
+        """
         link = self._links.get(node)
         if link is None:
             return False
 
         request = Request.to_peer((node, self._map.cluster_id), kind, rid, version, fields, body)
-        self._poller.used.update(link.dialer.sockets)
+        self._poller.sockets_to_recheck.update(link.dialer.sockets)
 
         if kind is _PING and node in self._ping_links:
-            # Do not ping while the main connection is down. An answered ping would make this node
-            # take back a replica that its writes cannot reach, again and again.
+            # Do not ping while the main connection is down. An answered ping would make the member
+            # look healthy, although writes cannot reach it.
             if not self._keep_alive(node, version):
                 return False
             link = self._ping_links[node]
-            self._poller.used.update(link.dialer.sockets)
+            self._poller.sockets_to_recheck.update(link.dialer.sockets)
 
         return link.dialer.send(encode_request(request))
 
@@ -254,8 +267,8 @@ class PeerLinks:
         if not socket.closed and is_readable(socket):
             return True
 
-        # The socket is empty, so the poller can rely on its descriptor again.
-        self._poller.used.discard(socket)
+        # The socket is empty, so the poller need not check it again until new input arrives.
+        self._poller.sockets_to_recheck.discard(socket)
         return False
 
     def _read_reply(self, node: str, socket: zmq.Socket[bytes]) -> Reply | None:
@@ -336,29 +349,33 @@ def tune(socket: zmq.Socket[bytes], pair: KeyPair | None, server: bytes | None =
 
 
 def _open_dealer(
-    context: zmq.Context[zmq.Socket[bytes]], pair: KeyPair | None, for_pings: bool, way: Way
+    context: zmq.Context[zmq.Socket[bytes]], pair: KeyPair | None, for_pings: bool, target: Way
 ) -> zmq.Socket[bytes]:
-    """Create a ZeroMQ DEALER socket, and start to connect it to a node.
+    """Create a ZeroMQ DEALER socket, and start to connect it to another node.
 
-    ``pair`` has our own keys, and ``way`` has the node's address and public key. ``for_pings``
-    selects frequent heartbeats, which detect a dead connection sooner.
+    Sends fail while the socket is disconnected, because a message must not be delivered late.
 
-    Sends fail while it is disconnected, because a message must not be delivered late.
+    Args:
+        context: The ZeroMQ context.
+        pair: This node's keys; None for no encryption.
+        for_pings: Whether to send frequent heartbeats, which detect a dead connection sooner.
+        target: The other node's address and public key.
     """
     socket = context.socket(zmq.DEALER)
-    tune(socket, pair, way.server)
-    socket.rcvhwm = 0  # only replies to our requests arrive
+    tune(socket, pair, target.server)
+    socket.rcvhwm = 0  # No limit is needed, because only replies to our own requests arrive.
 
     if for_pings:
         socket.heartbeat_ivl = HEARTBEAT_MS
         socket.heartbeat_timeout = HEARTBEAT_TIMEOUT_MS
         socket.heartbeat_ttl = SILENT_MS
     else:
+        # A large message delays heartbeats, so rely on TCP's acknowledgements instead.
         socket.heartbeat_ivl = RARE_HEARTBEAT_MS
         socket.tcp_maxrt = UNACKNOWLEDGED_MS
         socket.heartbeat_timeout = SILENT_MS
         socket.heartbeat_ttl = RARE_HEARTBEAT_MS + SILENT_MS
-    return dial(socket, way)
+    return dial(socket, target)
 
 
 def dial(socket: zmq.Socket[bytes], way: Way) -> zmq.Socket[bytes]:

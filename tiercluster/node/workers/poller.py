@@ -26,9 +26,9 @@ _EVENTS = {mask: events for events, mask in _MASKS.items()}
 class Poller(zmq.Poller):
     """Waits for ZeroMQ sockets and plain descriptors, with few system calls.
 
-    After using a ZeroMQ socket that was not ready in this turn, add it to ``used``, or set
-    ``has_used_zmq`` to have all checked. A socket that was just found unreadable may be removed
-    from ``used``.
+    After using a ZeroMQ socket that was not ready in this turn, add it to ``sockets_to_recheck``,
+    or set ``must_recheck_all``. A socket that was just found unreadable may be removed from
+    ``sockets_to_recheck``.
     """
 
     def __init__(self) -> None:
@@ -37,15 +37,15 @@ class Poller(zmq.Poller):
         self._poll, self._ticks_per_second = fastest_poll()
         self._watched: dict[int, tuple[object, int]] = {}  # by descriptor: data and events
         self._zmq_descriptors: dict[Socket, int] = {}
-        self.used: set[Socket] = set()
-        self.has_used_zmq = True
+        self.sockets_to_recheck: set[Socket] = set()
+        self.must_recheck_all = True
 
     def register(self, socket: object, flags: int = zmq.POLLIN) -> None:
         """Watch a ZeroMQ socket or a descriptor, or change what it is watched for."""
         if isinstance(socket, zmq.Socket):
             descriptor = socket.fileno()
             self._zmq_descriptors[socket] = descriptor
-            self.used.add(socket)
+            self.sockets_to_recheck.add(socket)
             self.watch(descriptor, int(flags), data=socket)
         else:
             descriptor = socket if isinstance(socket, int) else socket.fileno()  # type: ignore[attr-defined]
@@ -73,10 +73,11 @@ class Poller(zmq.Poller):
                 self._poll.unregister(descriptor)
 
     def wait(self, seconds: float) -> dict[Any, int]:
-        """Wait for at most ``seconds`` until any source is ready.
+        """Wait for at most ``seconds`` until any socket is ready, and return the events of each.
 
-        A ZeroMQ socket is also reported if only its state has changed. Trying to read it costs less
-        than asking first whether it has a message.
+        The result's keys are ZeroMQ sockets, descriptors, or the ``data`` given to `watch`. A
+        ZeroMQ socket may be reported without a message, because trying to read costs less than
+        asking first.
 
         Returns:
             The events by source, which is a ZeroMQ socket, a descriptor, or the ``data`` given to
@@ -84,20 +85,18 @@ class Poller(zmq.Poller):
         """
         ready: dict[Any, int] = {}
         zmq_sockets = self._zmq_descriptors
-        used = self.used
+        sockets_to_recheck = self.sockets_to_recheck
 
-        # Ask the recently used ZeroMQ sockets directly whether they have a message. Any use of a
-        # socket, even a send, may consume the signal on its descriptor. The poll below would then
-        # miss a message that is already waiting.
-        if used or self.has_used_zmq:
-            # `has_used_zmq` means that any socket may have been used, not only those in `used`.
-            to_check = zmq_sockets if self.has_used_zmq else used
-            for socket in to_check:
+        # ZeroMQ signals a new message on the socket's descriptor, but any use of the socket, even a
+        # send, may clear that signal. So ask the recently used sockets directly.
+        if sockets_to_recheck or self.must_recheck_all:
+            candidates = zmq_sockets if self.must_recheck_all else sockets_to_recheck
+            for socket in candidates:
                 if socket in zmq_sockets and is_readable(socket):
                     ready[socket] = READ
-            used.clear()
-            used.update(ready)
-            self.has_used_zmq = False
+            sockets_to_recheck.clear()
+            sockets_to_recheck.update(ready)  # The caller is about to use these.
+            self.must_recheck_all = False
 
         timeout = 0 if ready or seconds < 0 else seconds * self._ticks_per_second
         for descriptor, mask in self._poll.poll(timeout):
@@ -105,7 +104,7 @@ class Poller(zmq.Poller):
             # An error or hang-up is reported as the events that were being watched for.
             ready[source] = _EVENTS.get(mask, watched_events)
             if source in zmq_sockets:
-                used.add(source)
+                sockets_to_recheck.add(source)
         return ready
 
     def close(self) -> None:

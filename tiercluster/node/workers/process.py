@@ -105,15 +105,15 @@ class Dismissed(StartError):
 def run_node(
     settings: NodeSettings,
     announce: Callable[[bool], None],
-    attend: Callable[[Node], None] | None = None,
+    before_start: Callable[[Node], None] | None = None,
 ) -> int:
     """Run one node in this process until it stops, as on SIGTERM or SIGINT.
 
     Args:
         settings: The node's settings.
         announce: Called once the node is ready, with whether it is a voter.
-        attend: If given, called with the node before it starts. The caller must then handle signals
-            and stop the node itself.
+        before_start: If given, called with the node before it starts. The caller must then handle
+            signals and stop the node itself.
 
     Returns:
         The exit status: 0 after a clean stop, and 1 if a worker has failed.
@@ -132,13 +132,13 @@ def run_node(
 
     node = Node(settings, on_ready)
     gc.freeze()  # Exempt the node's tables, which may grow large, from garbage collection.
-    supervisor = Supervisor(os.environ, node.control.life)
+    supervisor = Supervisor(os.environ, node.control.life)  # reports to systemd, if that runs us
 
-    if attend is None:
+    if before_start is None:
         _handle_signals(node, supervisor)
     else:
-        attend(node)
-    accept_reloads()
+        before_start(node)
+    accept_reloads()  # From now on, SIGHUP can be handled.
 
     with node.inbox.woken_by_signals():
         node.start()  # a StartError leaves nothing to close
@@ -149,10 +149,10 @@ def run_node(
             supervisor.end()
             node.close()
 
-    finish = node.control.finish
-    if finish.refusal:
-        raise Dismissed(finish.refusal)
-    return 0 if finish.ok else 1
+    outcome = node.control.finish
+    if outcome.refusal:
+        raise Dismissed(outcome.refusal)
+    return 0 if outcome.ok else 1
 
 
 def _tune_process() -> None:
@@ -189,7 +189,7 @@ def wait_for_end(node: Node) -> None:
                 node.renew_keys()
             case ApplicationAdded(public_key):
                 node.admit_application(public_key)
-            case None:  # The pause is over.
+            case None:  # No message came. Free memory, but less often if that takes long.
                 trim_duration_s = return_free_pages()
                 pause_s = max(TRIM_INTERVAL_S, TRIM_PAUSE_FACTOR * trim_duration_s)
 
@@ -325,18 +325,18 @@ class Node:
             self.inbox.tell(ApplicationAdded(public_key))
 
     def admit_application(self, public_key: bytes) -> None:
-        """Accept the application with this key, and leave all other keys as they are.
+        """Start to accept an application whose key was just added to the credentials directory.
 
-        A reload would also apply other changes in the directory, such as a step of a rotation,
-        which the nodes must take one at a time.
+        Only that application's key is loaded. A full reload would also pick up other changes in the
+        directory, such as a step of a key rotation, which the operator applies node by node.
         """
         keys = self._keys
         directory = self._settings.credentials
         assert keys is not None
         assert directory is not None
 
-        # Read the file here, or a reload that has just revoked the application could be undone.
-        with suppress(ValueError):  # The file has changed meanwhile. The authenticator reports it.
+        # The caller has seen the key's file, but read it again: it may have been revoked since.
+        with suppress(ValueError):  # The file is unusable now. The authenticator reports that.
             added = find_new_application(directory, public_key, keys.credentials)
             if added:
                 self._use_keys(replace(keys, clients={**added, **keys.clients}))
@@ -450,6 +450,8 @@ def _make_consensus(
 
     raft_workers = RaftWorkers(settings, process_id, keys, deliver, configured_peers)
 
+    # While this node takes no part in Raft or etcd, it subscribes to another member's tier maps.
+    # `first` is the address to try first.
     def make_subscriber(state: MapState, first: str) -> MapSubscriberWorker:
         return MapSubscriberWorker(
             node=settings.id,
@@ -460,6 +462,7 @@ def _make_consensus(
             first=first,
         )
 
+    # `settings.map` is the address of etcd, if that is used. A Raft non-voter gets no worker.
     worker = _make_etcd_worker(settings, deliver) if settings.map else raft_workers.first()
     return Consensus(worker, make_subscriber, raft_workers, settings.id, saved_state)
 
@@ -601,8 +604,7 @@ def _load_keys(settings: NodeSettings) -> NodeKeys | None:
 def _refuse_duplicate_id(settings: NodeSettings, saved: TierMap, keys: CurveKeys | None) -> None:
     """Raise `StartError` if another process is running with this node's id.
 
-    The two would keep replacing each other in the map, or fork the cluster. A duplicate of a new
-    voter is refused by the others' Raft workers instead.
+    The two would keep replacing each other in the tier map, or split the cluster in two.
     """
     # First look at the address that this node has in the tier map on its disk.
     address = _find_duplicate(saved, settings, keys)
@@ -612,7 +614,8 @@ def _refuse_duplicate_id(settings: NodeSettings, saved: TierMap, keys: CurveKeys
             "directory: stop that node first, or give this one an empty --data and another --id"
         )
 
-    # A joining node also looks at its address in the running cluster's tier map.
+    # If this node joins through another one (the seed), also look at its address in that node's
+    # tier map. A new voter has no seed, but the other voters refuse a duplicate themselves.
     seed_address, _, _ = settings.joins_through.partition(",")
     seed = greet(seed_address, keys) if seed_address else None
     if seed is None:

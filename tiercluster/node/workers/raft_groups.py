@@ -58,21 +58,21 @@ TIER_MAP: Application[MapState] = Application(
 
 
 def forget_unfounded(data: Path) -> None:
-    """Delete the Raft log of an earlier start that ended before it had created a cluster.
+    """Delete a Raft log that an earlier start has left without ever creating a cluster.
 
-    Such a log holds no tier map, and no promise to another voter. It is left, for example, when
-    a sole voter that has lost its disk is started without --join, and is refused. After a restart
-    with --join, the node would mistake that empty log for the cluster's, and could never commit.
+    For example, a voter loses its disk, is started without --join by mistake, and is refused. That
+    leaves an empty log. After a restart with --join, the node would take that log for the
+    cluster's, and could never commit. Deleting it is safe, because no other voter has relied on it.
 
     Raises:
         OSError: The log cannot be removed, so the node must not start.
     """
-    directory = groups.directory_of(data, 0)  # of the first group, which founds the cluster
+    directory = groups.directory_of(data, group=0)  # the log of a cluster's very first voters
     try:
         commands = groups.founder_commands(directory)
     except JournalError:  # The Raft worker will report the damage.
         return
-    if commands is None:
+    if commands is None:  # This is not a log that a sole voter has begun from nothing.
         return
 
     # Replay the log, to see whether the tier map ever had a member.
@@ -85,9 +85,11 @@ def forget_unfounded(data: Path) -> None:
 
 
 def _read_last_known_state(settings: RaftSettings) -> MapState | None:
-    """Return the map state with which this node joined its group of voters.
+    """Return the tier map that this node saved when it became a voter, if it cannot vote yet.
 
-    Return None if there is none, if it cannot be read, or once the node is admitted as a voter.
+    A new voter must catch up with the others before it may vote. Until then it has no map from
+    Raft, and uses the saved one. The result is None in all other cases, or if the file cannot be
+    read.
     """
     try:
         encoded_state = groups.known_before(settings.directory)
@@ -140,69 +142,80 @@ class RaftWorkers:
         deliver: Callable[[ConsensusEvent[Any]], None],
         configured_peers: Voters = (),
     ) -> None:
+        """Find out from the disk which Raft log is the newest. No thread is started yet."""
         self._settings = settings
         self._process_id = process_id
         self._deliver = deliver
+        self._configured_peers = configured_peers  # the addresses from --peer
         self.keys = keys
-        group = groups.newest_group(settings.data)
-        self._participation = groups.Participation(settings.id, group, settings.peers)
 
-        self._worker: RaftWorker[MapState] | None = None
-        self._learner: Learner | None = None  # while this node is to get a vote
-        self._remote_learners: Voters = ()  # another node that is to get a vote, if any
-        self._old_threads: list[_Thread] = []  # stopped, but perhaps hanging in their disk
-        self._configured_peers = configured_peers
+        # Each set of voters is a numbered "group", with a Raft log of its own.
+        group = groups.newest_group(settings.data)
+        self._role = groups.Participation(settings.id, group, settings.peers)
+
+        self._worker: RaftWorker[MapState] | None = None  # runs Raft while this node is a voter
+        self._learner: Learner | None = None  # tests this node before it becomes a voter
+        self._future_voters: Voters = ()  # another node that is about to become a voter, if any
+        self._old_threads: list[_Thread] = []  # told to stop, but perhaps stuck in disk I/O
 
     def first(self) -> RaftWorker[MapState] | None:
         """Create the Raft worker at the start of the process; None if this node does not vote."""
-        if self._settings.joins_through:
+        if self._settings.joins_through:  # A node that joins through another starts as a non-voter.
             return None
-        self._participation = replace(self._participation, is_voter=True)
+        self._role = replace(self._role, is_voter=True)
         settings = self._raft_settings()
 
+        # This is None unless the node is a new voter that has yet to catch up with the others.
         last_known_state = _read_last_known_state(settings)
         if last_known_state is None:
             return self._make_worker(settings, has_vote=True)
 
-        # Until this node can vote, it gets its maps from the members that this state names.
+        # Publish that saved tier map, so that the node knows whom to ask for newer ones meanwhile.
         self._deliver(Applied(last_known_state))
         return self._make_worker(settings, has_vote=False)
 
     def fits(self, tier_map: TierMap) -> bool:
-        return self._participation.fits(tier_map)
+        return self._role.fits(tier_map)
 
     def use_map(self, tier_map: TierMap) -> None:
-        """Give the Raft worker the voters' addresses, and prepare a pending change of voters."""
-        is_current_group = tier_map.voters_since == self._participation.group
-        if not is_current_group:
-            return
-        if self._worker is None:  # This node does not vote, but may have been chosen to.
+        """Give the Raft worker the voters' addresses, and prepare for a voter that is to be added.
+
+        A node that is about to become a voter is called a *learner*. It first tests its connections
+        to the current voters, so those must let it connect.
+        """
+        has_same_voters = tier_map.voters_since == self._role.group
+        if not has_same_voters:
+            return  # `next` handles a switch to other voters.
+        if self._worker is None:  # This node does not vote, but may be the learner.
             self._update_learner(tier_map)
             return
 
         self._worker.use_addresses((*self._configured_peers, *tier_map.raft_voters))
 
-        # Let the node that is about to become a voter, if any, test its connection to this one.
         change = tier_map.voter_change
-        learners = ((change.node, change.raft),) if change.learner else ()
-        if learners != self._remote_learners:
-            self._remote_learners = learners
+        future_voters = ((change.node, change.raft),) if change.learner else ()  # (id, address)
+        if future_voters != self._future_voters:
+            self._future_voters = future_voters
             self._update_worker_keys()
-            self._worker.use_learner(change.learner, change.raft)
+            self._worker.use_learner(change.learner, address=change.raft)
 
     def _update_learner(self, tier_map: TierMap) -> None:
-        """Run a `Learner`, which tests the disk and network, while this node is to get a vote."""
-        change = tier_map.voter_change
+        """Run a `Learner` thread for as long as the tier map names this node as the next voter.
+
+        The thread tests this node's disk and its connections to the voters, before it gets its
+        vote.
+        """
+        change = tier_map.voter_change  # Its `since`, a map version, identifies the change.
         is_already_running = self._learner is not None and self._learner.since == change.since
         if is_already_running:
             return
 
         # Any running learner belongs to an earlier change of the voters.
         wait_for_old_threads = self._retire_threads()
-        if change.learner != self._settings.id:
+        if change.learner != self._settings.id:  # This node is not the one to get a vote.
             return
 
-        self._participation = replace(self._participation, peers=tier_map.raft_voters)
+        self._role = replace(self._role, peers=tier_map.raft_voters)
         self._learner = Learner(
             self._raft_settings(), change.since, self._deliver, wait_for_old_threads
         )
@@ -222,7 +235,7 @@ class RaftWorkers:
         self._old_threads = running_threads
         self._worker = None
         self._learner = None
-        self._remote_learners = ()
+        self._future_voters = ()
 
         def wait_for_old_threads() -> None:
             for thread in running_threads:
@@ -231,45 +244,45 @@ class RaftWorkers:
         return wait_for_old_threads
 
     def next(self, state: MapState, had_vote: bool) -> RaftWorker[MapState] | None:
-        """Create the Raft worker for the tier map's new voters. Stop the previous worker first.
+        """Create the Raft worker for a new set of voters. The caller has stopped the old worker.
 
-        The new voters begin a new log from ``state``, and the old logs are deleted. That disk I/O
-        may hang, so it is left to another thread: the new worker's, or a temporary one if this node
-        is no longer a voter.
+        Each set of voters has a Raft log of its own. So the new worker begins a new log from
+        ``state``, and deletes the old logs. That disk I/O may hang, so it runs in another thread.
 
         Args:
-            state: The state with the new voters, from which the new log begins.
-            had_vote: Whether this node voted in the previous group.
+            state: The tier map's state that names the new voters.
+            had_vote: Whether this node was able to vote among the previous voters.
 
         Returns:
-            The worker, not started yet; None if this node has no vote.
+            The worker, not started yet; None if this node is not one of the new voters.
         """
         wait_for_old_threads = self._retire_threads()
-        previous = self._participation
-        # The node's new role: whether it is a voter, and whether it may vote at once.
-        participation = previous.after(state.map, self._process_id, had_vote)
-        self._participation = participation
+        old_role = self._role
+        new_role = old_role.after(state.map, self._process_id, had_vote)
+        self._role = new_role
+        may_vote_at_once = new_role.may_vote_at_once  # Otherwise it must first catch up.
 
-        # A non-voter has nothing to do, unless a forced replacement has made its log obsolete.
-        if not participation.is_voter and not previous.is_given_up_by(state.map):
+        # A non-voter has nothing to do, unless an operator has replaced the voters by force. Its
+        # old log does not record that, and must be deleted.
+        is_old_log_obsolete = old_role.is_given_up_by(state.map)
+        if not new_role.is_voter and not is_old_log_obsolete:
             return None
         settings = self._raft_settings()
 
-        def switch_group_on_disk() -> None:
+        def switch_logs() -> None:
             wait_for_old_threads()
-            # Drop the outcomes, which differ on non-voters; a waiting proposer proposes again.
+            # Leave out the results of past commands, which differ on non-voters. A node that is
+            # still waiting for a result proposes its command again.
             initial_state = encode_state(replace(state, outcomes=()))
-            groups.enter(settings, initial_state, participation.may_vote_at_once)
+            groups.enter(settings, initial_state, has_vote=may_vote_at_once)
             groups.forget_earlier(self._settings.data, settings.group)
 
-        if participation.is_voter:
-            return self._make_worker(
-                settings, has_vote=participation.may_vote_at_once, prepare=switch_group_on_disk
-            )
+        if new_role.is_voter:
+            return self._make_worker(settings, has_vote=may_vote_at_once, prepare=switch_logs)
 
-        # This node has lost its vote, so there is no Raft worker to remove the old log.
+        # There will be no worker to delete the old log, so use a temporary thread.
         cleanup_thread = threading.Thread(
-            target=_give_up_vote, args=(switch_group_on_disk,), name="leaving", daemon=True
+            target=_give_up_vote, args=(switch_logs,), name="leaving", daemon=True
         )
         cleanup_thread.start()
         self._old_threads = [cleanup_thread]
@@ -287,11 +300,14 @@ class RaftWorkers:
             if self._worker is worker:  # Drop late events from a worker that has been replaced.
                 self._deliver(event)
 
+        # The log applies commands to the tier map until one of them changes the voters.
+        state_machine = TIER_MAP.until_voters_change(settings.group)
+        reason_for_no_vote = "" if has_vote else NO_VOTE_YET
         worker = RaftWorker(
             settings,
-            application=TIER_MAP.until_voters_change(settings.group),
+            application=state_machine,
             deliver=deliver_if_current,
-            no_vote_yet="" if has_vote else NO_VOTE_YET,
+            no_vote_yet=reason_for_no_vote,
             prepare=prepare,
         )
         worker.use_addresses(self._configured_peers)
@@ -305,11 +321,11 @@ class RaftWorkers:
             node_id=settings.id,
             raft_address=settings.raft,
             advertised=settings.raft_address,
-            peers=self._participation.peers,
-            directory=groups.directory_of(settings.data, self._participation.group),
+            peers=self._role.peers,
+            directory=groups.directory_of(settings.data, self._role.group),
             cluster=settings.cluster,
-            group=self._participation.group,
-            keys=raft_keys_of(self.keys, self._participation.peers),
+            group=self._role.group,
+            keys=raft_keys_of(self.keys, self._role.peers),
             is_private=settings.is_private,
         )
 
@@ -324,7 +340,7 @@ class RaftWorkers:
         if worker is None:
             return
 
-        peers = (*self._participation.peers, *self._remote_learners)
+        peers = (*self._role.peers, *self._future_voters)
         raft_keys = raft_keys_of(self.keys, peers)
         if raft_keys is not None:
             worker.use_keys(raft_keys)
@@ -343,11 +359,16 @@ def _assign_key_names(voters: set[str], key_names: set[str]) -> dict[str, str]:
 
 
 def raft_keys_of(keys: NodeKeys | None, peers: tuple[tuple[str, str], ...]) -> RaftKeys | None:
-    """Select the keys for a Raft worker, and log each voter that cannot connect for lack of one."""
+    """Select the keys for Raft: this node's own pair, and the public key of each other voter.
+
+    ``peers`` has the id and the address of each other voter. If a voter's key is missing, that is
+    logged, and the voter gets a placeholder that never matches.
+    """
     if keys is None:
         return None
 
     voters = {node for node, _ in peers}
+    # A key is usually named after its voter, but the members of one machine share a key.
     voter_by_key_name = _assign_key_names(voters, key_names={name for name, _ in keys.nodes})
     peer_keys = [
         (voter_by_key_name[name], public_key)

@@ -94,15 +94,15 @@ class Learner:
             raise cannot_write(path, error) from error
 
     def _greet_voters(self) -> None:
-        """Exchange greetings with the voters until stopped, and report which of them answer."""
+        """Exchange hello messages with the voters until stopped, and report which ones answer."""
         wire = self._wire = ZmqWire(self._settings)
         try:
             links = self._make_links(wire)
             redial_at = monotonic() + RETRY_S
             while not self._stopping.is_set():
-                links.tick()
+                links.tick()  # sends the hellos that are due
                 self._report(LearnerStatus(self.since, links.linked))
-                wire.poll(self._settings.keep_warm_s)
+                wire.poll(self._settings.keep_warm_s)  # waits for answers
 
                 # A voter refuses our key until it has heard of this node, and ZeroMQ does not retry
                 # after a refusal. Setting the keys again opens new connections.
@@ -116,7 +116,7 @@ class Learner:
             wire.close()
 
     def _make_links(self, wire: ZmqWire) -> Links:
-        """Create the `Links` that greet the voters over ``wire``, without taking part in Raft."""
+        """Create the `Links` that exchange hello messages with the voters, without running Raft."""
         settings = self._settings
         links = Links(
             node_id=settings.node_id,
@@ -130,7 +130,8 @@ class Learner:
             link_timeout_s=settings.link_timeout_s,
         )
 
-        # A learner has no log, so it reports an empty one, and ignores the voters' progress.
+        # Raft would supply these callbacks. A learner has no log, so it reports an empty one, and
+        # ignores whatever it hears about the voters.
         links.status = lambda: OwnStatus(term=0, last_index=0, applied=0, digest="")
         links.on_hello = lambda peer, hello: None
         links.on_newer_voters = lambda peer: None

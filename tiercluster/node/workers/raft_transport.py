@@ -69,20 +69,24 @@ class ZmqWire:
     """
 
     def __init__(self, settings: RaftSettings) -> None:
-        self.deliver: Callable[[str, bytes], None] = lambda sender, data: None
-        self.denied = 0
-        self.idle_until = -math.inf
+        """Listen on this node's Raft address, and start to connect to each peer."""
+        self.deliver: Callable[[str, bytes], None] = lambda sender, data: None  # set by the owner
+        self.idle_until = -math.inf  # lets a watchdog tell waiting from hanging
         self._node_id = settings.node_id
+
+        # Who may connect: the peers' keys or, on a private node, only the user who started it.
         self._keys = settings.keys
+        self._peer_by_key = _index_peers_by_key(settings.keys)
         self._is_private = settings.is_private
         self._next_user_warning_at = -math.inf
-        self._peer_by_key = _index_peers_by_key(settings.keys)
+        self.denied = 0  # counts the connections with unknown keys
 
+        # Where the peers can be reached, by id.
         self._peers = dict(settings.peers)
-        self._other_addresses: tuple[tuple[str, str], ...] = ()  # more addresses of peers
-        self._advertised: dict[str, str] = {}  # the address in each peer's last hello
+        self._other_addresses: tuple[tuple[str, str], ...] = ()  # further addresses to try
+        self._advertised: dict[str, str] = {}  # the address that each peer last announced
         self._advertised_at: dict[str, float] = {}
-        self._learner: str | None = None  # the peer that is not a voter yet
+        self._learner: str | None = None  # a peer that is about to become a voter
 
         # Other threads interrupt `poll` by writing to this pipe.
         self._wake_read_fd, self._wake_write_fd = os.pipe()
@@ -91,7 +95,7 @@ class ZmqWire:
 
         self._context = zmq.Context()
         try:
-            self._zap = self._open_zap() if settings.keys else None
+            self._auth_socket = self._open_auth_socket() if settings.keys else None
             self._listener = self._open_listener()
             self._connections = Connections(
                 self._listener, ConnectionTable(MAX_CONNECTIONS), is_private=settings.is_private
@@ -107,7 +111,12 @@ class ZmqWire:
             raise JournalError(f"cannot listen on {settings.raft_address}: {error}") from error
 
         self._poller = zmq.Poller()
-        for source in (self._listener, self._zap, self._wake_read_fd, self._connections.monitor):
+        for source in (
+            self._listener,
+            self._auth_socket,
+            self._wake_read_fd,
+            self._connections.monitor,
+        ):
             if source is not None:
                 self._poller.register(source, zmq.POLLIN)
 
@@ -179,8 +188,9 @@ class ZmqWire:
 
     def poll(self, timeout_s: float) -> None:
         """Wait for at most ``timeout_s``, and deliver the messages that have arrived."""
-        self._port.rebind_if_needed()
+        self._port.rebind_if_needed()  # A change of keys may have left the port unbound.
 
+        # `idle_until` tells a watchdog that this thread is waiting, and does not hang.
         self.idle_until = monotonic() + timeout_s
         ready = self._poller.poll(max(0, math.ceil(timeout_s * 1000)))
         self.idle_until = monotonic()
@@ -188,12 +198,14 @@ class ZmqWire:
         for source, _ in ready:
             if source == self._wake_read_fd:
                 self._clear_wake_ups()
-            elif self._zap is not None and source is self._zap:
-                self._authenticate(self._zap)
+            elif self._auth_socket is not None and source is self._auth_socket:
+                self._authenticate(self._auth_socket)
             elif source is self._connections.monitor:
-                self._connections.read_monitor()
+                self._connections.read_monitor()  # A peer has connected or disconnected.
             else:
                 self._deliver_messages()
+
+        # A reused descriptor is distrusted until its old connection's messages have been read.
         self._connections.end_doubts()
 
     def wake(self) -> None:
@@ -213,7 +225,7 @@ class ZmqWire:
 
     # --- sockets ----------------------------------------------------------------------------------
 
-    def _open_zap(self) -> zmq.Socket[bytes]:
+    def _open_auth_socket(self) -> zmq.Socket[bytes]:
         """Open the socket on which ZeroMQ asks whether to accept a key (the ZAP protocol)."""
         # This socket must exist before the listener: without it ZeroMQ accepts every key.
         zap = self._context.socket(zmq.REP)
@@ -242,19 +254,19 @@ class ZmqWire:
         """Return a function that opens a socket for sending to a peer, with the current keys."""
         keys = self._keys
 
-        def open_dialer(way: Way) -> zmq.Socket[bytes]:
+        def open_dialer(target: Way) -> zmq.Socket[bytes]:
             """Open a socket that only sends, and start to connect it to the peer."""
             dialer = self._new_socket(zmq.DEALER, keys)
-            dialer.rcvhwm = 1  # answers arrive at the listener
+            dialer.rcvhwm = 1  # Nothing is received here: answers arrive at our listening socket.
             dialer.maxmsgsize = MAX_UNREAD_BYTES
             dialer.heartbeat_ivl = HEARTBEAT_MS
             dialer.heartbeat_timeout = HEARTBEAT_TIMEOUT_MS
 
-            if way.server is not None:
-                dialer.curve_serverkey = way.server
+            if target.server is not None:  # the public key that the peer must present
+                dialer.curve_serverkey = target.server
             else:  # Without keys, the peer recognizes this node by its routing id.
                 dialer.routing_id = self._node_id.encode()
-            return dial(dialer, way)
+            return dial(dialer, target)
 
         return open_dialer
 

@@ -51,22 +51,24 @@ class RaftWorker(Generic[S]):
         no_vote_yet: str = "",
         prepare: Callable[[], None] | None = None,
     ) -> None:
+        """Create the thread, without starting it. It passes its events to ``deliver``."""
         self.settings = settings
-        self._application = application
+        self._application = application  # the state machine that Raft replicates
         self._deliver = deliver
-        self._prepare = prepare
+        self._prepare = prepare  # runs in the thread, before the log is opened
+        # The driver makes the decisions. `no_vote_yet` is the reason if this node may not vote yet.
         self._driver = RaftDriver(settings, application, time.time_ns(), no_vote_yet)
 
         # Other threads leave their requests here, for the worker's thread to pick up.
         self._lock = threading.Lock()  # guards the driver's queue of proposals
-        self._barrier_ids: deque[str] = deque()
+        self._barrier_ids: deque[str] = deque()  # requests to be told once this node has caught up
         self._stopping = threading.Event()
         self._new_keys: deque[RaftKeys] = deque(maxlen=1)  # only the newest keys matter
-        self._addresses: tuple[tuple[str, str], ...] = ()
+        self._addresses: tuple[tuple[str, str], ...] = ()  # (id, address) pairs of peers
         self._learner = ("", "")  # the id and address of a future voter, replaced together
 
-        self._wire: ZmqWire | None = None
-        self._ticked_at = monotonic()
+        self._wire: ZmqWire | None = None  # the sockets, while they are open
+        self._ticked_at = monotonic()  # lets a watchdog notice that the thread hangs
         self._thread = threading.Thread(
             target=self._run, name=f"raft-{settings.node_id}", daemon=True
         )
@@ -169,7 +171,8 @@ class RaftWorker(Generic[S]):
             uptime_s = monotonic() - started_at
             self._pause(self._driver.next_pause_s(uptime_s))
 
-        # Fail all remaining barriers, so that nobody waits for them forever.
+        # A barrier is a request to be told once this node has caught up. Fail all remaining ones,
+        # so that nobody waits for them forever.
         self._submit_barriers()
         self._deliver_all(self._driver.expire_barriers(math.inf))
 
@@ -187,8 +190,8 @@ class RaftWorker(Generic[S]):
             self._application,
             self._open_wire,
             monotonic,
-            session=time.time_ns(),
-            was_sick=bool(self._driver.sick),
+            session=time.time_ns(),  # lets the peers notice that this member has restarted
+            was_sick=bool(self._driver.sick),  # whether it has been unable to vote until now
         )
 
         try:

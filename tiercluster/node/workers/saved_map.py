@@ -76,7 +76,7 @@ class MapSaver:
         self._newest = self._written = saved
         self._wake = threading.Event()
         self._closing = threading.Event()
-        self._has_failed = False
+        self._must_retry = False
         self._has_written = False
         self._thread = threading.Thread(target=self._run, name="map-saver", daemon=True)
 
@@ -99,7 +99,7 @@ class MapSaver:
         """Write the newest tier map whenever it changes, and one last time on `close`."""
         is_final_write = False
         while not is_final_write:
-            timeout_s = RETRY_S if self._has_failed else None
+            timeout_s = RETRY_S if self._must_retry else None
             self._wake.wait(timeout_s)
             self._wake.clear()
 
@@ -109,30 +109,37 @@ class MapSaver:
             self._closing.wait(PAUSE_S)
 
     def _write(self, state: MapState) -> None:
-        """Write a tier map unless it is empty or already on disk, and warn once if that fails."""
+        """Write a tier map to the file, unless it is empty or already there.
+
+        After a failure, the thread calls this again after a pause. Only the first failure is
+        logged.
+        """
         if not state.map.members or state.map.digest == self._written.map.digest:
             return
 
-        # If someone is deleting the data directory, a new file would make the deletion fail.
-        # So a file that has vanished is written again only after a pause.
+        # If the file has vanished, someone may be deleting the data directory, and a new file would
+        # make that fail. So wait for one pause before writing it again, unless the node is
+        # stopping.
         has_vanished = self._has_written and not self._path.exists()
-        is_retry_or_last_chance = self._has_failed or self._closing.is_set()
-        if has_vanished and not is_retry_or_last_chance:
-            self._has_failed = True  # This makes the thread try again after the pause.
+        has_already_waited = self._must_retry
+        if has_vanished and not has_already_waited and not self._closing.is_set():
+            self._must_retry = True
             return
 
-        content = f"{self._node}\n".encode() + encode_state(replace(state, outcomes=()))
+        state_to_save = replace(state, outcomes=())  # without the results of past commands
+        content = f"{self._node}\n".encode() + encode_state(state_to_save)
         try:
             replace_file(self._path, seal(MAGIC, content), mode=0o600)
         except OSError as error:
-            if not self._has_failed:
+            is_first_failure = not self._must_retry
+            if is_first_failure:
                 effect = (
                     "until the tier map can be saved, restart this node only with its original "
                     "flags"
                 )
                 log.warning("map_not_saved", error=str(error), effect=effect)
-            self._has_failed = True
+            self._must_retry = True
         else:
             self._written = state
             self._has_written = True
-            self._has_failed = False
+            self._must_retry = False

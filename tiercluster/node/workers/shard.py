@@ -203,13 +203,13 @@ class ShardWorker:
             self.tell_control(ShardStopped(failure))
 
     def _turn_until_stopped(self) -> None:
-        """Wait for input or the next timer and run one turn of the loop, until the core stops."""
+        """Run the shard's event loop until it stops: wait for input or a timer, and handle that."""
         # Hot path: the loop below runs for every request, so it works with local names.
-        core = self._core
-        loop = self._loop
-        cold = self._cold
-        direct = self._direct
-        orders_fd = self.orders.fileno()
+        core = self._core  # the shard's logic, which does no I/O
+        loop = self._loop  # feeds events to the core, and carries out its actions
+        cold_process = self._cold  # does the disk I/O
+        direct_port = self._direct  # the plain TCP port for clients
+        orders_fd = self.orders.fileno()  # readable when another thread has sent a message
         peer_sockets = self._peers.receivers.keys()  # a live view, which follows the connections
         client_socket = self._clients.socket
         connections = self._clients.connections
@@ -220,15 +220,17 @@ class ShardWorker:
         self._missed_changes = b""  # Free their memory: they can be as large as the index.
 
         while not core.is_stopped:
-            wake_at = direct.due
+            # Sleep until input arrives, or the earliest timer is due.
+            wake_at = direct_port.due
             if memory_watch.due < wake_at:
                 wake_at = memory_watch.due
             self._ready = ready = self._poller.wait(loop.pause_s(wake_at))
 
             if connection_monitor in ready or connections.has_unreported_events:
-                self._count_connections()
+                self._count_connections()  # Clients have connected or disconnected.
 
-            has_worker_messages = orders_fd in ready or cold.descriptor in ready
+            # Tell the loop which sources have input, so that it reads only those.
+            has_worker_messages = orders_fd in ready or cold_process.descriptor in ready
             peer_receivers = () if peer_sockets.isdisjoint(ready) else self._ready_peer_receivers()
             client_receiver = self._clients.receive if client_socket in ready else None
             loop.turn(has_worker_messages, peer_receivers, client_receiver)
@@ -278,18 +280,17 @@ class ShardWorker:
     # --- the loop's `ShardShell` ------------------------------------------------------------------
 
     def worker_messages(self) -> Iterator[ShardOrder | ColdAnswer]:
-        """Yield the waiting messages from the node's other threads and from its cold process.
+        """Yield the waiting messages from the node's other threads and from its disk I/O process.
 
-        Messages with reloaded security keys are applied to the ports here, and are not passed on as
-        they are.
+        Messages about reloaded security keys are handled here, because they concern the sockets.
         """
         if self.orders.fileno() in self._ready:
-            self._poller.has_used_zmq = True
+            self._poller.must_recheck_all = True  # Carrying out an order may use any socket.
             for order in self.orders.drain():
                 match order:
                     case UseKeys(keys):
                         self._use_keys(keys)
-                        yield self._update_credentials(keys)
+                        yield self._update_credentials(keys)  # tells the core who is still allowed
                     case KeysNotRenewed():
                         self._core.reports.counters["credentials_not_reloaded"] = 1
                     case _:
@@ -337,7 +338,7 @@ class ShardWorker:
 
     def do_chores(self, now: float) -> None:
         """Do the periodic work: measure unread requests, and update the audit log."""
-        self._poller.has_used_zmq = True  # rebinding a port also uses its socket
+        self._poller.must_recheck_all = True  # rebinding a port also uses its socket
         for identity in self._clients.count_unread_requests(now):
             self._loop.frames_arriving(identity)
         self._audit.tick(now)
@@ -358,16 +359,21 @@ class ShardWorker:
         return self._tell_control(report)
 
     def reply(self, identity: bytes, reply: Reply) -> bool:
-        """Send a reply on the port on which its request arrived; return False if it is not sent."""
+        """Send a reply to a client, and return False if it cannot be sent.
+
+        Clients connect either through ZeroMQ or to the direct (plain TCP) port. The length of the
+        connection's ``identity`` tells which.
+        """
         is_direct_connection = len(identity) == ID_BYTES
         if is_direct_connection:
             return self._direct.reply(identity, encode_reply(reply))
 
+        # The reply to a handshake also tells the client how to get into the direct port.
         if reply.kind is _HELLO and type(reply.fields) is Welcome:
             reply = self._with_ticket(identity, reply)
 
-        # A small message follows a large encrypted reply, so that the port can tell when the reply
-        # has left ZeroMQ's memory. See `ClientPort.send`.
+        # ZeroMQ cannot report when a large encrypted reply has left its memory. So send a tiny
+        # message after the reply, which the port tracks instead.
         trailer = None
         if self._needs_trailers and len(reply.body) >= RECEIPT_BYTES:
             notice = Reply(Kind.RECEIVING, 0, reply.map_version, reply.clock_ms, Status.OK, Ack())
@@ -393,5 +399,5 @@ class ShardWorker:
         return self._peers.send(node, kind, rid, version, fields, body)
 
     def link_peers(self, tier_map: TierMap) -> None:
-        self._poller.has_used_zmq = True
+        self._poller.must_recheck_all = True
         self._peers.use_map(tier_map)

@@ -69,7 +69,7 @@ def ask_node(
             if now >= deadline or link.failed_at:
                 return None
 
-            link.read_monitor(now)
+            link.read_monitor(now)  # Update whether the link is connected, or has failed.
             if not is_sent:  # Sending fails until the connection is established.
                 is_sent = link.send(encode_request(request))
 

@@ -12,11 +12,11 @@ from tiercluster.node.access import backpressure
 from tiercluster.node.access.backpressure import (
     CLIENT_TIMEOUT_S,
     CLOGGED_BYTES,
-    CROWDED_TIMEOUT_S,
     HEARTBEAT_BYTES_PER_S,
     MAX_JOINED_BYTES,
     OVERFLOW_FACTOR,
     RECEIPT_BYTES,
+    SHORT_TIMEOUT_S,
     SMALL_CONNECTION_BYTES,
     Connection,
     ConnectionLimits,
@@ -42,21 +42,21 @@ class TcpWorld:
         self.limits.remove(connection)
 
     def connect(
-        self, *, is_identified: bool = True, held_bytes: int = 0, application: int = 0
+        self, *, is_authenticated: bool = True, held_bytes: int = 0, application: int = 0
     ) -> Connection:
-        connection = Connection(0.0, application, is_identified, held_bytes=held_bytes)
+        connection = Connection(0.0, application, is_authenticated, held_bytes=held_bytes)
         self.limits.add(connection)
         self.limits.count_memory(connection)
         return connection
 
 
-@pytest.mark.parametrize("is_identified", [True, False])
-def test_answers_do_not_extend_the_time_to_authenticate(is_identified: bool) -> None:
+@pytest.mark.parametrize("is_authenticated", [True, False])
+def test_answers_do_not_extend_the_time_to_authenticate(is_authenticated: bool) -> None:
     world = TcpWorld()
-    connection = world.connect(is_identified=is_identified)
+    connection = world.connect(is_authenticated=is_authenticated)
     connection.sent(b"a refusal", 9, CLIENT_TIMEOUT_S - 1)
     world.limits.drop_slow(CLIENT_TIMEOUT_S + 1)
-    assert world.dropped == ([] if is_identified else [(connection, "unknown")])
+    assert world.dropped == ([] if is_authenticated else [(connection, "unknown")])
 
 
 def test_the_answer_to_a_bulk_get_of_small_values_leaves_in_one_send() -> None:
@@ -92,17 +92,17 @@ def test_unsent_answers_on_the_direct_port_hold_up_reads_until_their_client_is_d
     connection = world.connect(application=1)
     connection.output.add([bytes(2**20)] * (MAX_ANSWER_BYTES // 2**20 - 1))
     world.limits.count_memory(connection)
-    assert [world.answers.is_crowded(application) for application in (1, 2)] == [True, False]
+    assert [world.answers.has_used_up_share(application) for application in (1, 2)] == [True, False]
 
-    world.limits.drop_slow(CROWDED_TIMEOUT_S + 1)
+    world.limits.drop_slow(SHORT_TIMEOUT_S + 1)
     assert world.dropped == [(connection, "not_reading")]
     assert world.answers.size_bytes == 0
 
 
 def test_unidentified_clients_are_dropped_for_memory_first_and_modest_ones_never() -> None:
     world = TcpWorld()
-    world.connect(is_identified=False, held_bytes=SMALL_CONNECTION_BYTES)
-    unidentified = world.connect(is_identified=False, held_bytes=SMALL_CONNECTION_BYTES + 1)
+    world.connect(is_authenticated=False, held_bytes=SMALL_CONNECTION_BYTES)
+    unidentified = world.connect(is_authenticated=False, held_bytes=SMALL_CONNECTION_BYTES + 1)
     largest = world.connect(held_bytes=MAX_DIRECT_PORT_BYTES)
     assert world.dropped == [(unidentified, "memory"), (largest, "memory")]
 
@@ -124,7 +124,7 @@ def test_the_unread_answers_of_one_application_hold_up_only_its_own_reads() -> N
     for identity in identities.values():
         unread.sent(identity, CLOGGED_BYTES, Mock(done=False), 0.0)
     assert [unread.is_clogged(identity) for identity in (b"\1new", b"\2")] == [True, False]
-    unread.recount(CROWDED_TIMEOUT_S + 1)
+    unread.recount(SHORT_TIMEOUT_S + 1)
     assert list(identities) == [99]
 
 

@@ -19,7 +19,7 @@ from tests.harness.cluster import wait_until
 from tests.harness.direct_node import APPLICATION
 from tiercluster.cluster.net import listener
 from tiercluster.node import memory_budget
-from tiercluster.node.access.backpressure import CLIENT_TIMEOUT_S, CROWDED_TIMEOUT_S
+from tiercluster.node.access.backpressure import CLIENT_TIMEOUT_S, SHORT_TIMEOUT_S
 from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers import client_port
@@ -105,7 +105,7 @@ def test_a_client_that_never_reads_is_hung_up_on(
     else:  # the kernel's clock cannot be moved, and by that the connection has just sent something
         monkeypatch.setattr(client_port, "STUCK_S", 0.0)
     assert world.unread.is_clogged(b"other") is is_crowded
-    timeout_s = CROWDED_TIMEOUT_S if is_crowded else CLIENT_TIMEOUT_S
+    timeout_s = SHORT_TIMEOUT_S if is_crowded else CLIENT_TIMEOUT_S
     world.unread.recount(timeout_s - 1)
     assert not world.counters
     world.unread.recount(2 * timeout_s)

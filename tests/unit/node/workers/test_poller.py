@@ -29,7 +29,7 @@ def test_of_a_hundred_sockets_only_the_used_one_is_checked() -> None:
             sender.send(b"one")
             sender.send(b"two")
             assert is_readable(used)  # which takes the signal from its descriptor
-            poller.used.add(used)
+            poller.sockets_to_recheck.add(used)
             with patch.object(module, "is_readable", wraps=is_readable) as looks:
                 for message in (b"one", b"two"):
                     assert list(poller.wait(0)) == [used]

@@ -39,7 +39,7 @@ def test_a_deleted_file_is_not_written_again_at_once(
 
     (tmp_path / NAME).unlink()
     saver.save(THREE)
-    wait_until(lambda: saver._has_failed, "the write is put off")  # noqa: SLF001 - it has no effect
+    wait_until(lambda: saver._must_retry, "the write is put off")  # noqa: SLF001 - it has no effect
     assert list(tmp_path.iterdir()) == []
 
     saver.close()

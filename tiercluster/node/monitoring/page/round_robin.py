@@ -31,8 +31,12 @@ class RoundRobin(Generic[T]):
         self.statuses: dict[str, T] = {}
         self.unasked: frozenset[str] = frozenset()
 
-    def due(self, tier_map: TierMap) -> TierMap:
-        """Advance to the next batch of members to poll, and return a map with only those."""
+    def next_batch(self, tier_map: TierMap) -> TierMap:
+        """Choose the next members to poll, and return a copy of the tier map with only those.
+
+        For example, with 100 members and batches of 40, successive calls choose members 0-39, 40-79
+        and 80-99, and then start again.
+        """
         peers = [
             member
             for member in tier_map.members
@@ -42,16 +46,17 @@ class RoundRobin(Generic[T]):
         self._next_index = start + self._batch_size
         batch = peers[start : self._next_index]
 
-        # The members in this batch will answer anew. For the others, keep what is known from
-        # earlier polls: their last status, or that they did not answer.
+        # Forget what is known about the members in this batch, since they are about to answer anew.
         skipped = {member.id for member in peers} - {member.id for member in batch}
-        self._silent &= skipped
+        self._silent &= skipped  # those that did not answer their last poll
         self.statuses = {node: status for node, status in self.statuses.items() if node in skipped}
+
+        # The health checks must not mistake a skipped member for one that does not answer.
         self.unasked = frozenset(skipped - self._silent)
 
         return replace(tier_map, members=tuple(batch))
 
-    def answered(self, asked: TierMap, statuses: Mapping[str, T]) -> None:
+    def record_answers(self, asked: TierMap, statuses: Mapping[str, T]) -> None:
         """Store the answers of the members that were just polled, and note which did not answer."""
         self.statuses |= statuses
         self._silent |= {member.id for member in asked.members} - statuses.keys()

@@ -85,9 +85,11 @@ def test_members_of_a_large_cluster_take_turns_and_are_silent_only_once_they_wer
     cluster, turns = of_machines(3, 3), RoundRobin("n1", most=3)
     own = replace(VIEW, map=cluster.map)
     for silent in ([], ["n2.2"], ["n2.2"], ["n2.2"]):
-        asked = turns.due(cluster.map)
+        asked = turns.next_batch(cluster.map)
         assert len(asked.members) <= 3
-        turns.answered(asked, {m.id: cluster.status(m.id) for m in asked.members if m.id != "n2.2"})
+        turns.record_answers(
+            asked, {m.id: cluster.status(m.id) for m in asked.members if m.id != "n2.2"}
+        )
         body = snapshot(own, turns.statuses, Changes(), 200.0, False, turns.unasked).body(0)
         told = json.loads(body)
         assert [
