@@ -207,6 +207,28 @@ def plan_budget(
     return MemoryBudget(MIN_BUDGET_BYTES, shortage)
 
 
+def _shrink_tiers(
+    hot_bytes: int, warm_bytes: int, available_bytes: int, shards: int
+) -> tuple[int, int]:
+    """Return sizes in MiB for the hot and warm tiers that fit the memory; zeros if none do."""
+    # A tier takes TIER_FACTOR times its nominal size, and needs 1 MiB for each shard.
+    total_mib = int(available_bytes / TIER_FACTOR) // MiB
+    min_tier_mib = shards
+    if total_mib < 2 * min_tier_mib:
+        return 0, 0
+
+    # Shrink both tiers in proportion.
+    scale = available_bytes / int(TIER_FACTOR * (hot_bytes + warm_bytes))
+    hot_mib = int(hot_bytes * scale) // MiB
+    warm_mib = int(warm_bytes * scale) // MiB
+
+    # If one tier has become too small, enlarge it at the other's expense.
+    if min(hot_mib, warm_mib) < min_tier_mib:
+        hot_mib = min(max(hot_mib, min_tier_mib), total_mib - min_tier_mib)
+        warm_mib = total_mib - hot_mib
+    return hot_mib, warm_mib
+
+
 def _plan_shortage(
     limit_bytes: int, *, overhead_bytes: int, hot_bytes: int, warm_bytes: int, shards: int
 ) -> MemoryShortage:
@@ -217,19 +239,7 @@ def _plan_shortage(
     tier_bytes = int(TIER_FACTOR * (hot_bytes + warm_bytes))
     available_bytes = limit_bytes - overhead_bytes
 
-    # Shrink both tiers in proportion, to whole MiB.
-    scale = available_bytes / tier_bytes
-    hot_mib = int(hot_bytes * scale) // MiB
-    warm_mib = int(warm_bytes * scale) // MiB
-
-    min_tier_mib = shards  # Each shard needs 1 MiB of each tier.
-    total_mib = int(available_bytes / TIER_FACTOR) // MiB
-    if total_mib < 2 * min_tier_mib:  # Not even the smallest tiers fit.
-        hot_mib = warm_mib = 0
-    elif min(hot_mib, warm_mib) < min_tier_mib:  # Enlarge one tier at the other's expense.
-        hot_mib = min(max(hot_mib, min_tier_mib), total_mib - min_tier_mib)
-        warm_mib = total_mib - hot_mib
-
+    hot_mib, warm_mib = _shrink_tiers(hot_bytes, warm_bytes, available_bytes, shards)
     needed_mib = (overhead_bytes + tier_bytes) // MiB + 1
     return MemoryShortage(
         limit_bytes=limit_bytes,

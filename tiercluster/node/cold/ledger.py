@@ -921,13 +921,13 @@ def _drop_replaced_rows(slot: int, rows: list[_IndexRow]) -> tuple[list[_IndexRo
     return newest_rows, replaced_ids
 
 
-def _with_tag_priorities(puts: Sequence[Put], newest_token_priority: float) -> list[Put]:
+def _with_tag_priorities(puts: Sequence[Put], newest_tag_priority: float) -> list[Put]:
     """Return the new rows, with consecutive eviction priorities for those that are tag tokens.
 
     Tokens are not marked as recent writes, so that the eviction index lists all of them in the
     order of their use.
     """
-    priorities = count(newest_token_priority + 1)
+    priorities = count(newest_tag_priority + 1)
     numbered_puts = []
     for put in puts:
         if put.priority == TOKEN_PRIORITY:

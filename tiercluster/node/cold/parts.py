@@ -473,9 +473,7 @@ class _Transfer:
 
         The report comes first, so that the node knows the outcome when the client's call returns.
         """
-        if (
-            self._is_answered
-        ):  # It was refused for lack of a thread, but stayed in the pool's queue.
+        if self._is_answered:  # It was refused for lack of a thread, but stayed in the queue.
             return
 
         was_connected = True

@@ -36,16 +36,16 @@ _HEAD = Struct("<QBH")
 _HEAD_BYTES = _HEAD.size
 _COUNT = Struct("<B")
 _END_OFFSETS = tuple(Struct(f"<{count}I") for count in range(MAX_ENTRIES + 1))
-_STORED = b"\0"
+_UNCOMPRESSED = b"\0"
 _COMPRESSED = b"\1"
 _PREAMBLE = b"\2"
 # A block's checksum is seeded with the number of its method.
-_STORED_SEED = _STORED[0]
+_UNCOMPRESSED_SEED = _UNCOMPRESSED[0]
 _COMPRESSED_SEED = _COMPRESSED[0]
 _PREAMBLE_SEED = _PREAMBLE[0]
-_CHECK_BYTES = 8
-_PAYLOAD_OFFSET = _CHECK_BYTES + 1
-_PREAMBLE_START = Struct(f"<{_CHECK_BYTES}xcBI")  # method, number of entries, size of the entry
+_CHECKSUM_BYTES = 8
+_PAYLOAD_OFFSET = _CHECKSUM_BYTES + 1
+_PREAMBLE_START = Struct(f"<{_CHECKSUM_BYTES}xcBI")  # method, number of entries, size of the entry
 KEY_OFFSET = _PREAMBLE_START.size + _HEAD_BYTES  # in a preamble
 _MAX_UNPACKED_BYTES = 9 * 2**20  # of an unpacked block: one value of full size, and small ones
 _new = tuple.__new__  # half the time of a named tuple's own constructor
@@ -66,39 +66,47 @@ class Record(NamedTuple):
 class Packer:
     """Packs and unpacks blocks. One per thread: zstandard's objects cannot be shared."""
 
-    __slots__ = ("_packer", "_repeats_packer", "_unpacker")
+    __slots__ = ("_compressor", "_decompressor", "_fast_compressor")
 
     def __init__(self) -> None:
-        self._packer = zstandard.ZstdCompressor(level=LEVEL)
-        self._repeats_packer = zstandard.ZstdCompressor(level=REPEATS_LEVEL)
-        self._unpacker = zstandard.ZstdDecompressor()
+        self._compressor = zstandard.ZstdCompressor(level=LEVEL)
+        self._fast_compressor = zstandard.ZstdCompressor(level=REPEATS_LEVEL)
+        self._decompressor = zstandard.ZstdDecompressor()
 
     def pack(self, records: Sequence[Record]) -> bytes:
-        """Pack 1 to MAX_ENTRIES records into a block, compressed if that saves enough."""
-        plain = _serialize_entries(records)
-        is_one_large_entry = len(records) == 1 and len(plain) > LARGE_BYTES
+        """Pack 1 to MAX_ENTRIES records into a block, compressed if that saves enough.
+
+        The format is: preamble | checksum | compression method | entries. Only a block with one
+        large entry has a preamble. It repeats the key and metadata, so that they can be read on
+        their own.
+        """
+        serialized = _serialize_entries(records)
+        is_one_large_entry = len(records) == 1 and len(serialized) > LARGE_BYTES
         preamble = preamble_for(records[0]) if is_one_large_entry else b""
 
-        # Fully compressing noisy data, such as floats, takes 2 ms for each MB and saves too little.
-        # So if a sample of a large block does not shrink, only look for repeated sequences.
-        compressor = self._packer
-        if len(plain) > SAMPLED_BYTES:
-            sample = plain[::SAMPLE_STEP]
+        # Noisy data, such as floats, is slow to compress (2 ms for each MB) and hardly shrinks. So
+        # test a sample of a large block first, and use a faster setting if the sample does not
+        # shrink.
+        compressor = self._compressor
+        if len(serialized) > SAMPLED_BYTES:
+            sample = serialized[::SAMPLE_STEP]
             if _compress_if_worthwhile(sample, compressor) is None:
-                compressor = self._repeats_packer
+                compressor = self._fast_compressor
 
-        compressed = _compress_if_worthwhile(plain, compressor)
+        compressed = _compress_if_worthwhile(serialized, compressor)
         if compressed is None:
-            checksum = xxh3_64_digest(plain, _STORED_SEED)
-            return b"".join((preamble, checksum, _STORED, plain))
+            checksum = xxh3_64_digest(serialized, _UNCOMPRESSED_SEED)
+            return b"".join((preamble, checksum, _UNCOMPRESSED, serialized))
 
         checksum = xxh3_64_digest(compressed, _COMPRESSED_SEED)
         return b"".join((preamble, checksum, _COMPRESSED, compressed))
 
     def unpack(self, block: _Data, metadata_only: bool = False) -> _Data | bytes | Failure:
-        """Verify and decompress a block of cache entries.
+        """Verify and decompress a block, and return its serialized entries, or a `Failure`.
 
-        With ``metadata_only``, only keys and metadata are needed, so a block's preamble is enough.
+        The format is: preamble | checksum | compression method | entries. The preamble is an
+        optional, uncompressed copy of a large entry's key and metadata. With ``metadata_only``,
+        that is enough.
 
         Returns:
             The entries, for `record_at`; or a Failure if the block is corrupt.
@@ -106,20 +114,20 @@ class Packer:
         if not is_intact(block, metadata_only):
             return Failure(FailureKind.CORRUPT, "a block does not match its checksum")
 
-        preamble_end = preamble_bytes(block)
+        preamble_end = preamble_bytes(block)  # 0 if there is none
         if metadata_only and preamble_end:
+            # Return the preamble's content, which follows its own checksum and method.
             return block[_PAYLOAD_OFFSET:preamble_end]
 
-        # After any preamble come the checksum, a byte for the compression method, and the payload.
-        method = block[preamble_end + _CHECK_BYTES : preamble_end + _PAYLOAD_OFFSET]
+        method = block[preamble_end + _CHECKSUM_BYTES : preamble_end + _PAYLOAD_OFFSET]
         payload = block[preamble_end + _PAYLOAD_OFFSET :]
-        if method == _STORED:
+        if method == _UNCOMPRESSED:
             return payload
 
         try:
             if zstandard.frame_content_size(payload) > _MAX_UNPACKED_BYTES:
                 return Failure(FailureKind.CORRUPT, "a compressed block of impossible size")
-            plain: bytes = self._unpacker.decompress(payload)
+            plain: bytes = self._decompressor.decompress(payload)
         except zstandard.ZstdError as error:
             return Failure(FailureKind.CORRUPT, f"zstd: {error}")
         return plain
@@ -127,15 +135,16 @@ class Packer:
     def cut(
         self, blocks: Iterable[Buffer | None], ordinals: Iterable[int], metadata_only: bool = False
     ) -> tuple[Buffer | None, ...]:
-        """Extract one entry from each block, without copying it.
+        """Extract one entry from each block. For ordinals (2, 0), that is entry 2 and then entry 0.
 
         Args:
-            blocks: The packed blocks.
-            ordinals: The entry's position in each. Blocks beyond these are returned whole.
-            metadata_only: Keep only the metadata of each value; see `head_of`.
+            blocks: The packed blocks, with None for a missing one.
+            ordinals: The wanted entry's position in each block. If there are fewer ordinals than
+                blocks, the remaining blocks are returned as they are.
+            metadata_only: Whether to cut off each entry's value, and keep only its metadata.
 
         Returns:
-            The entries, for `record_of`, with None where one is missing or its block is damaged.
+            Views of the encoded entries, with None where one is missing or its block is damaged.
         """
         results: list[Buffer | None] = []
         previous_block: Buffer | None = None
@@ -199,8 +208,8 @@ def is_intact(block: Buffer, metadata_only: bool = False) -> bool:
 
 
 def _matches_checksum(block: memoryview) -> bool:
-    method = int.from_bytes(block[_CHECK_BYTES:_PAYLOAD_OFFSET])
-    return xxh3_64_digest(block[_PAYLOAD_OFFSET:], method) == block[:_CHECK_BYTES]
+    method = int.from_bytes(block[_CHECKSUM_BYTES:_PAYLOAD_OFFSET])
+    return xxh3_64_digest(block[_PAYLOAD_OFFSET:], method) == block[:_CHECKSUM_BYTES]
 
 
 def _without_value(entry: memoryview) -> memoryview:
@@ -230,8 +239,8 @@ def _serialize_entries(records: Sequence[tuple[bytes, int, int, bytes]]) -> byte
 def _entry_at(plain: Buffer, ordinal: int) -> memoryview | None:
     """Return the encoded entry at this position in an unpacked block; None if there is none.
 
-    The block has one byte with the number of entries, then four bytes for each entry with the
-    offset at which it ends, and then the entries.
+    The block's format is: number of entries (1 byte) | end offset of each entry (4 bytes each) |
+    the entries. The offsets count from the first entry.
     """
     if not plain:
         return None
@@ -250,8 +259,8 @@ def _entry_at(plain: Buffer, ordinal: int) -> memoryview | None:
     except StructError:
         return None
 
-    entries_at = 1 + 4 * entry_count
-    return memoryview(plain)[entries_at + start : entries_at + end]
+    first_entry_offset = 1 + 4 * entry_count
+    return memoryview(plain)[first_entry_offset + start : first_entry_offset + end]
 
 
 def record_of(entry: Buffer | None) -> Record | None:

@@ -20,6 +20,7 @@ class MapView:
     """
 
     def __init__(self, node: str, process_id: str, now: float = 0.0) -> None:
+        """Start with an empty tier map. `advance` fills in these attributes for each new map."""
         self.node = node
         self.process_id = process_id
 
@@ -29,20 +30,21 @@ class MapView:
         self.previous = self.state.map
         self.version = self.map.version
         self.applied_at = now  # monotonic seconds
-        self.last_replicated = -1  # the newest version that had replicas
+        self.last_replicated = -1  # the newest map version under which entries had replicas
 
         # What the map says about this node.
         self.me: Member | None = None
         self.as_recipient: Recipient = (node, self.map.cluster_id)  # how requests name this node
-        self.incarnation = ""  # of this process, while it is UP; empty otherwise, as on the wire
+        self.incarnation = ""  # identifies this node's current membership; empty unless it is UP
         self.predecessor: str | None = None  # the id of this node's previous process
 
         # What it says about the other nodes.
         self.members: dict[str, Member] = {}
         self.others_up: list[str] = []
-        self.lease_grantors: tuple[str, ...] = ()
-        self.has_new_grantors = False  # the lease grantors differ from those in the previous map
+        self.lease_grantors: tuple[str, ...] = ()  # the members that permit others to serve
+        self.has_new_grantors = False  # whether they differ from those in the previous map
 
+        # Cached encodings of the map, for sending it to others.
         self._encoded: bytes | None = None
         self._encoded_in_full: bytes | None = None
 
@@ -69,6 +71,7 @@ class MapView:
         self.has_new_grantors = grantors != self.lease_grantors
         self.lease_grantors = grantors
 
+        # Drop the cached encodings of the old map.
         self._encoded = None
         self._encoded_in_full = None
 

@@ -70,7 +70,7 @@ class _InFlight:
     is_new: bool
 
 
-class _Pause(NamedTuple):
+class _Cooldown(NamedTuple):
     """The key of a subject's last decided proposal, and when it may be proposed again."""
 
     key: Hashable
@@ -93,7 +93,7 @@ class Proposer:
     def __init__(self, new_id: Callable[[], str]) -> None:
         self._new_id = new_id
         self._in_flight: dict[str, _InFlight] = {}  # by subject: commands without an outcome yet
-        self._pauses: dict[str, _Pause] = {}  # by subject
+        self._cooldowns: dict[str, _Cooldown] = {}  # by subject
         # The command id of the newest outcome that `pop_decided` has read.
         self._last_seen_id: str | None = None
 
@@ -107,14 +107,17 @@ class Proposer:
         return frozenset(reported_nodes)
 
     def pop_decided(self, state: MapState, now: float) -> list[DecidedProposal]:
-        """Remove and return the commands in flight whose outcomes appear in the new state.
+        """Return this node's commands that the cluster has now decided, and stop resending them.
 
-        Their subjects are paused, so that a refused command is not proposed again at every tick.
+        Each command has a subject, such as a node or a tier. After a decision, the same command
+        about that subject must wait a while. Otherwise a refused command would be proposed again at
+        once.
         """
         subjects_by_command_id = {
             pending.command.id: subject for subject, pending in self._in_flight.items()
         }
 
+        # The state lists the outcomes of all nodes' recent commands. Read only the new ones.
         decided = []
         for outcome in _outcomes_after(state.outcomes, self._last_seen_id):
             subject = subjects_by_command_id.pop(outcome.command_id, None)
@@ -122,7 +125,8 @@ class Proposer:
                 continue  # This node is not waiting for that command.
 
             pending = self._in_flight.pop(subject)
-            self._pauses[subject] = _Pause(pending.key, ends_at=now + PAUSE_S[outcome.code])
+            cooldown_s = PAUSE_S[outcome.code]
+            self._cooldowns[subject] = _Cooldown(pending.key, ends_at=now + cooldown_s)
             decided.append(DecidedProposal(subject, pending.command, outcome))
 
         if state.outcomes:
@@ -132,7 +136,10 @@ class Proposer:
     def commands_to_send(
         self, proposals: Iterable[Proposal], now: float, wall: float
     ) -> list[DueCommand]:
-        """Return the commands to send now. A command is repeated at most once in RESEND_INTERVAL_S.
+        """Return the commands to send now: new ones, and those that are due to be sent again.
+
+        Each proposal has a subject, such as a node or a tier. A subject has at most one command in
+        flight, which is repeated every RESEND_INTERVAL_S until it is decided or no longer wanted.
 
         Args:
             proposals: Everything that is still wanted.
@@ -141,12 +148,15 @@ class Proposer:
         """
         wanted = {proposal.subject: proposal for proposal in proposals}
         self._drop_unwanted(wanted)
-        self._pauses = {
-            subject: pause for subject, pause in self._pauses.items() if now < pause.ends_at
+        self._cooldowns = {
+            subject: cooldown
+            for subject, cooldown in self._cooldowns.items()
+            if now < cooldown.ends_at
         }
 
+        # Start the new commands, except those that were decided only a moment ago.
         for subject, proposal in wanted.items():
-            if subject not in self._in_flight and not self._is_paused(proposal):
+            if subject not in self._in_flight and not self._is_cooling_down(proposal):
                 command = replace(proposal.command, id=self._new_id(), time=wall)
                 self._in_flight[subject] = _InFlight(proposal.key, command, now, is_new=True)
 
@@ -170,9 +180,9 @@ class Proposer:
             if not is_wanted and not isinstance(pending.command, ReportUnreachable):
                 del self._in_flight[subject]
 
-    def _is_paused(self, proposal: Proposal) -> bool:
+    def _is_cooling_down(self, proposal: Proposal) -> bool:
         """Whether the same proposal was decided too recently to be made again."""
-        pause = self._pauses.get(proposal.subject)
+        pause = self._cooldowns.get(proposal.subject)
         return pause is not None and pause.key == proposal.key
 
 

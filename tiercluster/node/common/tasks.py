@@ -79,14 +79,16 @@ class Task:
             yield [self.next_tick]
 
     def _resume(self, now: float) -> None:
-        """Run the generator until it has to wait for the results of its calls, or has finished."""
+        """Run the task's generator until it has to wait, or has finished.
+
+        The generator yields a list of asynchronous calls, and is resumed with the list of their
+        results.
+        """
         self.now = now
         while self._steps is not None:
-            # Start the calls that the generator yielded last. As each one ends, `_finish_call`
-            # stores its result in `_call_results`, and calls this method again.
             self._start_calls(now)
             if self._calls_in_progress:
-                return
+                return  # As each call ends, `_finish_call` stores its result and calls this again.
 
             # All results are in, so send them to the generator, which yields its next calls.
             try:

@@ -51,7 +51,8 @@ class WallClock:
     def shift_s(self, stamp: Stamp, now: float) -> float:
         """Return the seconds to add to an earlier process's monotonic times to get this one's.
 
-        ``stamp`` has the clock readings that the earlier process saved.
+        The monotonic clock restarts when the machine reboots. The earlier process has saved a
+        ``stamp`` with readings of both clocks, so the wall clock can tell how long ago that was.
         """
         if self.is_same_boot(stamp, now):
             return 0.0
@@ -59,7 +60,8 @@ class WallClock:
         wall_now = now + self.offset_s
         downtime_s = wall_now - stamp.wall
         if downtime_s < 0.0:
-            # The wall clock was set back, so any entry may have expired meanwhile.
+            # The wall clock was set back, so the downtime is unknown. Assume a very long one, so
+            # that no expired entry is served.
             downtime_s = MAX_DOWNTIME_S
 
         stamp_on_our_clock = now - downtime_s

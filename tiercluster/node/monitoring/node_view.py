@@ -31,7 +31,7 @@ class NodeView:
     awaits_disk: bool = False
     settings: NodeSettings = field(default_factory=NodeSettings)
 
-    def beside(
+    def combined_with(
         self, others: Mapping[str, NodeStatus], unasked: frozenset[str] = frozenset()
     ) -> View:
         """Combine this node's status with those of other members, for the health checks.
@@ -40,6 +40,7 @@ class NodeView:
             others: The statuses of the other members that answered, by id.
             unasked: The members whose status is missing only because it was not requested.
         """
+        # A node that is not ready yet is shown as "starting", even if it could already serve.
         is_starting = self.serving and not self.ready
         serving = ServingChanged(
             serving=self.serving and self.ready,
@@ -56,4 +57,4 @@ class NodeView:
     def findings(self) -> list[Finding]:
         """Return the health problems that this node can detect without asking other members."""
         other_nodes = frozenset(member.id for member in self.map.members) - {self.node}
-        return findings(self.beside(others={}, unasked=other_nodes))
+        return findings(self.combined_with(others={}, unasked=other_nodes))

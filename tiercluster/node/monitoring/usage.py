@@ -56,15 +56,18 @@ def summarize(
             always named.
         unasked: The nodes that have not been queried yet.
     """
-    # A node that counted its entries under an older ring may have included slots that now belong
-    # to other nodes. Those entries would be counted twice, so only its reads are used.
+    # Each report lists, by namespace, the entries that the node stores (`held`). If keys have moved
+    # since it counted them (an older `ring_version`), their new owner counts them too.
     current_reports = [
         report for report in reports.values() if report.ring_version == tier_map.ring_version
     ]
     usages = [usage for report in current_reports for usage in report.held]
+
+    # The figures about reads, denied requests and quotas are usable in any report.
     for report in reports.values():
         usages += report.read + report.denied + report.limited
 
+    # Tell the reader which nodes' figures are missing or incomplete, and why.
     missing_reports = {
         member.id: _explain_missing_report(member, unasked)
         for member in tier_map.present
@@ -98,7 +101,7 @@ def _rank_namespaces(usages: Iterable[Usage], limit: int) -> tuple[Usage, ...]:
         else:
             totals[usage.namespace] = usage
 
-    remainder = totals.pop(None, Usage(None))
+    remainder = totals.pop(None, Usage(None))  # The namespace None stands for "all others".
     ranked = sorted(
         totals.values(),
         key=lambda usage: (-usage.size_bytes, -(usage.hits + usage.misses), usage.namespace),
@@ -106,7 +109,7 @@ def _rank_namespaces(usages: Iterable[Usage], limit: int) -> tuple[Usage, ...]:
 
     named = ranked[:limit]
     for usage in ranked[limit:]:
-        if usage.limit_bytes:
+        if usage.limit_bytes:  # It has a quota.
             named.append(usage)
         else:
             remainder += usage

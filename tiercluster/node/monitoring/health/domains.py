@@ -63,21 +63,23 @@ def _zone_or_machine_of(member: Member) -> FailureDomain:
 
 
 def slots_in_one_domain(tier_map: TierMap) -> list[Concentration]:
-    """Find the machines, or else zones, that hold all copies of some slots.
+    """Find the machines or zones that hold all copies of some slots (groups of keys).
 
-    The domain with the most such slots comes first. Slots with only one copy are not counted.
+    If such a machine or zone fails, those slots are lost. The one with the most slots comes first.
+    Slots that have only one copy anyway are not counted.
     """
     members_by_id = {member.id: member for member in tier_map.members}
-    slots_by_holders = Counter(holders(tier_map))
+    # `holders` lists the nodes of each slot. Many slots have the same nodes, so count those.
+    slot_count_by_nodes = Counter(holders(tier_map))
 
     slots_by_domain = Counter[FailureDomain]()
-    for nodes, slots in slots_by_holders.items():
+    for nodes, slot_count in slot_count_by_nodes.items():
         members_with_copy = [
             members_by_id[node] for node in nodes if node not in tier_map.excluded_disks
         ]
-        domain = _common_domain(members_with_copy)
+        domain = _common_domain(members_with_copy)  # None if they are spread out
         if domain is not None and len(members_with_copy) > 1:
-            slots_by_domain[domain] += slots
+            slots_by_domain[domain] += slot_count
 
     concentrations = [Concentration(domain, slots) for domain, slots in slots_by_domain.items()]
     return sorted(concentrations, key=lambda item: (-item.slots, item.domain.label))
@@ -93,19 +95,23 @@ def _common_domain(members: Sequence[Member]) -> FailureDomain | None:
 
 
 def most_overloaded_machine(tier_map: TierMap) -> Overload | None:
-    """Find the machine that is most overloaded with replicas because zones or hosts are unequal.
+    """Find the machine that holds the most copies compared with its fair share, if it is too many.
 
-    A machine's fair share follows from the weights of its members, assuming that all members
-    serve. The result is None if no machine exceeds its share by the factor OVERLOAD_FACTOR.
+    Copies are spread over zones and hosts. So the only machine of a small zone, for example, gets
+    more than its weight calls for. The result is None if no machine exceeds its fair share by the
+    factor OVERLOAD_FACTOR.
     """
+    are_keys_moving = bool(tier_map.old_ring)
     are_hosts_known = any(host for *_, host in tier_map.ring)
-    if tier_map.old_ring or not are_hosts_known:
+    if are_keys_moving or not are_hosts_known:
         return None
 
+    # Count the copies of slots that each machine gets while all members are up.
     machine_by_node = {member.id: member.machine for member in tier_map.present}
-    holders_by_slot = ring_of(tier_map).best(machine_by_node, tier_map.copies)
-    actual_copies = Counter(machine_by_node[node] for nodes in holders_by_slot for node in nodes)
+    nodes_by_slot = ring_of(tier_map).best(among=machine_by_node.keys(), count=tier_map.copies)
+    actual_copies = Counter(machine_by_node[node] for nodes in nodes_by_slot for node in nodes)
 
+    # A machine's fair share is in proportion to the weights of its members.
     total_weight = sum(member.weight for member in tier_map.present)
     fair_copies = dict.fromkeys(actual_copies, 0.0)
     for member in tier_map.present:
@@ -128,20 +134,22 @@ def shared_votes(tier_map: TierMap) -> SharedVotes | None:
     voters = [member for member in tier_map.members if member.votes or member.grants_leases]
     if not voters:
         return None
-    total_votes = len(tier_map.raft_voters or voters)
+    total_votes = len(tier_map.raft_voters or voters)  # `raft_voters` is empty with etcd.
 
-    for domain_of in (_machine_of, _zone_or_machine_of):
+    for domain_of in (_machine_of, _zone_or_machine_of):  # First by machine, and then by zone.
         votes_by_domain = Counter(domain_of(voter) for voter in voters)
         domain, votes = votes_by_domain.most_common(1)[0]
         is_single_point_of_failure = votes > 1 and votes >= total_votes / 2
         if not is_single_point_of_failure:
             continue
 
-        # Suggest moving one of these votes to another member, if that spreads them better.
+        # Suggest moving one of these votes elsewhere, unless that only moves the problem.
         voters_in_domain = [voter for voter in voters if domain_of(voter) == domain]
         replacement = best_new_voter(tier_map, instead_of=voters_in_domain[-1].id)
-        if replacement is not None and votes_by_domain[domain_of(replacement)] + 1 >= votes:
-            replacement = None  # Its domain would then have at least as many votes.
+        if replacement is not None:
+            votes_in_new_domain = votes_by_domain[domain_of(replacement)] + 1
+            if votes_in_new_domain >= votes:
+                replacement = None
         return SharedVotes(domain, voters_in_domain, replacement)
     return None
 
@@ -164,18 +172,18 @@ def shared_host(tier_map: TierMap) -> str | None:
 def best_new_voter(tier_map: TierMap, instead_of: str) -> Member | None:
     """Choose a member to replace the voter ``instead_of``; None if no member is suitable.
 
-    Candidates are healthy members on a machine that has no other voter, or on the old voter's own
-    machine. One that shares its machine with no voter is preferred, and then one in the zone with
-    the fewest votes.
+    The aim is to spread the votes: a machine without a voter is best, and then the zone with the
+    fewest votes.
     """
     remaining_voters = [voter for voter in tier_map.voters if voter.id != instead_of]
     machines_with_voter = {voter.machine for voter in remaining_voters}
+
+    # Do not add a vote to a machine that has one. A swap within the old voter's machine adds none.
     old_machines = {voter.machine for voter in tier_map.voters if voter.id == instead_of}
     excluded_machines = machines_with_voter - old_machines
-
     candidates = [
         member
-        for member in growth.willing(tier_map)
+        for member in growth.willing(tier_map)  # the non-voters that would accept a vote
         if member.machine not in excluded_machines and not member.unreachable_by
     ]
     votes_by_domain = Counter(voter.domain for voter in remaining_voters)

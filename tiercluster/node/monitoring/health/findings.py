@@ -392,7 +392,10 @@ class _Group:
 
 
 def _merge_by_machine(view: View, problems: list[Finding]) -> Iterator[Finding]:
-    """Yield the findings, merging those that report the same problem for one machine's members."""
+    """Yield the findings, merging those that report the same problem for one machine's members.
+
+    For example, "n1 is DOWN" and "n1.2 is DOWN" become "n1 (all 2 shards) is DOWN".
+    """
     for group in _group_by_machine(view, problems):
         machine = group.machine
         if machine is None:
@@ -403,8 +406,8 @@ def _merge_by_machine(view: View, problems: list[Finding]) -> Iterator[Finding]:
         if len(affected_nodes) > 1:
             yield _merge(machine, group.findings)
         elif machine.name in affected_nodes and len(machine.members) > 1:
-            # The machine is named after its first member, so "n1 is drained" would seem to be
-            # about the whole machine. A merged finding says how many members are affected.
+            # Only n1 is affected, but the whole machine is also called n1. Use the merged form, "n1
+            # (1 of 4 shards: n1)", to make clear which of the two is meant.
             for finding in group.findings:
                 yield _merge(machine, [finding])
         else:
@@ -420,6 +423,7 @@ def _group_by_machine(view: View, problems: list[Finding]) -> list[_Group]:
     groups: list[_Group] = []
     groups_by_key: dict[_MergeKey, _Group] = {}
     for finding in problems:
+        # A finding that is not about a particular member gets a group of its own.
         if finding.target is None or _node_of(finding.target) not in machine_by_node:
             groups.append(_Group(machine=None, findings=[finding]))
             continue
@@ -444,10 +448,13 @@ def _merge(machine: Machine, similar: list[Finding]) -> Finding:
     For example, four findings "... is DOWN" become one about "n1 (all 4 shards)". The finding of
     the first affected member supplies the text and the advice.
     """
+    # Put the findings in the order of the machine's members.
     ordered = [
         finding for member in machine.members for finding in similar if member.id in finding.nodes
     ]
     first = ordered[0]
+
+    # A finding's target is a member, or one tier of a member.
     targets = tuple(dict.fromkeys(finding.target for finding in ordered if finding.target))
     machine_target = machine.name if first.tier is None else TierRef(machine.name, first.tier)
 
@@ -519,7 +526,7 @@ def _check_cluster(view: View) -> Iterator[Finding]:
     for node in view.absent:
         yield Finding(FindingKind.NOT_JOINED, node, f"{node} has not joined yet", "start it")
 
-    if view.map.old_ring:
+    if view.map.old_ring:  # The map keeps the previous placement of keys until they have moved.
         yield Finding(FindingKind.MOVING, None, "keys are moving to other owners", _ADVICE_TO_WAIT)
 
 
@@ -661,7 +668,7 @@ def check_voter_spread(tier_map: TierMap) -> Iterator[Finding]:
     if shared is None:
         return
 
-    if tier_map.is_on_etcd:
+    if tier_map.is_on_etcd:  # There are no voters, but some members grant leases.
         share = f"{len(shared.voters)} of {len(tier_map.lease_grantors)} nodes that detect failures"
         advice = "run nodes in at least three zones, or on three hosts"
     else:
@@ -690,6 +697,7 @@ def _check_voter_count(view: View) -> Iterator[Finding]:
     else:
         text = f"{' and '.join(voters)} are the only voters, so each is a single point of failure"
 
+    # The cluster makes further members voters by itself, if there are suitable ones.
     candidates = growth.candidates(view.map)
     is_adding_voters = bool(candidates or growth.unfinished_since(view.map))
     if not is_adding_voters:
@@ -735,7 +743,7 @@ def _advice_on_few_voters(tier_map: TierMap) -> str:
 def _check_raft_configuration(view: View) -> Iterator[Finding]:
     """Yield a finding for each node whose Raft voters or Raft address differ from the map's."""
     for node, status in view.statuses.items():
-        if status.other_voters:
+        if status.other_voters:  # a description of the difference, or empty
             summary = f"the voters in the Raft log of {node} differ from those in its map"
             text = f"{summary}: {status.other_voters}"
             advice = f"stop {node}, remove raft* from its --data directory, and start it again"
@@ -743,6 +751,7 @@ def _check_raft_configuration(view: View) -> Iterator[Finding]:
 
     for member in view.map.voters:
         status = view.status_of(member.id)
+        # After a restart, the map has the old process's address until the new one has joined.
         is_same_process = status.incarnation == member.process
         if is_same_process and status.raft and status.raft != member.raft:
             text = f"{member.id} has the Raft address {status.raft}, but the map says {member.raft}"
@@ -768,6 +777,7 @@ def _check_foreign_nodes(view: View) -> Iterator[Finding]:
 
 def _check_map_digests(view: View) -> Iterator[Finding]:
     """Check that all nodes with the same version of the tier map have the same contents in it."""
+    # Group the nodes by their map's version, and then by the digest (hash) of its contents.
     digests_by_version: dict[int, dict[str, list[str]]] = {}
     for node, status in sorted(view.statuses.items()):
         nodes_by_digest = digests_by_version.setdefault(status.version, {})
@@ -793,7 +803,8 @@ def _check_member(view: View, member: Member) -> Iterator[Finding]:
         yield from _check_down_member(view, member)
         return
 
-    is_silent = node not in view.statuses and node not in view.unasked
+    was_asked = node not in view.unasked  # In a large cluster, only some are asked each time.
+    is_silent = was_asked and node not in view.statuses
     if is_silent:
         text = f"{node} is not responding at {member.address}, although it is UP in the map"
         summary = f"{node} is not responding"
@@ -815,7 +826,11 @@ def _check_member(view: View, member: Member) -> Iterator[Finding]:
 
 
 def _check_down_member(view: View, member: Member) -> Iterator[Finding]:
-    """Report a member that is DOWN, unless it is only waiting for a stopped cluster to start."""
+    """Report a member that the tier map lists as DOWN.
+
+    After the whole cluster was stopped, a restarted member stays DOWN until the others are back.
+    That is not reported here.
+    """
     node = member.id
     is_running_again = node in view.statuses
     if is_running_again and node in view.map.awaited:
@@ -830,49 +845,63 @@ def _check_down_member(view: View, member: Member) -> Iterator[Finding]:
 
 
 def _check_safe_to_stop(view: View, member: Member) -> Iterator[Finding]:
-    """Yield a finding if stopping a member may lose the last copies on its failed disk."""
-    node = member.id
-    status = view.status_of(node)
-    cold_tier = member.tier(Tier.COLD)
+    """Warn against stopping a member whose failed disk has the only copies of some values.
 
-    has_disk_failed = cold_tier.admin is AdminState.IN and not _has_usable_disk(view, member)
-    has_persistent_entries = bool(status.count("persistent_entries"))
-    if not (has_disk_failed and has_persistent_entries and view.map.relies_on_disk(node)):
+    While the node runs, it remembers which keys have changed since the disk failed, so the rest is
+    still usable if the disk comes back. If a stop loses that list, nothing on the disk is trusted.
+    """
+    if not _has_last_copies_on_failed_disk(view, member):
         return
 
+    node = member.id
     text = (
         f"stopping {node} may lose the values on its failed disk, even if the data on that disk is "
         "intact"
     )
     advice = "keep the node running, and bring the disk back first: that needs no restart"
-    has_lost_vote = member.votes and not status.voting
-    is_disk_full = _failure_kind(cold_tier) == "no_space"
 
-    # A restart can trust the disk's entries only if it knows which keys have changed meanwhile.
-    if not view.map.keeps_missed_changes:
-        reason = "the disks with their replicas may be out of service, too"
+    reason = _why_changed_keys_may_not_be_saved(view, member)
+    if reason is not None:
         yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {reason}", advice, summary=text)
-    elif has_lost_vote or is_disk_full:
-        reason = (
+    elif len(machines(view.map)) > 1:  # The other machines would go on changing keys.
+        advice += "; or stop all nodes together, with `tiercluster stop`"
+        yield Finding(FindingKind.UNSAFE_RESTART, node, text, advice)
+
+
+def _has_last_copies_on_failed_disk(view: View, member: Member) -> bool:
+    """Return whether a member's disk has failed, and may have values that no working disk has."""
+    is_drained = member.tier(Tier.COLD).admin is not AdminState.IN
+    has_disk_failed = not is_drained and not _has_usable_disk(view, member)
+    has_persistent_entries = bool(view.status_of(member.id).count("persistent_entries"))
+    return has_disk_failed and has_persistent_entries and view.map.relies_on_disk(member.id)
+
+
+def _why_changed_keys_may_not_be_saved(view: View, member: Member) -> str | None:
+    """Say why a stop may not save the keys that changed since the disk failed; None if it will."""
+    if not view.map.keeps_missed_changes:
+        return "the disks with their replicas may be out of service, too"
+
+    has_lost_vote = member.votes and not view.status_of(member.id).voting
+    is_disk_full = _failure_kind(member.tier(Tier.COLD)) == "no_space"
+    if has_lost_vote or is_disk_full:  # Either suggests that the data directory takes no writes.
+        return (
             "the node may be unable to record, in its --data directory, which keys have changed "
             "since the disk failed"
         )
-        yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {reason}", advice, summary=text)
-    elif len(machines(view.map)) > 1:
-        advice += "; or stop all nodes together, with `tiercluster stop`"
-        yield Finding(FindingKind.UNSAFE_RESTART, node, text, advice)
+    return None
 
 
 def _advice_on_silence(view: View, member: Member) -> str:
     """Tell the operator what to do about a member that is UP but does not respond."""
     advice = "check its process, its log and the network path to it"
 
-    # Marking a member DOWN takes reports from enough of the members that grant leases.
+    # A few members, the grantors, watch the others. It takes half of them to mark one DOWN.
     grantors = view.map.lease_grantors
     responding_grantors = [node for node in grantors if node in view.statuses]
     are_too_few_left = len(responding_grantors) < len(grantors) / 2
+    is_reported_unreachable = bool(member.unreachable_by)
 
-    if member.unreachable_by and are_too_few_left and view.has_quorum:
+    if is_reported_unreachable and are_too_few_left and view.has_quorum:
         command = f"`tiercluster node remove {member.id} --force`"
         advice += f"; too few nodes are left to mark it DOWN, so if it is dead, run {command}"
     return advice
@@ -909,8 +938,9 @@ def _are_all_tiers_drained(member: Member) -> bool:
 
 
 def _check_drains(member: Member) -> Iterator[Finding]:
-    """Yield findings for draining and drained tiers; at most one if the whole node is drained."""
+    """Report the tiers that an operator has drained (taken out of service), or is draining."""
     advice_while_draining = "wait until the other nodes have all their replicas"
+    # If that is all of the member's tiers, report the member once, and only while it is under way.
     if _are_all_tiers_drained(member):
         if any(record.admin is AdminState.DRAINING for record in member.tiers):
             text = f"{member.id} is DRAINING"
@@ -948,7 +978,11 @@ def _check_replicas(view: View, member: Member) -> Iterator[Finding]:
 
 
 def _check_unfinished_copying(view: View, member: Member) -> Iterator[Finding]:
-    """Yield at most one finding, about the replicas that a member has yet to copy or check."""
+    """Report what a member still has to copy or check before it has all its replicas.
+
+    Only the first unfinished job is reported. A *backfill* copies the existing entries of whole
+    slots to the member, and comes with its own description.
+    """
     node = member.id
     backfill = view.backfill(node)
     if backfill.waits_for is WaitReason.ROOM and not _has_usable_disk(view, member):
@@ -960,6 +994,7 @@ def _check_unfinished_copying(view: View, member: Member) -> Iterator[Finding]:
     parts_to_copy = status.count("parts_to_copy")
     if backfill.slots:
         text = f"{node} {backfill.text}"
+        # While the member is still syncing, another finding already shows its progress.
         if backfill.waits_for is None and not member.backfilling:
             text += _backfill_progress(view, node)
     elif parts_to_copy:
@@ -968,7 +1003,7 @@ def _check_unfinished_copying(view: View, member: Member) -> Iterator[Finding]:
         text = (
             f"{node} is checking or making the replicas of its expensive and frequently read values"
         )
-    elif status.count("scrub_hurries"):
+    elif status.count("scrub_hurries"):  # 1 during an urgent check of the whole disk
         text = f"{node} is searching its disk for missing or damaged copies"
     else:
         return
@@ -976,10 +1011,10 @@ def _check_unfinished_copying(view: View, member: Member) -> Iterator[Finding]:
 
 
 def _check_disk_size(view: View, member: Member) -> Iterator[Finding]:
-    """Yield a finding if a member's disk has no room for values that larger disks keep.
+    """Report a member whose disk is too small for the replicas that it should hold.
 
-    No counter shows how many cheap values such a member has declined to store. So the space that
-    it needs is estimated from how much the larger disks hold for each slot.
+    A full disk silently declines cheap values, and nothing counts them. So the space that the
+    member needs is estimated from what the members with larger disks hold.
     """
     status = view.statuses.get(member.id)
     if status is None or view.map.copies == 1 or not _has_usable_disk(view, member):
@@ -988,6 +1023,7 @@ def _check_disk_size(view: View, member: Member) -> Iterator[Finding]:
         return  # `_check_working_tier` already reports the lack of space.
 
     needed_bytes = max(_estimate_needed_bytes(status, other) for other in view.statuses.values())
+    # The disk's usable size: what expensive values take, plus what is free or has only cheap ones.
     room_bytes = status.count("valuable_bytes") + status.count("spare_bytes")
     if needed_bytes > room_bytes:
         ref = TierRef(member.id, Tier.COLD)
@@ -1001,29 +1037,36 @@ def _check_disk_size(view: View, member: Member) -> Iterator[Finding]:
 
 
 def _estimate_needed_bytes(node: NodeStatus, reference: NodeStatus) -> int:
-    """Estimate the disk space for a node's persistent values, from what another node stores.
+    """Estimate the disk space that a node needs, from what a node with a larger disk stores.
 
-    The result is 0 unless the node's disk is clearly smaller than that of ``reference``. Disks of
-    similar size evict together, so that a value has either all its copies or none.
+    For example, if ``reference`` stores 100 GB for 200 slots, a node with 100 slots needs 50 GB.
+    The result is 0 if the reference's disk is not clearly larger.
     """
     reference_slots = reference.count("slots_kept")
     if not reference_slots:
         return 0
 
     slot_ratio = node.count("slots_kept") / reference_slots
-    # A node with fewer slots needs a proportionally smaller disk to be as well equipped.
-    comparable_bytes = reference.count("disk_limit_bytes") * min(slot_ratio, 1)
-    is_clearly_smaller = 0 < node.count("disk_limit_bytes") < comparable_bytes / SIMILAR_SIZE
-    if not is_clearly_smaller:
+    if not _has_clearly_smaller_disk(node, reference, slot_ratio):
         return 0
-
     return int(reference.count("persistent_bytes") * slot_ratio)
 
 
-def _describe_values_at_risk(view: View, node: str, count: int) -> Finding:
-    """Build the warning that a node's valuable values have too few copies.
+def _has_clearly_smaller_disk(node: NodeStatus, reference: NodeStatus, slot_ratio: float) -> bool:
+    """Return whether a node's disk is smaller than another's by more than the factor SIMILAR_SIZE.
 
-    `status --wait` and `check` show no advice, so the text itself says what to do.
+    Disks of similar size evict the same values, so that a value has either all its copies or none.
+    """
+    # A node with fewer slots needs a proportionally smaller disk to be as well equipped.
+    comparable_bytes = reference.count("disk_limit_bytes") * min(slot_ratio, 1)
+    return 0 < node.count("disk_limit_bytes") < comparable_bytes / SIMILAR_SIZE
+
+
+def _describe_values_at_risk(view: View, node: str, count: int) -> Finding:
+    """Build the warning that ``count`` expensive values on a node have too few copies.
+
+    The commands `status --wait` and `check` print only a finding's text, and not its advice. So the
+    text itself says what to do.
     """
     members = view.map.present
     diskless_members = [
@@ -1032,16 +1075,17 @@ def _describe_values_at_risk(view: View, node: str, count: int) -> Finding:
         if not (member.can_hold_entries and _has_usable_disk(view, member))
     ]
     usable_disks = len(members) - len(diskless_members)
-    awaiting_stand_in = [member.id for member in diskless_members if member.disk_counts_as_copy]
+    # The tier map still counts on these disks, so no other node has taken their place yet.
+    not_yet_replaced = [member.id for member in diskless_members if member.disk_counts_as_copy]
 
     if usable_disks < view.map.copies:
         reason = (
             f"only {usable_disks} of the disks can store copies (repair or restore a disk, or add "
             "a node)"
         )
-    elif awaiting_stand_in:
+    elif not_yet_replaced:
         reason = (
-            f"the disk of {listed(awaiting_stand_in)} is out of service (bring it back, or wait "
+            f"the disk of {listed(not_yet_replaced)} is out of service (bring it back, or wait "
             "until other nodes store its values instead)"
         )
     elif _do_other_nodes_have_room(view, node):
@@ -1172,7 +1216,7 @@ def _check_tier(ref: TierRef, record: TierRecord, report: TierReport) -> Iterato
     elif record.state is TierState.RECOVERING:
         text = f"{ref} is RECOVERING: it is being probed"
         yield Finding(FindingKind.TIER_RECOVERING, ref, text, "wait a few seconds")
-    elif record.suspect or report.is_tripped:
+    elif record.suspect or report.is_tripped:  # It fails, but is not marked DOWN.
         yield _describe_failing_tier(ref, record)
     else:
         yield from _check_working_tier(ref, report)
@@ -1318,6 +1362,7 @@ def _check_stuck_disks(member: Member | None, node: str, status: NodeStatus) -> 
         text = f"{node} cannot write its Raft log, so it is not voting: the disk of --data is stuck"
         yield Finding(FindingKind.DISK_STUCK, node, text, advice)
 
+    # A tier is in service if the map says so, and its node's circuit breaker has not tripped.
     is_readable_in_map = member is not None and member.tier(Tier.COLD).is_readable
     is_in_service = is_readable_in_map and not status.tier(Tier.COLD).is_tripped
     if is_in_service and status.count("disk_stuck"):
@@ -1337,7 +1382,7 @@ def _check_serving(member: Member | None, node: str, status: NodeStatus) -> Iter
         text = _with_reason(summary, status.serving_reason)
         advice = "wait a moment; if this persists, check its log"
         yield Finding(FindingKind.NOT_SERVING, node, text, advice, summary)
-    elif status.handoff_s is not None:
+    elif status.handoff_s is not None:  # It has been taking over keys for this many seconds.
         yield _describe_handoff(node, status.handoff_s)
 
 
@@ -1371,14 +1416,17 @@ def _check_connectivity(view: View, node: str, status: NodeStatus) -> Iterator[F
         yield Finding(FindingKind.CUT_OFF, node, text, advice)
 
 
-def _describe_isolation(tier_map: TierMap, node: str, status: NodeStatus) -> str:
-    """Say in what way a node is cut off from the cluster, and whether it still serves requests."""
-    # Just after a change of the voters, a short silence is normal while they elect a leader.
+def _may_be_waiting_for_election(tier_map: TierMap, status: NodeStatus) -> bool:
+    """Return whether the voters have only just changed, so that a short silence is normal."""
     is_changing_voters = bool(tier_map.voter_change.since)
     has_no_map_from_new_voters = 0 < status.version <= tier_map.voters_since
     are_voters_new = is_changing_voters or has_no_map_from_new_voters
-    may_be_electing = are_voters_new and status.map_age_s < ELECTION_S
-    if may_be_electing and not status.is_in_minority:
+    return are_voters_new and status.map_age_s < ELECTION_S
+
+
+def _describe_isolation(tier_map: TierMap, node: str, status: NodeStatus) -> str:
+    """Say in what way a node is cut off from the cluster, and whether it still serves requests."""
+    if _may_be_waiting_for_election(tier_map, status) and not status.is_in_minority:
         return f"{node} is waiting to hear from the new voters"
 
     symptom = "can reach too few members" if status.hears_quorum else "sees no quorum"
@@ -1395,7 +1443,7 @@ def _describe_isolation(tier_map: TierMap, node: str, status: NodeStatus) -> str
 
 def _check_map_version(view: View, node: str, status: NodeStatus) -> Iterator[Finding]:
     """Yield a finding if a node has an older or newer tier map than the one in ``view``."""
-    is_status_outdated = node in view.unasked
+    is_status_outdated = node in view.unasked  # Its status is from an earlier poll.
     if is_status_outdated or status.version == view.map.version:
         return
 

@@ -43,10 +43,10 @@ class Machine:
 
 
 def machines(tier_map: TierMap) -> list[Machine]:
-    """Group the members that have not LEFT by machine.
+    """Group the cluster's current members by machine.
 
-    If all members share one host, as with `tiercluster dev`, each node counts as a machine, because
-    a single group would tell the reader nothing.
+    A node may run several members, its shards: n1.2 is a shard of n1. If the whole cluster is on
+    one host, as with `tiercluster dev`, a single group would say nothing, so each node is a group.
     """
     node_by_member = tier_map.first_shard_ids()
     is_single_host = len({member.host for member in tier_map.present}) == 1
@@ -70,22 +70,24 @@ def is_grouped(all_machines: Sequence[Machine]) -> bool:
 
 
 def members_named(tier_map: TierMap, name: str) -> list[Member]:
-    """Resolve a name from an operator to a node with all its shards, or else to a host's members.
+    """Return the members that an operator means by a name, such as "n1", "n1.2" or a host name.
 
-    Removed (LEFT) members are returned only if all matching members were removed.
+    A node's name stands for all its shards: "n1" matches n1, n1.2 and so on. Members that were
+    removed from the cluster (LEFT) are returned only if no current member matches.
     """
     node_by_member = tier_map.first_shard_ids()
     matches = [
         member for member in tier_map.members if name in (member.id, node_by_member[member.id])
     ]
-    if name and not matches:
+    if name and not matches:  # Try it as a host name.
         matches = [member for member in tier_map.members if member.host == name]
 
     present_matches = [member for member in matches if member.state is not NodeState.LEFT]
     if present_matches:
         return sorted(present_matches, key=_display_order)
 
-    # A machine may once have had more shards, so take only those that were removed last.
+    # All matches were removed. The node may have had more shards long ago, so return only those
+    # that were removed last. `since_version` is the map version of the removal.
     last_removal = max((member.since_version for member in matches), default=0)
     removed_last = [member for member in matches if member.since_version == last_removal]
     return sorted(removed_last, key=_display_order)

@@ -114,9 +114,10 @@ class View:
     def repair(self) -> RepairStatus | None:
         """An estimate of the data that is left to copy to replicas; None if there is none."""
         statuses = self.statuses.values()
+        # Large values are counted exactly.
         remaining_bytes = sum(status.count("part_bytes_to_copy") for status in statuses)
 
-        # Assume that each incomplete slot will grow to the average size of the complete slots.
+        # Other entries are copied slot by slot. Assume that each slot will reach the average size.
         average_slot_bytes = self._average_slot_bytes()
         for member in self.map.present:
             backfill = self.backfill(member.id)
@@ -222,7 +223,7 @@ def node_status(
         raft=settings.raft_address,
         leader=consensus.leader,
         quorum=consensus.quorum and consensus.is_first_hand,
-        hears_quorum=consensus.quorum,
+        hears_quorum=consensus.quorum,  # even if only another member has said so
         voting=consensus.voting,
         note=consensus.note,
         cannot_vote_yet=consensus.cannot_vote_yet,

@@ -34,10 +34,14 @@ class Changes:
     encoded: tuple[str, ...] = ()
 
     def use(self, events: tuple[Event, ...]) -> Changes:
-        """Return the `Changes` for these events, encoding only the events that are new."""
+        """Return a new `Changes` that holds these events together with their JSON encodings.
+
+        Most events were already in the previous list, so their encodings are reused.
+        """
         if events is self.events:
             return self
 
+        # An event that was in the previous list is the very same object, so look it up by `id`.
         json_by_event_id = {
             id(event): text for event, text in zip(self.events, self.encoded, strict=True)
         }
@@ -93,7 +97,7 @@ def snapshot(
         has_keys: Whether the node uses credentials.
         unasked: The members that were not queried this time.
     """
-    head = _cluster_fields(view, view.beside(others, unasked), wall, has_keys)
+    head = _cluster_fields(view, view.combined_with(others, unasked), wall, has_keys)
     return PageState(_json(head), changes.use(view.events))
 
 

@@ -14,12 +14,12 @@ _HELP_PREFIX = "# HELP "
 _SAMPLE = re.compile(r"(\w+)(?:\{(.*)\})? (\S+)")
 
 
-def verdict(answers: Answers, is_possible: bool = True) -> tuple[int, bytes]:
+def verdict(answers: Answers, can_succeed: bool = True) -> tuple[int, bytes]:
     """Combine the shards' answers to /healthz or /readyz into the machine's answer.
 
     Args:
         answers: The HTTP status and body of each shard.
-        is_possible: If false, the status is 503 whatever the shards say.
+        can_succeed: If false, the status is 503 whatever the shards say.
 
     Returns:
         The status, and a body with a line for each shard. The status is 200 if any shard's is,
@@ -36,7 +36,7 @@ def verdict(answers: Answers, is_possible: bool = True) -> tuple[int, bytes]:
                 is_any_shard_ok = True
         lines.append(node.encode() + b": " + body)
 
-    machine_status = 200 if is_possible and is_any_shard_ok else 503
+    machine_status = 200 if can_succeed and is_any_shard_ok else 503
     return machine_status, b"".join(lines)
 
 

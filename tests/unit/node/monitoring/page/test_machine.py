@@ -33,4 +33,4 @@ def test_metrics_name_their_shard_unless_they_describe_the_cluster() -> None:
 def test_a_machine_is_well_while_any_shard_is_and_says_which_are_not() -> None:
     assert verdict({"a": None, "b": (200, b"ok\n")}) == (200, b"a: is not responding\nb: ok\n")
     assert verdict({"a": None, "b": (503, b"drained\n")})[0] == 503
-    assert verdict({"b": (200, b"ok\n")}, is_possible=False)[0] == 503
+    assert verdict({"b": (200, b"ok\n")}, can_succeed=False)[0] == 503
