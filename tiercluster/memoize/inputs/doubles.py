@@ -47,10 +47,14 @@ def in_place() -> set[str]:
 def identify_replacements() -> list[tuple[str, str]]:
     """Return each attribute that a running test has patched, with a token for its new value.
 
-    A mock cannot be hashed, so each object gets a random token, which no other process has.
+    The tokens go into cache keys, so that a test gets no result that was computed with another
+    mock. A mock cannot be hashed, so its token is random.
     """
     may_be_testing = "_pytest" in sys.modules or _is_unittest_running()
-    if not may_be_testing or in_place() <= {ANY}:  # no particular attribute is patched
+    if not may_be_testing:
+        return []
+    descriptions_of_patches = in_place() - {ANY}  # `ANY` only says that tests are running
+    if not descriptions_of_patches:
         return []
 
     replacements = []

@@ -35,13 +35,16 @@ class InputsByCaller(Generic[T]):
         self.is_empty = True
 
     def remember(self, frame: FrameType | None, used: T, *, for_library: bool) -> None:
-        """Remember an input for the nearest function of the user's on the stack.
+        """Remember which of the user's functions has caused an input to be read.
+
+        For example, an API client reads ``BASE_URL`` only during the first call. Later calls of the
+        same function read nothing, but still depend on that variable.
 
         Args:
-            frame: The frame that uses the input.
+            frame: The frame that reads the input. The nearest user's function above it is recorded.
             used: The input.
-            for_library: Also remember it for the library that the user's function is calling, so
-                that it applies to every other function that uses this library.
+            for_library: Also record the library that this function is calling. The input then
+                applies to every function that uses the library.
         """
         # Walk up to the user's code. The last library on the way is the one that it has called.
         library = None

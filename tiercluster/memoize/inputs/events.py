@@ -128,13 +128,14 @@ def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
     if caller is None:
         return
 
-    for watch in watches_of_file(name):
+    for watch in watches_of_file(name):  # one for each cached function that is running
         if flags & (os.O_TRUNC | os.O_EXCL):  # mode "w" or "x": no old contents remain
             watch.record_write(name, caller)
         elif flags & os.O_WRONLY:  # mode "a"
             watch.record_write(name, caller, is_append=True)
         else:  # mode "r", "r+" or "a+"
             watch.record_read(name, caller)
+            # Note which of the user's functions are running, in case one keeps the data.
             watch.record_readers(name, caller, _user_code_on_stack(frame))
             if watch.read_listener is not None:  # It tracks what plugins read as they load.
                 watch.read_listener.on_file_read(frame, os_path.abspath(name))
@@ -153,7 +154,7 @@ def _on_sqlite_connect(frame: FrameType, database: Any) -> None:
 
     caller = find_caller(frame)
     if caller is not None:
-        for watch in watches_of_file(name):
+        for watch in watches_of_file(name):  # one for each cached function that is running
             watch.record_read(name, caller, is_database=True)
             watch.record_readers(name, caller, _user_code_on_stack(frame))
 
@@ -340,9 +341,11 @@ def _is_inside_reader(frame: FrameType) -> bool:
 
 
 def _record_stringified_path(frame: FrameType | None, text: str) -> None:
-    """Record that a path has been turned into a string, which native code could open unseen.
+    """Record that a path has been turned into a string, as by ``str(path)``.
 
-    It becomes a possible input of the running cached functions, unless other events cover it.
+    Native code, such as Polars, could now open that file without Python reporting it. So the file
+    becomes a possible input of the running cached functions. Each of those has a `Watch` that
+    collects its inputs.
     """
     watches = active_watches()
     stdlib_function_name = outermost_standard_function(frame)
@@ -355,19 +358,20 @@ def _record_stringified_path(frame: FrameType | None, text: str) -> None:
     if stdlib_function_name == "join" and caller is Caller.USER:
         return  # This is only one part of a path. The joined path is recorded instead.
 
-    if watches:
-        running_code = _user_code_on_stack(frame)
-        for watch in watches:
-            watch.record_stringified_path(text, caller, running_code)
-
-        # Inside a function such as `read_parquet`, the file is about to be read.
-        if caller is Caller.LIBRARY and _is_inside_reader(frame):
-            for watch in watches:
-                watch.record_native_read(text)
-    else:
-        # This thread was started earlier. It may be working for any of the running functions.
+    if not watches:
+        # No cached function is running in this thread, but it may be working for any of them.
         for watch in list(watching.RUNNING):
             watch.record_stringified_path_of_other_thread(text)
+        return
+
+    running_code = _user_code_on_stack(frame)
+    for watch in watches:
+        watch.record_stringified_path(text, caller, running_code)
+
+    # Inside a function such as `read_parquet`, the file is about to be read.
+    if caller is Caller.LIBRARY and _is_inside_reader(frame):
+        for watch in watches:
+            watch.record_native_read(text)
 
 
 # --- programs, servers and threads ----------------------------------------------------------------
@@ -392,26 +396,26 @@ def _on_fork(frame: FrameType) -> None:
 
 
 def _record_command(frame: FrameType, command: Any) -> None:
-    """Record the arguments of a program that is being started, since they may name its files."""
-    # A library counts as a caller, too: Sentry, for example, wraps the user's calls of `Popen`.
+    """Record a program that is being started, and its arguments, since they may name files."""
+    # Commands from libraries count too: Sentry, for example, wraps the user's calls of `Popen`.
     caller = find_caller(frame)
     if caller is None:
         return
 
     raw_arguments = command if isinstance(command, list | tuple) else [command]
     arguments = [slashed(os.fsdecode(argument)) for argument in raw_arguments]
-    # An argument may be a whole shell command, or an option such as ``--input=data.csv``.
+    # Split up an argument that is a whole shell command, or an option like ``--input=data.csv``.
     words = re.findall(r"""[^\s=<>|;'"]+""", " ".join(arguments))
 
     for watch in active_watches():
         if len(watch.command_words) < watching.MAX_WATCHED:
             watch.command_words.update(arguments, words)
 
-    # If a module such as `platform` starts a program for its own purposes, the user did not ask.
-    if outermost_standard_package(frame) not in _PROGRAM_STARTERS:
-        caller = Caller.LIBRARY
+    # A module such as `platform` starts programs for its own purposes, unlike `subprocess`.
+    is_started_on_request = outermost_standard_package(frame) in _PROGRAM_STARTERS
     if words:
-        watching.record_program(_program_name(words), caller)
+        starter = caller if is_started_on_request else Caller.LIBRARY
+        watching.record_program(_program_name(words), starter)
 
 
 def _program_name(words: list[str]) -> str:
@@ -494,10 +498,11 @@ def on_variable_read(get_item: Callable[[Any, str], str], environ: Any, name: st
     if watch is None:  # No cached function is running.
         return
 
-    # Programs may read a variable in a hot loop, so skip the reads that would add nothing new.
-    # After a read by the user's code, no read does. After one by a library, only the user's does.
-    earlier_caller = watch.skippable_callers.get(name)
-    if earlier_caller is Caller.USER:
+    # Programs may read a variable in a hot loop, so skip the reads that would add nothing new. A
+    # read by the user's code counts for more than one by a library. So once the user's read is
+    # recorded, skip all others. Once a library's is recorded, look only for the user's.
+    recorded_caller = watch.skippable_callers.get(name)
+    if recorded_caller is Caller.USER:
         return
 
     calling_frame = sys._getframe(1).f_back  # Frame 1 is our wrapper of ``__getitem__``.
@@ -505,7 +510,7 @@ def on_variable_read(get_item: Callable[[Any, str], str], environ: Any, name: st
         return
 
     try:
-        caller = find_caller(calling_frame, ignore_libraries=earlier_caller is Caller.LIBRARY)
+        caller = find_caller(calling_frame, ignore_libraries=recorded_caller is Caller.LIBRARY)
         if caller is not None:
             value = None
             with suppress(KeyError):
@@ -523,15 +528,15 @@ def _record_variable(
     """Record a read of an environment variable for all the cached functions that are running.
 
     Returns:
-        Whose later reads of this variable would add nothing new, and can be skipped: everyone's
-        (`Caller.USER`), only those of libraries (`Caller.LIBRARY`), or nobody's (None).
+        Whose read all of those functions have now recorded, so that further ones can be skipped:
+        the user's, a library's, or None if some function has recorded no read.
     """
-    # ``os.environ.get(name)`` asks for one variable, but ``os.environ[name]`` is also how
-    # ``dict(os.environ)`` reads all of them.
+    # ``os.environ.get(name)`` asks for one variable. But ``os.environ[name]`` may be a step of
+    # ``dict(os.environ)``, and copying the environment does not make each variable an input.
     may_be_copying = frame.f_code.co_name not in _SINGLE_VARIABLE_METHODS
 
     recorded_reads = []
-    for watch in watches_of_variable(name):
+    for watch in watches_of_variable(name):  # one for each cached function that is running
         if may_be_copying:
             watch.record_environment_item(name, value, caller)
         else:
@@ -541,14 +546,15 @@ def _record_variable(
         if caller is Caller.USER and watch.read_listener is not None:
             watch.read_listener.on_variable_read(frame, name)
 
-    skippable_caller = _caller_recorded_by_all(recorded_reads)
-    if skippable_caller is None:
+    recorded_caller = _caller_recorded_by_all(recorded_reads)
+    if recorded_caller is None:
         return None
 
+    # A library may keep an API client with this setting. Later calls then depend on the variable
+    # without reading it.
     if caller is Caller.LIBRARY and (environment.selects_service(name) or is_secret(name, value)):
-        # The library may keep an API client with this setting, and reuse it in later runs.
         SERVICE_VARIABLES.remember(frame, name, for_library=True)
-    return skippable_caller
+    return recorded_caller
 
 
 def _caller_recorded_by_all(reads: Iterable[VariableRead | None]) -> Caller | None:
