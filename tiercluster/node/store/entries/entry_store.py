@@ -141,10 +141,10 @@ class EntryStore(Job):
         self.hot = HotTier(settings.hot)
         self.hashes = KeyHashes()
         self.budget = DiskBudget(settings.cold.capacity_bytes)
-        self.log = LogTable(self.budget)
+        self.log = LogTable(self.budget)  # the compressed blocks on the disk
         self.ledger_index = LedgerTable(self.budget, self.hashes)
-        self.missing = self.ledger_index.missing
-        self.parts = PartTable(self.budget)
+        self.missing = self.ledger_index.missing  # valuable values that may have been lost
+        self.parts = PartTable(self.budget)  # the files of large values
         self.packed = PackedEntries(settings, self.log, self.hashes)
         self.warm = self.packed.warm
         self.hot_index = HotIndex(self.hot, self.ledger_index)
@@ -154,10 +154,10 @@ class EntryStore(Job):
         self.owned = bytes((1,)) * SLOTS  # by slot, 1 if this node is its owner
         self.epoch = 0  # rises whenever this node may have missed writes
         self.min_epochs: list[int] = [0] * SLOTS  # by slot; entries of earlier epochs are hidden
-        self.version = 0
+        self.version = 0  # the highest version that an entry has had
         self.unchecked: set[int] = set()  # the slots with possibly outdated entries
-        # Whether a namespace's entries may be deleted by its 39-bit hash alone. That is unsafe with
-        # restricted clients, which could try names until one collides with another namespace.
+        # Whether the hash of a namespace is enough to find the entries to delete with it. It is
+        # not if an untrusted client could choose a name whose hash equals that of another.
         self.may_delete_by_hash = True
         self.tombstones = Tombstones()  # the prefix deletes that are still being carried out
 
@@ -173,8 +173,8 @@ class EntryStore(Job):
         )
 
         # The state of the tiers when `note_tier_changes` last ran, by which it notices changes.
-        self._was_short = False  # whether the disk was short of space
-        self._live = [NOT_LIVE] * 3  # by tier index
+        self._was_short_of_space = False
+        self._live_generations = [NOT_LIVE] * 3  # by tier index
         self._generations = [0] * 3  # by tier index
 
         # Notice a failed tier at once. Otherwise its slots would seem complete until the next tick.
@@ -259,15 +259,14 @@ class EntryStore(Job):
 
         Returns:
             Three lists with one item for each key: the sizes, the flags and the values. A key that
-            is not visible in the hot tier gets MISS, 0 and b"", and must be looked up with `find`.
-            While a fault is injected, that applies to all keys.
+            the hot tier does not have gets MISS, 0 and b"".
         """
         hot = self.hot
         read_counts = hot.policy.read_counts
         all_flags = hot.flags
         all_values = hot.values
         if hot.faults.is_on:
-            positions = [0] * len(keys)
+            positions = [0] * len(keys)  # injected faults are handled by the full lookup
         else:
             positions = self.visible_positions(keys, slots, now)
 
@@ -345,26 +344,26 @@ class EntryStore(Job):
     def find(
         self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool = True
     ) -> LookupResult:
-        """Look up a key in all tiers and in the ledger.
+        """Look up a key in all tiers, and then in the ledger of persistent entries.
 
         Args:
             key: The encoded key.
             slot: Its slot.
             now: The monotonic time.
-            fetched: The packed entries that have been read so far, by address.
-            may_unpack: Read blocks in memory at once, so that only the disk needs a fetch.
+            fetched: The compressed entries that have been read so far, by address.
+            may_unpack: Whether an entry in a compressed block in memory may be read right away.
 
         Returns:
-            `Found` for a readable entry, None for an absent key, or `Unknown` if this node cannot
-            tell. After `NeedsFetch`, read that entry into ``fetched`` (`block_reads.py`) and retry.
+            `Found`, None for an absent key, or `Unknown` if this node cannot tell. `NeedsFetch`
+            asks the caller to read the entry into ``fetched``, and to try again.
         """
 
         result = self._find_in_tiers(key, slot, now, fetched, may_unpack)
-        # Hot path: `Found` and `NeedsFetch` are the only tuples, so one check covers both.
+        # Hot path: a tuple is a `Found` or a `NeedsFetch`, so some tier has the key.
         if not self.ledger_index.is_used or isinstance(result, tuple):
             return result
 
-        # The tiers do not have the key, so try the ledger, whose index may still be loading.
+        # Try the ledger. After a restart, its index may not have been loaded for this slot yet.
         if slot in self.ledger_index.unloaded_slots:
             self.ledger_index.request_loading((slot,))
             return TIER_OUT_OF_SERVICE if self.tier_health.live[COLD] == NOT_LIVE else TRY_LATER
@@ -374,8 +373,8 @@ class EntryStore(Job):
             return result
 
         row_id, expires = row
-        # After missed writes, a slot's rows are hidden by the expiry UNCHECKED. If the unchanged
-        # ones are about to be made visible again, do this slot next, and have the caller retry.
+        # The expiry UNCHECKED hides a row that may have become outdated while this node was away.
+        # If the slot's rows are about to be checked, move it to the front of that queue.
         if expires == UNCHECKED and slot in self.ledger_index.restoring_slots:
             self.ledger_index.restore_next(slot)
             return TIER_OUT_OF_SERVICE if self.tier_health.live[COLD] == NOT_LIVE else TRY_LATER
@@ -434,6 +433,7 @@ class EntryStore(Job):
         self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool
     ) -> LookupResult:
         """Look up a key in the hot tier and in the compressed blocks, but not in the ledger."""
+        # A key is either in the hot tier, or in a compressed block, but never in both.
         position = self.hot_index.positions[slot].get(key)
         if position is None:
             index_entry = self.packed.index.find(key, slot)
@@ -447,7 +447,7 @@ class EntryStore(Job):
         if self.is_visible(key, slot, now):
             return self._find_in_hot(self.hot.entry(position), slot, now)
 
-        # An entry that is valid but not visible means that the hot tier is out of service.
+        # The entry cannot be read. If it is neither expired nor deleted, its tier has failed.
         if self.hot.expires[position] > now and not self.is_garbage(key, slot, now):
             return TIER_OUT_OF_SERVICE
         return self._result_for_missing_key(slot)
@@ -481,10 +481,10 @@ class EntryStore(Job):
         fetched: Fetched,
         may_unpack: bool,
     ) -> LookupResult:
-        """Return the lookup result for a key whose index entry points to ``address``.
+        """Read the key's entry from the compressed block (or ledger row) at ``address``.
 
-        A block in memory is unpacked at once if ``may_unpack`` is set. For any other block that is
-        not in ``fetched`` yet, the result is `NeedsFetch`.
+        ``fetched`` has the entries that have been read so far. If this one is not among them, and
+        cannot be unpacked from memory right away, return `NeedsFetch` so that the caller reads it.
         """
         tier_index, disk_serial, block_bytes = self.locate(address)
         if tier_index == GONE:
@@ -501,7 +501,8 @@ class EntryStore(Job):
         record = fetched[address]
         if isinstance(record, Unknown):
             return record
-        # The index holds only hashes, so the record may belong to another key.
+        # The key is missing if the entry is gone, belongs to another key with the same hash, or was
+        # removed by a prefix delete.
         if (
             record is None
             or record.key != key
@@ -539,9 +540,10 @@ class EntryStore(Job):
         now: float,
         metadata_only: bool = False,
     ) -> Record | Unknown | None:
-        """Read a live entry from its block in memory, and report the result to the tier's health.
+        """Read an entry that is in memory, but not in the hot tier.
 
-        With ``metadata_only`` only the metadata is needed, so the value may be left out.
+        That is usually an entry in a compressed block. The success or failure of the read counts
+        toward the health of its tier. With ``metadata_only``, the value may be left out.
 
         Returns:
             The entry, READ_FAILED if the read failed, or None if the entry is corrupt and was
@@ -564,9 +566,9 @@ class EntryStore(Job):
         return None
 
     def tier_of(self, key: bytes, slot: int, now: float) -> TierIndex:
-        """Return the tier that has the key, even if out of service, or GONE. No block is read.
+        """Return the tier that has the key, or GONE if none has it. Only indexes are consulted.
 
-        A persistent entry that is both in the hot tier and in the ledger counts as HOT.
+        A tier counts even if it is out of service. The ledger is part of the COLD tier.
         """
         if key in self.hot_index.positions[slot]:
             tier_index = GONE if self.is_garbage(key, slot, now) else HOT
@@ -582,14 +584,15 @@ class EntryStore(Job):
             return tier_index
 
         if slot in self.ledger_index.unloaded_slots:
-            # Until the slot's index is loaded, nobody knows whether the ledger has the key. Assume
-            # that a failed disk has it. With a working disk, a lookup waits for the index anyway.
+            # The slot's index is not loaded yet, so the ledger may or may not have the key. If
+            # the disk has failed, assume that it does. Otherwise a lookup will wait for the index.
             return COLD if self.tier_health.live[COLD] == NOT_LIVE else GONE
 
         row = self.ledger_index.find(key, slot)
         if row is None:
             return GONE
         row_id, expires = row
+        # If the row has a copy in the hot tier, that copy has already been judged above.
         is_only_in_ledger = expires > now and not self.ledger_index.has_hot_copy(row_id)
         return COLD if is_only_in_ledger else GONE
 
@@ -602,15 +605,16 @@ class EntryStore(Job):
         return UNCHECKED < expires <= now
 
     def note_read_elsewhere(self, key: bytes, slot: int, hits: int) -> None:
-        """Record that the key was read at its owner, so that this replica evicts it later.
+        """Record that a client has read the key at its owner, so that this replica keeps it longer.
 
-        The owner has counted ``hits`` reads in all. The entry is not promoted, because the hot tier
+        ``hits`` is the owner's count of all reads. The entry does not move to the hot tier, which
         is for entries that clients read at this node.
         """
         ledger_index = self.ledger_index
-        if ledger_index.is_used and (
+        is_persistent = ledger_index.is_used and (
             ledger_index.find(key, slot) or key in ledger_index.unpersisted_keys
-        ):
+        )
+        if is_persistent:
             ledger_index.note_hits(key, slot, hits, is_read=True)
             return
 
@@ -658,10 +662,10 @@ class EntryStore(Job):
         """Set which slots this node stores and owns, after the hash ring has changed.
 
         Args:
-            ring_version: The new ring's version. New entry versions are derived from it, so that
-                they exceed all those given out under earlier rings.
-            min_epochs: By slot, the epoch below which entries are hidden as possibly outdated.
-            epoch: The epoch for new entries. It rises whenever this node may have missed writes.
+            ring_version: The version of the new ring.
+            min_epochs: For each slot, the oldest epoch whose entries may still be read.
+            epoch: A counter that rises whenever this node may have missed writes. New entries are
+                marked with it.
             owned: 1 for each slot that this node owns, otherwise 0.
         """
         if self.is_frozen_for_shutdown:
@@ -669,11 +673,11 @@ class EntryStore(Job):
 
         self.owned = owned
 
-        # A slot's new owner may not have received the manifest (the list of files) of a large
-        # value. Its writer would then store it again, so no longer count such uploads as finished.
+        # The upload of a large value ends when its manifest (the list of its files) is stored.
+        # A slot's new owner may lack that manifest, so such uploads may not have ended after all.
         self.parts.uploads_with_stored_manifest.clear()
 
-        # New versions are above those that any owner gave out under an earlier ring.
+        # Make new entries' versions higher than any that were given out under an earlier ring.
         self.raise_version(ring_version << VERSION_SHIFT)
         self.set_min_epochs(min_epochs, epoch)
 
@@ -882,13 +886,14 @@ class EntryStore(Job):
         self.unchecked.difference_update(slots)
 
     def remove_if_invalid(self, key: bytes, slot: int, now: float) -> bool:
-        """Remove the key's hot-tier entry if it is expired or invalid. Return whether it was."""
+        """Remove the key's hot entry if it is expired, outdated or deleted; return whether so."""
         if not self.is_garbage(key, slot, now):
             return False
 
         (position,) = self.current_positions((key,), (slot,), now, self.tier_health.live[HOT])
         if position:
-            # The entry is otherwise valid, so only a prefix delete can have ended it.
+            # The entry is neither expired nor outdated, so a prefix delete must have hidden it.
+            # That delete's tombstone counts the removed keys for its client.
             tombstone = self.tombstones.tombstone_covering(key, slot, self.hot.versions[position])
             if tombstone:
                 tombstone.note_removed(key)
@@ -919,16 +924,17 @@ class EntryStore(Job):
     def note_evicted(self, count: int, now: float, slots: Iterable[int] | None = None) -> None:
         """Record that the disk has evicted ``count`` live entries, in ``slots`` if known.
 
-        Normally that only updates a counter. But an unhealthy disk evicts entries that the other
-        nodes still have, so its slots are marked, and a miss in them then asks those nodes.
+        Normally the other nodes evict the same entries, so this only updates a counter. But a disk
+        that is failing or short of space evicts entries that the other nodes still have. Its slots
+        are then marked, so that a miss in them asks those nodes.
         """
         if not count:
             return
 
         slots = self.kept_slots if slots is None else slots
         if self.budget.is_shrunk or not self.tier_health.tiers[COLD].is_readable:
-            # This counts as a loss. Do not fetch the entries again yet, which would only evict
-            # more.
+            # The disk has failed, or a write has found it full. Fetch the entries again later,
+            # because doing so now would only evict others.
             self.removed_counts["tier_lost"] += count
             self.completeness.postpone(slots, now + SHRUNK_DISK_DELAY_S)
             return
@@ -950,8 +956,8 @@ class EntryStore(Job):
         if not self.budget.is_short_of_space:
             self.missing.end_shortage()
 
-        has_shortage_ended = self._was_short and not self.budget.is_short_of_space
-        self._was_short = self.budget.is_short_of_space
+        has_shortage_ended = self._was_short_of_space and not self.budget.is_short_of_space
+        self._was_short_of_space = self.budget.is_short_of_space
         if has_shortage_ended and self.completeness.partly_stored:
             self.completeness.mark_incomplete(
                 self.completeness.partly_stored.keys() & self.kept_slots
@@ -968,23 +974,23 @@ class EntryStore(Job):
         self.completeness.note_partly_stored((slot,))
 
     def discard(self, slot: int, address: int) -> None:
-        """Discard the unreadable entry at this address, and count it as lost or evicted.
-
-        A row of the ledger may be unreadable only because a full disk has just evicted it. That
-        does not count as damage.
-        """
-        is_in_block = address > 0  # the ledger's addresses are negative
+        """Discard the entry at this address, because it could not be read, and count the loss."""
+        is_in_block = address > 0  # the addresses of the ledger's rows are negative
         if is_in_block:
             was_alive = self.packed.release(address)
             self.record_loss((slot,), "unreadable", count=1 if was_alive else 0)
-        elif self.ledger_index.is_evicting and self.tier_health.live[COLD] != NOT_LIVE:
-            self.removed_counts["evicted"] += self.ledger_index.discard(slot, address)
-            # The read that found the row missing is answered before the ledger reports the
-            # eviction. So mark the slot now, if a node with a larger disk may still have the entry.
-            if slot in self.completeness.kept_by_larger_disk:
-                self.completeness.note_partly_stored((slot,))
-        else:
+            return
+
+        # A row may be missing only because a full disk has evicted it, and has yet to tell us.
+        may_have_been_evicted = self.ledger_index.is_evicting and not self.is_out_of_service(COLD)
+        if not may_have_been_evicted:
             self.discard_damaged(slot, address, ALL_KEY_HASHES)
+            return
+
+        self.removed_counts["evicted"] += self.ledger_index.discard(slot, address)
+        if slot in self.completeness.kept_by_larger_disk:
+            # Another node may still have the entry, so from now on a miss must ask that node.
+            self.completeness.note_partly_stored((slot,))
 
     def discard_damaged(self, slot: int, address: int, key_hashes: range) -> None:
         """Discard a corrupt persistent entry, so that it is fetched again from another node.
@@ -1016,12 +1022,10 @@ class EntryStore(Job):
         )
 
     def note_tier_changes(self) -> None:
-        """Update which slots are missing entries after a tier fails, returns, is reset or grows."""
+        """Update which slots lack entries, after a tier has failed, returned or been reset."""
         self._track_disk_shortage()
 
         for tier_index in TIER_INDEXES:
-            live_generation = self.tier_health.live[tier_index]  # NOT_LIVE while out of service
-
             # A tier gets a new generation whenever it is reset, which invalidates all its entries.
             generation = self.tier_health.generation(tier_index)
             was_reset = self._generations[tier_index] != generation
@@ -1030,12 +1034,13 @@ class EntryStore(Job):
                 self._abandon_entries(tier_index)
 
             # While a tier with entries is out of service, any slot may be missing some of them.
-            was_in_service = self._live[tier_index] != NOT_LIVE
+            live_generation = self.tier_health.live[tier_index]  # NOT_LIVE while out of service
+            was_in_service = self._live_generations[tier_index] != NOT_LIVE
             is_in_service = live_generation != NOT_LIVE
-            self._live[tier_index] = live_generation
+            self._live_generations[tier_index] = live_generation
             if is_in_service and not was_in_service:
                 self.completeness.end_outage(tier_index, is_kept=True)
-                self.tombstones.scan_again()
+                self.tombstones.scan_again()  # prefix deletes can now reach the tier's entries
             elif was_in_service and not is_in_service and self.count(tier_index):
                 self.completeness.mark_incomplete(self.kept_slots, tier_index)
 
@@ -1071,17 +1076,18 @@ class EntryStore(Job):
     def _abandon_entries(self, tier_index: TierIndex) -> None:
         """Permanently discard a tier's entries, and count them as lost.
 
-        Entries in the hot tier become invisible, and are removed in the background. The parts of
-        large values stay, because they never change and each read verifies them.
+        The files of large values stay, because they never change and each read verifies them.
         """
+        # Mark the slots as missing entries, so that those are copied from other nodes.
         entry_count = self.count(tier_index)
         self.removed_counts["tier_lost"] += entry_count
-        was_in_service = self._live[tier_index] != NOT_LIVE
+        was_in_service = self._live_generations[tier_index] != NOT_LIVE
         if entry_count and was_in_service:  # otherwise the outage has already marked the slots
             self.completeness.mark_incomplete(self.kept_slots)
         self.completeness.end_outage(tier_index, is_kept=False)
 
         if tier_index == HOT:
+            # The entries are already invisible, and will be removed in the background.
             self.ledger_index.forget_hot_copies(range(SLOTS))
         else:
             blocks = self.warm.blocks if tier_index == WARM else self.packed.queued_for_disk

@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import compress
 
 from tiercluster.cluster.protocol.codec import values_of
@@ -87,7 +88,7 @@ COUNTER_FLAGS = 0  # used by integers only (values/encodings.py)
 
 _new = tuple.__new__  # half the time of a named tuple's own constructor
 _LEASES = namespaced_key(UPLOADS, b"")  # they are never persistent
-# Hot path: looking up a node of an enum is slow.
+# Hot path: looking up a member of an enum is slow.
 _SET = int(Mode.SET)
 _ADD = int(Mode.ADD)
 _REPLACE = int(Mode.REPLACE)
@@ -212,6 +213,9 @@ class Verbs:
     def get(self, args: Get, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
         """Answer a GET from the hot tier if possible, and otherwise look in all tiers.
 
+        A large value is stored in files, and its key has only a *manifest* that lists them. A GET
+        that finds a manifest always takes the slower way, which may add the files to the answer.
+
         Returns:
             The answer, or None if it will be put into the outbox later.
         """
@@ -225,11 +229,11 @@ class Verbs:
             misses = sizes.count(MISS)
             self.hits[HOT] += key_count - misses
 
-            # Hot path: answer at once unless a key may be in a lower tier, or an entry is the
-            # manifest of a large value. Only the ENVELOPE encoding can hold a manifest.
+            # Hot path: test the encodings first, because every manifest has the encoding ENVELOPE.
             encodings = bytes(flags).translate(TO_ENCODINGS)
-            has_large_values = ENVELOPE in encodings and any(map(is_manifest, values, flags))
-            is_complete = not has_large_values and (not misses or self.store.is_all_in_hot)
+            has_manifests = ENVELOPE in encodings and any(map(is_manifest, values, flags))
+            # A miss in the hot tier is final only if no other tier has any entries.
+            is_complete = not has_manifests and (not misses or self.store.is_all_in_hot)
             # The size of a miss is -1, so adding the misses gives the total size of the values.
             if is_complete and sum(sizes) + misses <= self._answer_bytes:
                 self.misses += misses
@@ -250,8 +254,8 @@ class Verbs:
     ) -> Answer | None:
         """Look up the keys of a GET that the hot tier did not have, then answer the whole request.
 
-        A key is left out if it cannot be read within half of the request's time, or, with
-        ``at_once``, if reading it needs any wait.
+        ``partial_answer`` has the values that were found in the hot tier. A key that cannot be read
+        in time is marked LEFT_OUT, and the client asks for it again.
         """
         missed_indexes = [index for index, size in enumerate(partial_answer.sizes) if size == MISS]
         missed_keys = [(args.keys[index], slots[index]) for index in missed_indexes]
@@ -264,7 +268,7 @@ class Verbs:
             if is_nothing_readable and not args.at_once:
                 return RETRY_LATER_ANSWER
 
-            # Fill in the entries that were found. Only a limited number may move to the hot tier.
+            # Fill in the entries that were found, and move at most MAX_PROMOTED to the hot tier.
             max_promoted = self.tiering.promoted + MAX_PROMOTED
             for index, (key, slot), outcome in zip(
                 missed_indexes, missed_keys, outcomes, strict=True
@@ -276,23 +280,29 @@ class Verbs:
                     partial_answer.fill(index, outcome)
                 self._note_read(key, slot, outcome, max_promoted, now)
 
-            # A client may ask to get large values in the answer, in place of their manifests.
-            # Choose those values now, and allow a larger answer so that they are not left out.
+            # The entry of a large value is only a manifest, which lists its files. If the client
+            # wants the files' content too, choose the values to add, and allow a larger answer.
             if args.inline_bytes:
-                origin.manifests = partial_answer.make_room_for_files(args, MAX_READ_BYTES)
+                origin.manifests = partial_answer.choose_values_to_inline(args, MAX_READ_BYTES)
             max_bytes = MAX_READ_BYTES if origin.manifests else self._answer_bytes
             reply = partial_answer.answer(now, max_bytes)  # leaves out the values beyond this size
 
             # Update the statistics. A manifest whose files have been evicted is not a real hit.
-            if self.store.parts.change_count and self.store.is_disk_writable:
+            has_had_large_values = self.store.parts.change_count
+            if has_had_large_values and self.store.is_disk_writable:
                 self._count_evicted_files(partial_answer, args)
             self.read_counts.note(args.keys, partial_answer.sizes)
             return reply
 
         until = (now + deadline_of(origin, now)) / 2  # halfway to the deadline
-        rounds = 0 if args.at_once else MAX_ROUNDS
+        max_waits = 0 if args.at_once else MAX_ROUNDS  # `at_once`: the client accepts no wait
         query = Query(
-            missed_keys, answer, origin, until, attempts_left=rounds, max_bytes=self._answer_bytes
+            missed_keys,
+            answer,
+            origin,
+            until,
+            attempts_left=max_waits,
+            max_bytes=self._answer_bytes,
         )
         return self.lookup.run(query, now)
 
@@ -317,9 +327,9 @@ class Verbs:
     def _note_read(
         self, key: bytes, slot: int, outcome: Outcome, max_promoted: int, now: float
     ) -> None:
-        """Count one key of a GET as a hit or a miss, and promote its entry if it has earned that.
+        """Count one key of a GET as a hit or a miss, and move a popular entry to the hot tier.
 
-        Promotions stop once the node's total has reached ``max_promoted``.
+        The entry is not moved (promoted) if this node has already made ``max_promoted`` promotions.
         """
         retention = self.tiering.retention
         if not isinstance(outcome, Found):
@@ -368,21 +378,7 @@ class Verbs:
                 return RETRY_LATER_ANSWER
 
             entries = [outcome if isinstance(outcome, Found) else _NO_ENTRY for outcome in outcomes]
-            versions = tuple([entry.version for entry in entries])
-            flags = bytes([entry.flags for entry in entries])
-            ttls = tuple([seconds_left(entry.expires, now) for entry in entries])
-
-            # The head of a value is the metadata at its start, such as its tags.
-            heads: tuple[bytes, ...] = ()
-            if args.with_heads:
-                heads = tuple(head_of(entry.value, entry.flags) for entry in entries)
-            # Sizes are sent only together with heads. If nothing but the head was read from the
-            # disk, the size is unknown, and is reported as 0.
-            sizes = tuple(
-                0 if entry.value == head else len(entry.value)
-                for entry, head in zip(entries, heads, strict=False)
-            )
-            return OK, Peeked(versions, ttls, flags.translate(TO_ENCODINGS), heads, sizes), b""
+            return OK, _describe_entries(entries, now, with_heads=args.with_heads), b""
 
         keys = list(zip(args.keys, slots, strict=True))
         return self.lookup.run(
@@ -394,49 +390,54 @@ class Verbs:
     ) -> Answer | None:
         """Tell a node's garbage collector which keys exist, with the values of small entries.
 
-        The collector deletes a large value's files if its key is absent. So a key is reported as a
-        miss only if that is certain, and is left out if a failed tier may still have it.
-
-        With ``args.heads``, no values are returned. Otherwise the entries are ones on which large
-        values depend, so their eviction is delayed.
+        The collector deletes the files of a large value once the value's key is absent. So a key is
+        reported as a MISS only if that is certain. If a failed tier may still have the key, it is
+        reported as LEFT_OUT.
         """
-        store = self.store
         keys = list(zip(args.keys, slots, strict=True))
-        partial_answer = PartialAnswer(
-            meta=args.heads, sizes=[0] * len(keys), flags=[0] * len(keys), values=[b""] * len(keys)
-        )
+        metadata_only = args.heads
 
-        def answer(outcomes: list[Outcome], now: float) -> Answer:
-            """Report each key as found (with its value if small), absent, or left out."""
-            max_promoted = self.tiering.promoted + MAX_PROMOTED
-            for index, outcome in enumerate(outcomes):
-                key, slot = keys[index]
-                if isinstance(outcome, Found) and args.heads:  # only the metadata was requested
-                    partial_answer.fill(index, outcome._replace(value=b""))
-                elif isinstance(outcome, Found):
-                    is_small = len(outcome.value) <= MAX_INSPECTED_BYTES
-                    partial_answer.fill(index, outcome if is_small else outcome._replace(value=b""))
-                    if outcome.address:  # the entry is below the hot tier
-                        self._protect_inspected_entry(key, slot, outcome, max_promoted, now)
-                else:
-                    is_surely_absent = outcome is None and not self._may_return(key, slot, now)
-                    partial_answer.sizes[index] = MISS if is_surely_absent else LEFT_OUT
-            return partial_answer.answer(now, MAX_READ_BYTES)
-
-        until = (now + deadline_of(origin, now)) / 2  # halfway to the deadline
-        # Even if a slot is complete here, a replica may have more entries on its failed disk.
-        asks_replicas_if_absent = store.tier_health.is_disk_out_elsewhere
         query = Query(
             keys,
-            answer,
-            origin,
-            until,
-            metadata_only=args.heads,
+            on_outcomes=partial(self._answer_inspection, keys, metadata_only=metadata_only),
+            origin=origin,
+            until=(now + deadline_of(origin, now)) / 2,  # halfway to the deadline
+            metadata_only=metadata_only,
             max_bytes=BYTES_PER_TURN,
             reports_out_of_service=True,
-            asks_replicas_if_absent=asks_replicas_if_absent,
+            # If another node's disk has failed, it may have keys of which this node knows nothing.
+            asks_replicas_if_absent=self.store.tier_health.is_disk_out_elsewhere,
         )
         return self.lookup.run(query, now)
+
+    def _answer_inspection(
+        self, keys: Keys, outcomes: list[Outcome], now: float, *, metadata_only: bool
+    ) -> Answer:
+        """Report each key to the garbage collector as found, absent (MISS) or unknown (LEFT_OUT).
+
+        ``outcomes`` has the result of looking up each key. Only small values are included.
+        """
+        count = len(keys)
+        partial_answer = PartialAnswer(
+            meta=metadata_only, sizes=[0] * count, flags=[0] * count, values=[b""] * count
+        )
+        max_promoted = self.tiering.promoted + MAX_PROMOTED
+
+        for index, outcome in enumerate(outcomes):
+            key, slot = keys[index]
+            if not isinstance(outcome, Found):
+                is_surely_absent = outcome is None and not self._may_return(key, slot, now)
+                partial_answer.sizes[index] = MISS if is_surely_absent else LEFT_OUT
+                continue
+
+            includes_value = not metadata_only and len(outcome.value) <= MAX_INSPECTED_BYTES
+            partial_answer.fill(index, outcome if includes_value else outcome._replace(value=b""))
+
+            # If the collector reads an entry's value, a large value depends on that entry.
+            is_below_hot_tier = outcome.address != 0
+            if is_below_hot_tier and not metadata_only:
+                self._protect_inspected_entry(key, slot, outcome, max_promoted, now)
+        return partial_answer.answer(now, MAX_READ_BYTES)
 
     def _may_return(self, key: bytes, slot: int, now: float) -> bool:
         """Return whether an unavailable tier or node may still have this absent key."""
@@ -465,12 +466,13 @@ class Verbs:
             batch = self._build_batch(args, slots, body, now)
             return self._write(batch, _stored, origin, now)
 
+        # The other modes are conditional. They may attach a second key to each key, in its slot.
         if args.attached_keys and slots_of(args.attached_keys) != list(slots):
             return _MISPLACED
 
-        # A client ADDs a claim under a key while it computes the value.
+        # A claim is an entry which says that a client is computing the key's value.
         is_claim_request = args.mode == Mode.ADD and bool(slots) and is_claim(body, args.flags[0])
-        # Only a single entry is promoted, because the values of a batch might not fit in memory.
+        # Only a single old entry may move to the hot tier, as a whole batch might not fit there.
         may_promote = is_claim_request and len(slots) == 1
 
         def store_if_allowed(old_entries: list[Found | None], now: float) -> Answer | None:
@@ -486,9 +488,8 @@ class Verbs:
             return self._store_conditionally(args, batch, old_entries, origin, now)
 
         keys = list(zip(args.keys, slots, strict=True))
-        # A fill stores a value that a cached function has just recomputed. If the disk hangs, do
-        # not wait to read the old entry: the client would time out, and would then stop using even
-        # the results in memory.
+        # `is_fill` marks the result of a cached function. If the disk hangs, store it without
+        # reading the old entry. Otherwise the client would time out, and stop using this node.
         needs_only_existence = args.is_fill and self.tiering.is_disk_silent
         return self._change(
             keys,
@@ -539,21 +540,21 @@ class Verbs:
     ) -> Answer | None:
         """Write those entries of an ADD, REPLACE or CAS whose condition holds.
 
-        The answer has a version for each key. It is NOT_STORED if the condition was false, and
-        UNSTORED if the node declined the value or had no room for it.
+        The answer has a number for each key: its new version, NOT_STORED if the condition was
+        false, or UNSTORED if this node declined the value or had no room for it.
         """
         allowed_indexes = []
         versions_by_key = [NOT_STORED] * len(old_entries)
         for index, old_entry in enumerate(old_entries):
             key = batch.keys[index]
             slot = batch.slots[index]
-            # Values with a tag stay valid as long as the tag's token entry is unchanged. So do not
-            # create a new token while the old one may be on an unavailable node or tier.
+            # Each tag has a token entry, and a new token invalidates all values with that tag.
+            # So do not create a token while the old one may be on an unavailable node or tier.
             is_missing_token = old_entry is None and has_fallback_token(key)
             if is_missing_token and self._is_token_away(key, slot, now):
                 continue
 
-            # A recomputed value must not replace an entry that is on a failing disk.
+            # A cached function's result (`is_fill`) must not replace an entry on a failing disk.
             if args.is_fill and (
                 old_entry is _UNREADABLE or self.declines_recomputed_value(key, slot)
             ):
@@ -599,27 +600,29 @@ class Verbs:
     def _write(
         self, batch: Batch, build_answer: BuildAnswer, origin: Origin, now: float
     ) -> Answer | None:
-        """Store and replicate the entries, and answer now or when the disks have caught up.
+        """Store the entries of a write, and send them to the replicas.
 
-        The callback ``build_answer`` gets their versions, with NOT_STORED for those that no tier
-        took.
+        Return the answer, or None if it is sent later because a disk has to catch up first.
+        ``build_answer`` makes the answer from the entries' versions.
         """
         replication = self.sender
         tier_indexes = []
-        is_full = False
+        is_memory_full = False
         idempotency_key = idempotency_key_of(origin, now) if replication.has_replicas else None
 
-        # A large batch is stored in steps, so that the tiers stay close to their size limits.
+        # A large batch takes long, which leaves less time for moving entries between tiers.
         if len(batch.keys) > KEYS_PER_ROOM_CHECK:
             self.tiering.spend(STORE_WORK_PER_KEY_US * len(batch.keys))
+
+        # Store a few entries at a time, so that the tiers stay close to their size limits.
         if batch.keys:
             for subset in batch.split(KEYS_PER_ROOM_CHECK):
                 tier_indexes += self._put(subset, idempotency_key, now)
-                is_full = self.tiering.make_room(now)
+                is_memory_full = self.tiering.make_room(now)
 
-        # The answer may have to wait if a disk is involved, or if an entry was not stored.
+        # Answer at once only if all entries are in memory, and nothing is waiting for a disk.
         if (
-            is_full
+            is_memory_full
             or replication.is_any_replica_behind
             or GONE in tier_indexes
             or COLD in tier_indexes
@@ -642,6 +645,7 @@ class Verbs:
             # The hot tier has refused the batch as a whole, so store the entries one by one.
             return [self._put(single, idempotency_key, now)[0] for single in batch.split(1)]
         else:
+            # The hot tier has refused the only entry, so try the lower tiers.
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
             record = Record(key, version, flags, value)
             tier_index = self.tiering.place_client_write(record, slot, expires, now)
@@ -670,9 +674,8 @@ class Verbs:
     ) -> Answer | None:
         """Delay the answer to a write until the disks have caught up, to slow its client down.
 
-        ``tier_indexes`` has the tier that took each entry of the batch, and ``build_answer`` makes
-        the answer from their versions. A value that only the cold tier took is reported as
-        NOT_STORED if the disk fails before writing it.
+        ``tier_indexes`` has the tier that took each entry, or GONE if none did. ``build_answer``
+        makes the answer from the entries' versions. Return None if the answer is sent later.
         """
         store = self.store
         tiering = self.tiering
@@ -730,8 +733,9 @@ class Verbs:
     ) -> Answer | None:
         """Run a read-modify-write: look up the keys' entries, and call ``change`` with them.
 
-        If an entry cannot be read, the client is told to retry. With ``needs_only_existence``, it
-        is enough to know that the entry exists, and ``change`` gets _UNREADABLE in its place.
+        If an entry cannot be read, the client is told to retry. But some changes, such as a plain
+        DELETE, only need to know that the entry exists (``needs_only_existence``). Then ``change``
+        gets the marker _UNREADABLE in place of that entry.
         """
 
         def apply_change(outcomes: list[Outcome], now: float) -> Answer | None:
@@ -752,7 +756,8 @@ class Verbs:
             return change(entries, now)
 
         store = self.store
-        # Changes queue up while the ledger's index is loading, and that queue has a limit.
+        # After a restart, changes are buffered until the disk's index is loaded. Refuse this one if
+        # that buffer is filling up.
         if store.ledger_index.deferred_changes and store.refuses_changes(slot for _, slot in keys):
             return DISK_BEHIND
 
@@ -792,7 +797,11 @@ class Verbs:
         )
 
         def delete_entries(entries: list[Found | None], now: float) -> Answer:
-            """Remove the entries whose version matches, and answer which keys existed."""
+            """Remove the keys, and answer which of them existed.
+
+            ``entries`` has each key's current entry, or None. If the request gives a version, an
+            entry with any other version stays.
+            """
             existed_by_key: dict[bytes, bool] = {}
             for (key, slot), entry in zip(keys, entries, strict=True):
                 # A key that seems absent is removed too, because a replica may still have it.
@@ -802,7 +811,7 @@ class Verbs:
                     self._remove(key, slot, entry is not None, idempotency_key)
 
             self._deleted += sum(existed_by_key.values())
-            # If a key is repeated in the request, only its first occurrence counts as deleted.
+            # `pop` makes a key that is repeated in the request count as deleted only once.
             were_deleted = [existed_by_key.pop(key, False) for key in args.keys]
             return OK, Flags(tuple(were_deleted)), b""
 
@@ -837,8 +846,8 @@ class Verbs:
     ) -> Answer | None:
         """Turn persistent entries into ordinary ones that expire.
 
-        They keep their versions, because a client that is recomputing a value may rely on the
-        version to store its result.
+        An entry is changed only if it still has the version that the request gives. It keeps that
+        version, because a client that is recomputing the value needs it for a compare-and-set.
         """
         keys = list(zip(args.keys, slots, strict=True))
 
@@ -846,7 +855,8 @@ class Verbs:
             retired = [False] * len(keys)
             for index, (entry, (key, slot)) in enumerate(zip(entries, keys, strict=True)):
                 if entry and entry.version == args.versions[index] and entry.flags & PERSISTENT:
-                    record = Record(key, entry.version, entry.flags & ENCODING, entry.value)
+                    ordinary_flags = entry.flags & ENCODING  # without PERSISTENT
+                    record = Record(key, entry.version, ordinary_flags, entry.value)
                     expires = min(entry.expires, expires_at(args.ttls[index], now))
                     self._put_one(record, slot, expires, now)
                     retired[index] = True
@@ -878,7 +888,7 @@ class Verbs:
         """
         flags = COUNTER_FLAGS | (PERSISTENT if args.persist else 0)
 
-        # A claim only says that a client is computing the key's value, so it counts as absent.
+        # A claim is not a value: it only says that a client is computing one.
         if old_entry is not None and not is_claim(old_entry.value, old_entry.flags):
             has_integer_encoding = (old_entry.flags & ENCODING) == COUNTER_FLAGS
             if not has_integer_encoding or not _INTEGER.fullmatch(old_entry.value):
@@ -921,11 +931,10 @@ class Verbs:
         return list(compress(slots, self.store.owned[slots.start : slots.stop]))
 
     def scan(self, args: Scan, origin: Origin, now: float) -> Answer | None:
-        """Answer a SCAN with a page of keys, which may be longer than ``limit``, or empty.
+        """Answer a SCAN with the next page of keys that have a prefix.
 
-        Keys are listed in the order of their slots, and then of their hashes. The client's cursor
-        says where to continue: its high bits are a slot, and its low IN_NAMESPACE_BITS are an
-        offset into the hashes of the prefix's namespace.
+        The page may be longer than ``args.limit``, or empty. It comes with the cursor at which the
+        client continues. The answer is sent by a callback, because the disk may have to be read.
         """
         cursor_count = SLOTS << IN_NAMESPACE_BITS
         if not 0 <= args.cursor < cursor_count:
@@ -940,13 +949,11 @@ class Verbs:
             keys, end_position = page
             self.outbox.answer(origin, (OK, Page(tuple(keys), _cursor_for(end_position)), b""))
 
-        slot, hash_offset = divmod(args.cursor, 1 << IN_NAMESPACE_BITS)
-        key_hash = self.store.hashes.hash_range_of(args.prefix)[hash_offset]
         target_entries = min(max(args.limit, 1), MAX_SCAN_PAGE)
         listing = Listing(
             prefix=args.prefix,
             slots=self._owned_slots_for(args.prefix),
-            first=(slot << KEY_HASH_BITS) | key_hash,
+            first=self._position_of_cursor(args.cursor, args.prefix),
             max_entries=max(target_entries, PAGE_ENTRIES),
             target_entries=target_entries,
             skipped_stems=args.skipped_stems,
@@ -954,53 +961,67 @@ class Verbs:
         self.walk.keys(listing, send_page, now)
         return None
 
+    def _position_of_cursor(self, cursor: int, prefix: bytes) -> int:
+        """Convert a client's cursor to a position in the order of a scan: by slot, then key hash.
+
+        A cursor is shorter than a position, because it omits the hash of the prefix's namespace.
+        """
+        slot, hash_offset = divmod(cursor, 1 << IN_NAMESPACE_BITS)
+        key_hash = self.store.hashes.hash_range_of(prefix)[hash_offset]
+        return (slot << KEY_HASH_BITS) | key_hash
+
     def delete_prefix(
         self, args: DeletePrefix, application: int, origin: Origin, now: float
     ) -> Answer | None:
-        """Delete the keys that match a selector, or report how many an earlier delete has removed.
+        """Delete the keys that match a prefix or pattern, or report the progress of such a delete.
 
-        The client first sends cursor 0, which hides the keys at once, here and on the replicas.
-        They are then removed in the background, and the client polls with the returned cursor to
-        count them.
+        The client's first request has the cursor 0. It creates a *tombstone*, which hides the keys
+        at once, here and on the replicas. The keys are then removed in the background. Meanwhile
+        the client polls with the returned cursor, to learn how many were removed.
         """
         if args.cursor < 0:
             return _NO_CURSOR
         if args.cursor > 0:
             return self._report_deleted_count(args, origin, now)
 
-        store = self.store
         slots = self._owned_slots_for(prefix_of(args.selector))
-        # Refuse the delete if too many earlier ones are unfinished, here or on a replica.
-        # The change log must record it for absent nodes, unless their data has other copies.
-        has_room = store.tombstones.has_room(application, args.selector) and (
-            store.is_absent_data_replicated or store.change_log.has_room(args.selector, slots)
-        )
-        if not has_room or self.sender.pressure(slots) & Pressure.TOMBSTONES:
+        if not self._has_room_for_tombstone(args.selector, slots, application):
             return _MANY_TOMBSTONES
 
-        # The delete leaves a tombstone, which counts the removed keys. Keep it for the client's
-        # polls, under its version, which serves as the cursor.
-        version = store.next_version()
-        self._tombstones_by_cursor[version] = self.purge.clear(
-            args.selector, slots, version, now, application
-        )
+        version = self.store.next_version()
+        tombstone = self.purge.clear(args.selector, slots, version, now, application)
+
+        # Remember the newest tombstones for the clients' polls. The version serves as the cursor.
+        self._tombstones_by_cursor[version] = tombstone
         if len(self._tombstones_by_cursor) > 2 * MAX_TOMBSTONES:
             oldest_version = next(iter(self._tombstones_by_cursor))
             del self._tombstones_by_cursor[oldest_version]
         self.sender.clear(args.selector, slots, version)
         return OK, Count(0, version), b""
 
+    def _has_room_for_tombstone(self, selector: bytes, slots: list[int], application: int) -> bool:
+        """Return False if too many prefix deletes are unfinished, here or on a replica."""
+        store = self.store
+        if not store.tombstones.has_room(application, selector):
+            return False
+
+        # Nodes that are away learn of the delete from the change log. If that log is full, they
+        # discard more keys than were deleted, which is harmless only if those have other copies.
+        if not store.is_absent_data_replicated and not store.change_log.has_room(selector, slots):
+            return False
+        return not self.sender.pressure(slots) & Pressure.TOMBSTONES
+
     def _report_deleted_count(
         self, args: DeletePrefix, origin: Origin, now: float
     ) -> Answer | None:
         """Answer with the number of keys that a prefix delete has removed since the last report.
 
-        The request's cursor is the version of the delete's tombstone. While the background purge is
-        still removing entries, the answer waits for its next page.
+        The delete has left a tombstone, which counts the keys as they are removed in the
+        background. If the removal is still running, the answer is sent after its next step.
         """
         version = args.cursor
         tombstone = self._tombstones_by_cursor.get(version)
-        # The client's rights were checked for its own selector only.
+        # The client was authorized only for its own selector, so it must not see another's count.
         if tombstone is None or tombstone.selector != args.selector:
             return OK, Count(0, NO_NEXT_CURSOR), b""
 
@@ -1037,10 +1058,12 @@ class PartialAnswer:
         if self.meta:
             self.entries[index] = found
 
-    def make_room_for_files(self, args: Get, max_bytes: int) -> list[tuple[int, Manifest]]:
-        """Choose the large values to send inside the answer, in place of their manifests.
+    def choose_values_to_inline(self, args: Get, max_bytes: int) -> list[tuple[int, Manifest]]:
+        """Choose the large values whose content is sent inside this answer (inlined).
 
-        Entries that would take the answer beyond ``max_bytes`` are marked as left out.
+        A large value is stored in files, and its entry is only a *manifest* that lists them.
+        Inlining the files saves the client a second request. Entries that would take the answer
+        beyond ``max_bytes`` are marked as left out.
 
         Returns:
             The manifest of each chosen value, with the index of its key in the request.
@@ -1050,11 +1073,12 @@ class PartialAnswer:
         for index, value in enumerate(self.values):
             manifest = manifest_in(value, self.flags[index])
             if manifest and not manifest.is_inlined(args.inline_bytes):
-                manifest = None
+                manifest = None  # the client will download this value itself
 
             size_bytes = len(value)
             if manifest:
                 size_bytes += manifest.size_bytes
+            # With `at_once`, the client wants only the values that need no disk read.
             would_wait_for_disk = manifest is not None and args.at_once
             if total_bytes + size_bytes > max_bytes or would_wait_for_disk:
                 self._leave_out(index)
@@ -1094,6 +1118,27 @@ class PartialAnswer:
         tier_indexes = bytes(entry.tier_index for entry in entries)
         ttls = tuple(seconds_left(entry.expires, now) for entry in entries)
         return OK, Values(sizes, flags, versions, ttls, tier_indexes), body
+
+
+def _describe_entries(entries: list[Found], now: float, *, with_heads: bool) -> Peeked:
+    """Return the version, time to live and encoding of each entry, for the answer to a PEEK.
+
+    With ``with_heads``, add each value's size and its *head*: the metadata at the start of the
+    value, such as its tags.
+    """
+    versions = tuple([entry.version for entry in entries])
+    ttls = tuple([seconds_left(entry.expires, now) for entry in entries])
+    encodings = bytes([entry.flags for entry in entries]).translate(TO_ENCODINGS)
+    if not with_heads:
+        return Peeked(versions, ttls, encodings, (), ())
+
+    heads = tuple(head_of(entry.value, entry.flags) for entry in entries)
+    # If only the head was read from the disk, the value's size is unknown, and is reported as 0.
+    sizes = tuple(
+        0 if entry.value == head else len(entry.value)
+        for entry, head in zip(entries, heads, strict=True)
+    )
+    return Peeked(versions, ttls, encodings, heads, sizes)
 
 
 def seconds_left(expires: float, now: float) -> float | None:

@@ -1,8 +1,6 @@
 """Commits persistent entries to the ledger (a database) in batches, and delays answers until then.
 
-The ledger is the database on disk that has a *row* for each persistent entry. Each commit's
-*header* tells the next process under which tier map the rows were current. If the disk fails, the
-cluster can *invalidate* the ledger, so that no restart trusts it and answers need not wait for it.
+The ledger is the database on disk that has a *row* for each persistent entry.
 
 An answer that reveals a change is held back until that change is committed. One command is under
 way at a time, so the changes that arrive meanwhile share the next fsync. A commit begins at once if
@@ -28,7 +26,7 @@ that depend on it wait or fail meanwhile.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
@@ -224,21 +222,21 @@ class LedgerWriter(Job):
         self._sweep_throttle = self.background.throttle()
         self._is_stopped = False
 
-        # A new ledger numbers its commits unlike any other, so that the number identifies it.
+        # Each process starts at another commit number, so the number tells which ledger it is.
         process_hash = xxh32_intdigest(self.view.process_id.encode())
         self._table.number_commits_from(process_hash << _COMMIT_COUNTER_BITS | 1)
 
         # What is on the disk.
-        self.commits = 0
-        self._found_commits = 0, 0  # the range for the last commit of a ledger found at startup
-        self._discard_count_at_commit: int | None = None  # None before the first
+        self.commits = 0  # the number of successful commits
+        self._found_commits = 0, 0  # bounds on the last commit of the ledger found at startup
+        self._discard_count_at_commit: int | None = None  # shows a discard since the last commit
         self._last_result = _NO_COMMIT
-        self._shrink_commit = 0  # the first commit that has to shrink the files
+        self._shrink_commit = 0  # the commit that is to give unused space back to the file system
 
-        # The newest header that the disk may have.
+        # The last header sent. A header says under which tier map the rows were up to date.
         self._header_map: TierMap | None = None
         self._map_version = 0  # 0 if the last commit had no header
-        self._is_header_provisional = False
+        self._is_header_provisional = False  # if so, another header must follow soon
         self._wall_offset_s = 0.0  # the wall clock's offset at the last commit
 
         # The commit or load that is under way.
@@ -249,7 +247,7 @@ class LedgerWriter(Job):
         # Failures of the disk.
         self._failure_count = 0  # since the last successful commit
         self._pause_until = -inf
-        self._is_disk_too_late = False  # the disk is so late that the ledger is treated as failing
+        self._is_disk_too_late = False  # if so, the ledger is treated as failing
         self._commits_at_last_outage: int | None = None
 
         # Answers that wait for a commit.
@@ -358,14 +356,16 @@ class LedgerWriter(Job):
 
     @property
     def version_to_invalidate(self) -> int:
-        """The version of the newest header, if the cluster should invalidate the ledger; else 0.
+        """The version under which to ask the cluster to invalidate this node's ledger; 0 for none.
 
-        That is needed if the disk is failing while answers wait for its commits, or if the ledger's
-        rows have been discarded in memory.
+        Answers wait for the ledger's commits, because a restart would otherwise bring old values
+        back. If the disk is failing, they could wait forever. The cluster can then mark the ledger
+        as invalid, so that no restart uses it and the answers can be sent.
         """
         if self._header_map is None or self.state is not LedgerState.FAILING:
             return 0
 
+        # If this node has discarded the rows in memory, a restart must not find them either.
         were_rows_discarded = self._table.discarded_rows is not None
         if were_rows_discarded:
             return self._header_map.version
@@ -466,18 +466,22 @@ class LedgerWriter(Job):
     def delay_until_committed(self, origin: Origin, answer: Answer, now: float) -> bool:
         """Hold back the answer to a request, if it must wait for a commit.
 
-        There are two reasons to wait. The answer may reveal a change that a crash could still undo.
-        Or commits are lagging, so that the client should write more slowly.
+        There are two reasons to wait:
+
+        - Safety: the answer reveals a change that a crash could still undo.
+        - Backpressure: commits are lagging, so the client should write more slowly.
 
         Returns:
-            Whether the answer was taken over. If so, it comes back as a `LateAnswer`.
+            True if the caller must not send the answer, because this object will.
         """
-        if origin.has_awaited_ledger:
+        if origin.has_awaited_ledger:  # an answer waits only once
             return False
 
-        commit = self._needed_commit(origin)
+        commit = self._needed_commit(origin)  # 0 if the keys' changes are all durable
+        # A crash cannot bring old values back from a ledger that no restart would trust.
         is_needed_for_safety = commit > 0 and self._rules.is_trusted
-        must_wait = is_needed_for_safety or (origin.client and self._must_slow_down(origin, now))
+        is_write = origin.client  # only writes record their client
+        must_wait = is_needed_for_safety or (is_write and self._must_slow_down(origin, now))
         if not must_wait:
             return False
 
@@ -497,7 +501,7 @@ class LedgerWriter(Job):
             self._held_answers.append(held_answer)
             self._held_bytes += held_answer.size_bytes
         else:
-            self._stop_holding(held_answer)
+            self._stop_holding(held_answer)  # too many answers are waiting already
         return True
 
     def _needed_commit(self, origin: Origin) -> int:
@@ -539,15 +543,19 @@ class LedgerWriter(Job):
         held_answers = self._held_answers
         self._held_answers = []
 
-        # The commits of a disk that is short of space are small, so one does not end the lag.
+        # A disk that is short of space commits only a little at a time, so its writers must wait
+        # for more than one commit.
         is_lagging = self._budget.is_short_of_space and self._table.pending_bytes > MAX_LAG_BYTES
 
         for held_answer in held_answers:
             is_committed = held_answer.commit <= self._table.durable_commit
-            if held_answer.is_for_safety:  # it reveals a change that a crash could still undo
+            if held_answer.is_for_safety:
+                # The answer reveals a change that a crash could undo, if a restart trusts the
+                # ledger.
                 may_send = is_committed or not rules.is_trusted
                 is_out_of_time = now > held_answer.until and now > held_answer.origin.waits_until
-            else:  # the answer is held only to slow its writer down
+            else:
+                # The answer only slows its writer down, which is useless if the ledger is closed.
                 may_send = (is_committed and not is_lagging) or not rules.takes_rows
                 is_out_of_time = now > held_answer.until
 
@@ -581,7 +589,7 @@ class LedgerWriter(Job):
     # --- commands ---------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """Release the answers that need not wait any longer, and send the next command."""
+        """Release the answers that need not wait any longer, and give the disk its next command."""
         table = self._table
         self._is_disk_too_late = self._should_count_disk_as_late(now)
 
@@ -591,7 +599,7 @@ class LedgerWriter(Job):
         if table.is_used:
             self._enforce_limits()
 
-        # It is open while it accepts new rows.
+        # Open or close the ledger for new rows, depending on the health of the disk.
         may_use_disk = not (self.is_starting() or self._is_stopped)
         table.set_open(is_open=may_use_disk and self._rules.takes_rows)
         if self.commits and not table.is_open:  # the ledger has worked before, so this is an outage
@@ -609,21 +617,23 @@ class LedgerWriter(Job):
         if self._held_answers:
             self._release_answers(now)
 
-        must_wait = (
-            self._is_command_running or now < self._pause_until or table.discarded_rows is not None
-        )
+        is_awaiting_invalidation = table.discarded_rows is not None  # by the cluster
+        must_wait = self._is_command_running or now < self._pause_until or is_awaiting_invalidation
         if may_use_disk and not must_wait:
             self._send_next_command(now)
 
     def _send_next_command(self, now: float) -> None:
-        """Commit the queued changes, or load more of the index from the disk, if either is due."""
+        """Give the disk its next command, if one is due: a commit, or a load of the index.
+
+        After a restart, the ledger's index is loaded from the disk a few slots at a time. Changes
+        to the other slots are *deferred* until their index has been loaded.
+        """
         table = self._table
         health = self.store.tier_health
 
-        # A disk that is out of service because it is full must evict in order to return.
+        # A disk that takes no writes because it is full still needs a commit, in order to evict.
         must_evict = self._budget.excess_bytes > 0 and self._is_too_large(now)
-        # After a restart, the index is loaded slot by slot, and changes to the other slots are
-        # deferred. A commit without those changes would wrongly declare their old rows current.
+        # A commit without the deferred changes would declare outdated rows to be current.
         may_commit = (COLD in health.writable or must_evict) and not table.deferred_changes
         may_load = bool(table.unloaded_slots) and health.tiers[COLD].is_readable
 
@@ -652,7 +662,8 @@ class LedgerWriter(Job):
     def _enforce_limits(self) -> None:
         """Keep the ledger's in-memory bookkeeping within bounds."""
         table = self._table
-        # Changes pile up while their slot's index is loading. If too many do, its rows are dropped.
+        # After a restart, changes to a slot are buffered until its index is loaded from the disk.
+        # If the buffer overflows, give up the rows of those slots.
         if table.has_too_many_deferred_changes:
             self.store.discard_unloaded_slots(list(table.deferred_changes))
 
@@ -661,7 +672,7 @@ class LedgerWriter(Job):
             self.store.abandon_ledger()
             table.renumber_rows()
 
-        # Nobody will read an invalid ledger, so there is no need to wait for its commits.
+        # Forget the changes that wait for a commit, if no restart would trust the ledger anyway.
         is_waiting_for_commit = (
             table.discarded_rows
             or table.dirty_keys
@@ -695,7 +706,9 @@ class LedgerWriter(Job):
             # Begin before writers have to wait, so that they can go on during the commit.
             or table.pending_bytes > min(MAX_LAG_BYTES // 2, self._max_put_bytes)
         )
-        needs_new_header = self._map_version != self.view.version and self.store.holds_slots
+        # The ledger's header records the tier map under which its rows are up to date.
+        has_map_changed = self._map_version != self.view.version
+        needs_new_header = has_map_changed and self.store.holds_slots
         must_retry = self._failure_count > 0
         if self._held_answers or is_batch_full or needs_new_header or must_retry:
             return True
@@ -709,8 +722,7 @@ class LedgerWriter(Job):
         """Return whether anything has changed in memory that the ledger should record."""
         table = self._table
 
-        # Updated hit counts do not justify a commit of their own, except the last one before a
-        # stop.
+        # New hit counts alone justify a commit only if the node is about to stop.
         if table.pending_hit_counts and self.store.is_frozen_for_shutdown:
             return True
         # Rows that were hidden as possibly outdated have been found to be current. Until that is
@@ -721,7 +733,8 @@ class LedgerWriter(Job):
         if table.pending_rows or table.cleared_selectors or table.dirty_keys:
             return True
 
-        # The ledger also lists the parts of large values.
+        # The ledger also lists the files of large values. And a provisional header, which calls
+        # some keys uncertain, has to be replaced.
         has_changed_parts = bool(self.store.parts.uncommitted_parts)
         return self._is_header_provisional or has_changed_parts or self.has_stale_rows
 
@@ -774,17 +787,16 @@ class LedgerWriter(Job):
         return min(self._budget.limit // share + 1, 2 * MAX_PENDING_BYTES)
 
     def _commit(self, now: float) -> None:
-        """Send the queued changes to the cold process as one transaction."""
+        """Send the queued changes to the disk process, as one transaction."""
         table = self._table
         if not self._exists_on_disk:
-            self.store.parts.begin_records()
+            self.store.parts.begin_records()  # a new ledger must list all files of large values
         self.before_commit()
         commit = self._build_commit(now)
 
         is_too_large = self._budget.ledger_bytes + table.pending_bytes > commit.max_bytes
-        table.note_commit_sent(
-            len(commit.read), may_evict=is_too_large or bool(commit.rows_to_evict_first)
-        )
+        may_evict = is_too_large or bool(commit.rows_to_evict_first)
+        table.note_commit_sent(read_count=len(commit.read), may_evict=may_evict)
         self._sent_at = now
         self._wall_offset_s = self.wall.offset_s
 
@@ -798,9 +810,9 @@ class LedgerWriter(Job):
         self._send(command, now, commit_number=commit.number, extra_time_s=extra_time_s)
 
     def _build_commit(self, now: float) -> Commit:
-        """Build the next commit from the queued changes, with the limits for the disk's evictions.
+        """Collect the queued changes in a `Commit`, which the disk applies as one transaction.
 
-        The docstring of `Commit` describes each field.
+        The same transaction removes expired rows, and evicts rows if the ledger is too large.
         """
         table = self._table
         parts = self.store.parts
@@ -809,29 +821,31 @@ class LedgerWriter(Job):
         return Commit(
             number=table.next_commit,
             is_new=not self._exists_on_disk,
+            is_retry=table.next_commit > table.durable_commit + 1,  # the last one was not confirmed
             header=self._next_header(now),
             process=self.view.process_id,
-            # The changes.
-            gaps=list(table.slots_to_hide),
+            # The changes: new rows, new expiries and deletes, files of large values, hit counts.
             puts=puts,
             expiries={row_id: expires for row_id, (_, expires) in table.pending_expiries.items()},
             parts=parts.records_for_commit(table.next_commit),
             read=dict(islice(table.pending_hit_counts.items(), table.max_rows)),
-            # What the disk may remove.
+            # Rows that may be outdated: hide them, but keep those that may yet prove current.
+            gaps=list(table.slots_to_hide),
             protected_slots=list(self.store.unchecked),
+            # Which other rows the disk removes, and in which order it evicts.
             expired_before=now - REPLICA_EXPIRY_GRACE_S - table.index.shift_s,
             max_bytes=self._size_limit(is_growing=bool(puts)),
+            rows_to_evict_first=list(table.rows_to_evict_first),
             evicts_below=parts.lowest_rank(now),
             oldest_newcomer=ranking.oldest_newcomer(
                 self._budget.limit, self._budget.requested_bytes
             ),
             ranking=(ranking.clock, ranking.written, ranking.newest),
             kept_tokens=kept_tokens(self._budget.limit),
-            max_rows=table.max_rows,
-            is_retry=table.next_commit > table.durable_commit + 1,
             shrinks=self.is_shrinking,
+            # Limits on the work of this one transaction.
+            max_rows=table.max_rows,
             max_swept_bytes=self._allot_sweep_bytes(now),
-            rows_to_evict_first=list(table.rows_to_evict_first),
             removals=(table.removal_pace.rows, table.removal_pace.size_bytes),
         )
 
@@ -850,7 +864,8 @@ class LedgerWriter(Job):
         if not self._sweep_throttle.allows(now):
             return 0
 
-        # SWEPT_BYTES is the allowance at the smallest share of time that background work gets.
+        # The allowance is SWEPT_BYTES under the heaviest load, and grows as the clients' load
+        # falls.
         allowed_bytes = round(SWEPT_BYTES * self.background.share(now) / MIN_SHARE)
         if self._has_rows_to_sweep:
             self._sweep_throttle.spend(estimate_work_s(allowed_bytes), now)
@@ -864,7 +879,8 @@ class LedgerWriter(Job):
     def _next_header(self, now: float) -> bytes:
         """Return the header for the next commit, or empty bytes to leave the old one in place.
 
-        This also records the header's map, by which a later change of the map is noticed.
+        A header tells the next process under which tier map the rows were up to date. That map is
+        also remembered here, so that a later change of the map leads to a new header.
         """
         if not self._rules.writes_header:
             # The ledger is not up to date, so it must not claim to be. Resetting the version makes
@@ -950,14 +966,17 @@ class LedgerWriter(Job):
         )
         is_in_service = self.store.is_disk_readable
         has_remedy = failure.kind in _FAILURES_WITH_REMEDY  # a full or read-only disk
-        is_disk_at_fault = failure.counts
+        is_disk_at_fault = failure.counts  # as opposed to an overloaded queue, for example
         if is_broken and is_in_service and is_disk_at_fault and not has_remedy:
             self.store.tier_health.trip(COLD, failure, now)
         else:
             self.recovery.failed(COLD, failure, now, operation)
 
     def _handle_committed(self, commit_number: int, result: Committed, now: float) -> None:
-        """Record a successful commit, and drop the rows that it has removed from the index."""
+        """Record a successful commit, and remove from the index the rows that it has deleted.
+
+        The disk has *evicted* rows to stay within its size, and *swept* expired or outdated ones.
+        """
         table = self._table
         self._discard_count_at_commit = table.discard_count
         self.commits += 1
@@ -972,14 +991,25 @@ class LedgerWriter(Job):
         self.recovery.succeeded(COLD, is_write=True, now=now)
 
         # Forget the changes that are durable now.
-        extra_copy_ids = table.rows_to_evict_first
+        extra_copy_ids = table.rows_to_evict_first  # rows stored only in place of an absent node
         table.note_committed(commit_number)
         self.on_settled()
         self.store.parts.note_records_committed(commit_number)
 
-        # Apply the disk's evictions to the ranking and the index in memory.
+        self._handle_evicted_rows(result, extra_copy_ids, now)
+        self._handle_swept_rows(result.swept, now)
+
+    def _handle_evicted_rows(
+        self, result: Committed, extra_copy_ids: Container[int], now: float
+    ) -> None:
+        """Apply a commit's evictions in memory, and report the keys of the evicted entries.
+
+        ``extra_copy_ids`` has the rows that this node stored only in place of an absent node.
+        """
+        # Rows and large values share one order of eviction, which must follow the disk's.
         self._budget.ranking.age(result.clock)
         self._budget.ranking.note_lowest_row(Rank(*result.lowest))
+
         evicted_keys: list[tuple[bytes, int]] = []
         for row_id, key_hash, key in result.evicted:
             is_extra_copy = row_id in extra_copy_ids
@@ -990,8 +1020,6 @@ class LedgerWriter(Job):
                 slot = row_id >> ROW_BITS
                 evicted_keys.append((key, slot))
         self.on_evicted(evicted_keys)
-
-        self._handle_swept_rows(result.swept, now)
 
     def _handle_swept_rows(self, swept_rows: Removed, now: float) -> None:
         """Drop from the index the rows that the disk has deleted as expired or hidden.
@@ -1008,14 +1036,9 @@ class LedgerWriter(Job):
     def _handle_evicted_row(
         self, row_id: int, key_hash: int, key: bytes, now: float, *, is_extra_copy: bool
     ) -> bool:
-        """Remove a row that the disk has evicted from the index, and usually from the hot tier.
+        """Forget a row that the disk has evicted. Return whether to report its key as evicted.
 
-        ``key`` was read from the disk, and may be damaged. The eviction of an extra copy, which
-        this node has stored only for an absent node, does not count as a loss.
-
-        Returns:
-            Whether a live entry is gone and its key is intact, so that the eviction can be
-            reported.
+        ``is_extra_copy`` says that this node stored the row only in place of an absent node.
         """
         store = self.store
         slot = row_id >> ROW_BITS
@@ -1023,26 +1046,29 @@ class LedgerWriter(Job):
         expires, key_in_hot = self._table.note_removed_by_disk(row_id, key_hash)
         is_live = expires > now
 
-        # The entry's copy in the hot tier is kept if the disk is only short of space, or if the
-        # entry was read recently. Otherwise it is evicted too.
+        # If the hot tier has a copy, keep that while the disk has less space than configured.
         position_in_hot = store.hot_index.positions[slot].get(key_in_hot)
         if position_in_hot and self._budget.is_short_of_space:
             self._table.counts["not_persisted"] += 1
             return False
-        if position_in_hot and store.hot.policy.read_counts[position_in_hot] and not is_extra_copy:
-            store.hot.policy.read_counts[position_in_hot] = 0
-            self._table.persist_later(key_in_hot)  # it will be written to the ledger again
+        # Also keep a copy that was read recently, and write it to the ledger again.
+        read_counts = store.hot.policy.read_counts
+        if position_in_hot and read_counts[position_in_hot] and not is_extra_copy:
+            read_counts[position_in_hot] = 0
+            self._table.persist_later(key_in_hot)
             return False
         if not (is_live or position_in_hot):  # the row was already dead, so nothing is lost
             return False
 
         store.hot_index.remove(key_in_hot, slot)
         store.note_evicted(1, now, (slot,))
+        # The key was read from the disk, so it may be damaged.
         is_key_intact = bool(key) and store.hashes.hash_of(key) == key_hash and slot_of(key) == slot
         if not (is_key_intact and is_live):
             return False
 
-        # The loss of a large value is tracked by its parts, not by its manifest.
+        # Check later whether this was the last copy. For a large value, the row only lists its
+        # files, and those are checked instead.
         is_manifest = row_id & MANIFEST_BIT
         if not (is_manifest or is_extra_copy):
             store.missing.note_evicted(key, worth, expires, now)
@@ -1059,8 +1085,8 @@ class LedgerWriter(Job):
         if table.pending_bytes > MAX_LAG_BYTES:
             return
 
-        # Only the backlog of a disk outage is throttled as background work. Entries that are
-        # waiting because of a burst of writes are the clients' own work.
+        # If the entries have piled up during an outage of the disk, catch up slowly, so that
+        # clients come first. After a mere burst of writes, or before a stop, go at full speed.
         is_throttled = self._has_backlog and not self.store.is_frozen_for_shutdown
         if is_throttled and not self._unpersisted_throttle.allows(now):
             return
@@ -1121,7 +1147,7 @@ class LedgerWriter(Job):
             is_in_ledger = table.persist(outcome.record(key), slot, outcome.expires, is_in_hot)
             if is_in_ledger:
                 self.store.packed.forget(key, slot)  # warm and the log no longer need the entry
-            table.note_hits(key, slot, hits)
+            table.note_hits(key, slot, hits)  # the reads that it had while it was waiting
 
         if not table.unpersisted_keys:
             self._has_backlog = False
