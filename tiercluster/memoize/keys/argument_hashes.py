@@ -75,14 +75,17 @@ class ArgumentHasher:
     def hash_arguments(
         self, call: Call, function_code: Reach | None
     ) -> tuple[dict[Symbol, bytes], Mapping[Symbol, Any]]:
-        """Hash a call's arguments, and fill in the call's key prefix and what the arguments hold.
+        """Hash a call's arguments, and record in ``call`` what was found in them.
+
+        All results for the same arguments have keys with the same prefix, whatever the version of
+        the code. That prefix is computed here too.
 
         Args:
-            call: The call to fill in.
+            call: The call, whose attributes are filled in.
             function_code: The function's code and variables. None if only the prefix is wanted.
 
         Returns:
-            The hash of each argument, and the classes and functions that the arguments hold.
+            The hash of each argument, and the user's classes and functions that the arguments hold.
 
         Raises:
             NoKey: An argument cannot be hashed exactly.
@@ -99,18 +102,21 @@ class ArgumentHasher:
                 raise self.no_key_error(argument, fingerprint.hashing_error)
             digests[argument_symbol(argument.name)] = fingerprint.digest
 
-            if type(argument.value) not in PRIMITIVES:
+            if type(argument.value) not in PRIMITIVES:  # it is hashed again after the run
                 mutable_arguments.append((argument, fingerprint))
 
-            # `invalidate` finds results by their prefix, which must therefore be stable. So it
-            # omits defaults, which may be edited, and the internal caches of objects.
+            # `invalidate` finds results by their prefix, which must therefore be stable. So the
+            # prefix omits default values, which may be edited, and caches such as cached
+            # properties.
             if argument.default is Parameter.empty or not self._is_default(argument, fingerprint):
-                prefix_parts.append((argument.slot, fingerprint.digest_without_caches))
+                prefix_parts.append(
+                    (argument.position_or_keyword, fingerprint.digest_without_caches)
+                )
 
         call.group_prefix = self.key_prefix(prefix_parts)
-        call.hashed_arguments = [mutable_arguments]  # to detect later if the function mutates them
+        call.hashed_arguments = [mutable_arguments]  # only a batch has several such lists
 
-        # Pass on what the hasher has found inside the arguments.
+        # Record the paths, libraries and tensors that the hasher has found inside the arguments.
         call.paths = hasher.paths
         call.modules = hasher.modules
         call.has_tensors = hasher.has_tensors
@@ -138,13 +144,14 @@ class ArgumentHasher:
         Args:
             argument: The argument.
             hasher: Does the hashing, and collects the code and file paths that it finds.
-            function_code: The function's code and variables, which may cover an unhashable default.
+            function_code: The function's code and variables. If those already include an unhashable
+                default value, that default is skipped here instead of raising an error.
 
         Raises:
             NoKey: The argument cannot be hashed.
         """
         value = argument.value
-        if type(value) is ClassOf:  # ``self`` is ignored, so only its class is hashed
+        if type(value) is ClassOf:  # this replaces ``self`` if the user has ignored that
             class_digest = digest_of(hasher.describe_any_class(value.cls))
             return Fingerprint(class_digest, class_digest)
 
@@ -161,7 +168,7 @@ class ArgumentHasher:
                 raise self.no_key_error(argument, error) from error
             return _NO_FINGERPRINT
         finally:
-            # A file that the function only appends to is not an input, so drop its path again.
+            # A log file, which the function only appends to, is not an input. So drop its path.
             if argument.name in self._log_parameters:
                 del hasher.paths[earlier_path_count:]
 
@@ -239,11 +246,12 @@ class ArgumentHasher:
             ChangedArgument: An argument is no longer as the key describes it.
         """
         arguments: list[_RehashedArgument] = []
-        for hashed_together in call.hashed_arguments:
+        for hashed_together in call.hashed_arguments:  # a batch has one list for each item
             arguments += self._rehash(call, hashed_together)
         if not arguments:
             return
 
+        # Reading a cached property is harmless, but assigning to it is a change.
         code = getattr(innermost(self._settings.function), "__code__", None)
         assigned_attributes = analyze(code).assigned if code else ()
 
@@ -259,26 +267,26 @@ class ArgumentHasher:
         for argument in arguments:
             remember_fills(argument.before, argument.after)
 
-        # Attributes that were loaded on first use are checked later for outdated contents.
+        # Attributes that were loaded on first use are checked later, as their files may have
+        # changed.
         call.lazily_loaded_attributes = [
             load for argument in arguments for load in lazy_loads_in(argument.after)
         ]
 
     def _rehash(self, call: Call, hashed: HashedArguments) -> Iterator[_RehashedArgument]:
-        """Yield each argument's name with its hashes from before and after the run.
-
-        Default values are skipped, because they are checked with the function's code and globals.
-        Afterwards, add the modules that define the arguments' objects to ``call.modules``.
-        """
+        """Hash arguments again after a run, and yield each with its old and new hashes."""
         hasher = self.new_hasher()
         for argument, before in hashed:
             try:
                 after = self.fingerprint(argument, hasher)
             except NoKey:
                 after = _NO_FINGERPRINT  # this differs from ``before``, so it is seen as a change
+
+            # Default values are checked together with the function's code and globals instead.
             if argument.value is not argument.default:
                 yield _RehashedArgument(argument.name, before, after)
 
+        # Record the libraries and API clients that the arguments hold now.
         call.modules = call.modules | hasher.modules
         call.has_client |= hasher.has_client
 

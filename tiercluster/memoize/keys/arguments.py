@@ -28,14 +28,14 @@ class Argument(NamedTuple):
     """One argument of a call.
 
     Attributes:
-        slot: The position or keyword that identifies the argument in the key.
+        position_or_keyword: What identifies the argument in the key.
         name: The name to show in messages.
         value: The value that was passed, or the default.
         default: The parameter's default, or `Parameter.empty`.
         is_matched: False if a wrapper hides which parameter gets the argument.
     """
 
-    slot: int | str
+    position_or_keyword: int | str
     name: str
     value: Any
     default: Any = Parameter.empty
@@ -110,7 +110,7 @@ class Parameters:
     """
 
     def __init__(self, function: Callable[..., Any], ignored: Collection[str]) -> None:
-        """Inspect the function's signature.
+        """Inspect the signature of a function, which other decorators may have wrapped.
 
         Raises:
             ValueError: The function cannot take one of the ``ignored`` arguments.
@@ -120,7 +120,9 @@ class Parameters:
         # The signature of the outermost decorator's wrapper, to which calls are matched.
         self._wrapper_signature = signature_of(function, follow_wrapped=False)
         self._parameters = list(self._wrapper_signature.parameters.values())
-        self._slots = [_slot_of(parameter, i) for i, parameter in enumerate(self._parameters)]
+        self._positions_or_keywords = [
+            _position_or_keyword(parameter, i) for i, parameter in enumerate(self._parameters)
+        ]
         self._names = [parameter.name for parameter in self._parameters]
         self._defaults = [parameter.default for parameter in self._parameters]
         self._are_all_positional = all(each.kind in _POSITIONAL for each in self._parameters)
@@ -129,6 +131,7 @@ class Parameters:
         self._wrapped_signature = signature_of(function, follow_wrapped=True)
         inner_parameters = self._wrapped_signature.parameters.values()
         self._wrapped_names = [each.name for each in inner_parameters if each.kind in _POSITIONAL]
+        # A decorator may add or remove arguments, as by calling ``f(session, *args)``.
         self._are_args_shifted = _has_shifting_wrapper(function)
 
         # Reject a misspelled name in ``ignore``, unless the function takes ``**kwargs``.
@@ -152,7 +155,9 @@ class Parameters:
         # Binding is slow, and is not needed if each parameter is passed by position.
         if not kwargs and self._are_all_positional and len(args) == len(self._parameters):
             # Hot path: most cache hits come here, so this loop runs in C.
-            arguments = list(map(Argument, self._slots, self._names, args, self._defaults))
+            arguments = list(
+                map(Argument, self._positions_or_keywords, self._names, args, self._defaults)
+            )
         else:
             arguments = self._bind_arguments(args, kwargs)
 
@@ -170,22 +175,23 @@ class Parameters:
             value = values[name]
 
             if parameter.kind not in VARIADIC:
-                slot = self._slots[position]
-                arguments.append(Argument(slot, name, value, parameter.default))
+                position_or_keyword = self._positions_or_keywords[position]
+                arguments.append(Argument(position_or_keyword, name, value, parameter.default))
                 continue
 
-            # The user may ignore ``*args`` or ``**kwargs`` as a whole. That does not apply to a
-            # decorator's ``wrapper(*args, **kwargs)``, where they hold all of the real arguments.
+            # ``ignore=["kwargs"]`` leaves out all of the function's own ``**kwargs``. It must not
+            # apply to a decorator's ``wrapper(*args, **kwargs)``, where those hold every argument.
             if name in self._ignored and self._wrapper_signature == self._wrapped_signature:
                 continue
 
             if parameter.kind is Parameter.VAR_KEYWORD:
                 arguments += [Argument(keyword, keyword, item) for keyword, item in value.items()]
             else:
-                # If decorators pass ``*args`` on unchanged, the wrapped function gives their names.
+                # If a decorator passes ``*args`` on unchanged, the items can be named after the
+                # parameters of the function that it wraps.
                 wrapped = self._wrapped_signature
-                has_names = not self._are_args_shifted and fits(wrapped, args, kwargs)
-                arguments += self._expand_star_args(name, value, position, has_names)
+                can_name_items = not self._are_args_shifted and fits(wrapped, args, kwargs)
+                arguments += self._expand_star_args(name, value, position, can_name_items)
         return arguments
 
     def _expand_star_args(
@@ -225,7 +231,7 @@ class Parameters:
         return inner_arguments | _bind_with_defaults(self._wrapper_signature, args, kwargs)
 
 
-def _slot_of(parameter: Parameter, position: int) -> int | str:
+def _position_or_keyword(parameter: Parameter, position: int) -> int | str:
     """Return what identifies a parameter in the key: its position if required, else its name.
 
     So a required parameter can be renamed, and an optional one inserted.
@@ -261,7 +267,8 @@ def _has_shifting_wrapper(function: Callable[..., Any]) -> bool:
 def _shifts_positional_arguments(wrapper: Any) -> bool:
     """Return whether a decorator's wrapper passes ``*args`` on at other positions.
 
-    An example is a wrapper that calls ``f(session, *args)``.
+    For example, a wrapper that calls ``f(session, *args)`` moves each argument one to the right.
+    The caller's arguments then cannot be named after the parameters of ``f``.
     """
     is_callable_object = type(wrapper) not in (FunctionType, MethodType)
     if is_callable_object:

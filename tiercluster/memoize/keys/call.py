@@ -163,26 +163,25 @@ class Call:
         self.checked_at = monotonic()
 
     def including(self, items: Sequence[Call]) -> Call:
-        """Return one call that stands for a whole batch: this shared part, plus some ``items``.
+        """Merge the calls for some items of a batch into one call that covers all their inputs.
 
-        In ``embed(texts, model)``, this call stands for ``model``, and each of ``items`` for one
-        text. An item's ``arguments`` are its text, followed by the arguments of this call.
+        A batched call such as ``embed(texts, model)`` is split up for caching. ``self`` holds what
+        all items share (``model``), and each of ``items`` holds one text.
         """
         calls = [self, *items]
         combined = copy(self)
 
-        # The arguments, and the hashes by which a mutation of them is detected.
+        # An item's first argument is the item itself. Its others repeat the shared arguments.
         item_arguments = [argument for item in items for argument in item.arguments[:1]]
         combined.arguments = [*self.arguments, *item_arguments]
         combined.hashed_arguments = [hashes for call in calls for hashes in call.hashed_arguments]
 
-        # The code and variables, without duplicates.
         all_code = [code for call in calls for code in call.reachable_code]
-        combined.reachable_code = list(dict.fromkeys(all_code))
+        combined.reachable_code = list(dict.fromkeys(all_code))  # without duplicates
 
-        # The file paths, those that do not exist, and the earliest hash of each file.
         combined.paths = [path for call in calls for path in call.paths]
         combined.missing_paths = [path for call in calls for path in call.missing_paths]
+        # Go backwards, so that the earliest hash of each file wins.
         combined.files = {
             path: digest for call in reversed(calls) for path, digest in call.files.items()
         }

@@ -23,11 +23,12 @@ def collect_call_strings(
         call: The call.
         extra_values: Further values to search, such as the items of a batch.
     """
-    all_code = call.reachable_code
-    code_strings = {text for code in all_code for text in code.files.strings}
+    # These are the analyses of the function, and of any functions and classes in its arguments.
+    analyses = call.reachable_code
+    code_strings = {text for analysis in analyses for text in analysis.files.strings}
 
     # A string may name a package that has data files, as in `importlib.resources.files("shop")`.
-    directories = {path for code in all_code for path in code.files.module_directories}
+    directories = {path for analysis in analyses for path in analysis.files.module_directories}
     for package in code_strings & sys.modules.keys():
         directories.update(directories_of(package))
 
@@ -35,22 +36,32 @@ def collect_call_strings(
     patterns = {path for path in call.missing_paths if "*" in path or path.startswith("~")}
     passed_values = (*extra_values, *(argument.value for argument in call.arguments))
 
+    # Some objects are not looked into, because of the user's options or a package's size.
+    has_unknown_objects = any(
+        analysis.origin.tracking.hides_values or analysis.origin.large_packages
+        for analysis in analyses
+    )
+
     return CallStrings(
         # From the code:
         function_code=getattr(innermost(function), "__code__", None),
-        code_objects=[each.__code__ for code in all_code for each in code.definitions.functions],
-        libraries={name for code in all_code for name in code.names.identifiers},
+        code_objects=[
+            user_function.__code__
+            for analysis in analyses
+            for user_function in analysis.definitions.functions
+        ],
+        libraries={name for analysis in analyses for name in analysis.names.identifiers},
         packages=call.library_packages,
-        has_unknown_objects=any(
-            code.origin.tracking.hides_values or code.origin.large_packages for code in all_code
-        ),
-        identifiers={name for code in all_code for name in code.names.read},
+        has_unknown_objects=has_unknown_objects,
+        identifiers={name for analysis in analyses for name in analysis.names.read},
         code_strings=code_strings | patterns,
         package_directories=directories,
         # From the variables that the code reads:
-        variable_values=[getter() for code in all_code for getter in code.files.getters],
-        variable_paths={path for code in all_code for path in code.files.paths},
-        variable_strings={string for code in all_code for string in code.files.variable_strings},
+        variable_values=[getter() for analysis in analyses for getter in analysis.files.getters],
+        variable_paths={path for analysis in analyses for path in analysis.files.paths},
+        variable_strings={
+            string for analysis in analyses for string in analysis.files.variable_strings
+        },
         # From the arguments:
         arguments={argument.name: argument.value for argument in call.arguments},
         argument_values=passed_values,

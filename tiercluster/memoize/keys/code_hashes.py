@@ -65,7 +65,7 @@ class CodeHasher:
         self._settings = settings
         self._current: CodeVersion | None = None
         self._indexed_variables: IndexedVariables | None = None
-        self._other_reaches: Recent[object, Reach] = Recent(MAX_REACHES)
+        self._earlier_analyses: Recent[object, Reach] = Recent(MAX_REACHES)
 
     def current_version(self) -> CodeVersion:
         """Return the hashes of the function's code and variables, as those are at this moment."""
@@ -75,7 +75,7 @@ class CodeHasher:
         return current
 
     def _hash_function(self) -> CodeVersion:
-        """Find and hash the code and variables that the function refers to."""
+        """Hash the cached function's code, and all the code and variables that it refers to."""
         settings = self._settings
         # Only loaded modules can be hashed, so first run the imports that every call would run.
         import_ahead(settings.function, settings.tracking.is_untracked)
@@ -85,7 +85,7 @@ class CodeHasher:
         except UnhashableVariable as error:
             raise self._no_key_error(error) from error
 
-        # The function may have been edited, which outdates what was derived from its old code.
+        # The function may have been edited, so drop what was derived from its old code.
         settings.reload_parameters()
         self._indexed_variables = None
 
@@ -118,7 +118,11 @@ class CodeHasher:
     # --- what the arguments add -----------------------------------------------------------------
 
     def hash_selected_parts(self, call: Call, function_code: Reach) -> SelectedInputs:
-        """Hash the parts of variables that the arguments select, such as ``RATES[country]``."""
+        """Hash only those items of global variables that this call's arguments select.
+
+        If the function reads ``RATES[country]``, then a change to another country's rate need not
+        cause a miss. ``function_code`` is the analysis of the function's code and variables.
+        """
         # The hashes of earlier calls can be reused until the function's code or variables change.
         variables = self._indexed_variables
         if variables is None or variables.reach is not function_code:
@@ -132,7 +136,7 @@ class CodeHasher:
             raise self._no_key_error(error) from error
 
         for part in selected.reachable_code:
-            self.check_fully_hashed(part)
+            self.check_fully_hashed(part)  # raises if the item holds something unhashable
         return selected
 
     def hash_definitions(
@@ -141,58 +145,58 @@ class CodeHasher:
         code_so_far: Sequence[Reach],
         batch_cache: dict[int, Reach],
     ) -> HashedDefinitions:
-        """Hash the code of the classes and functions that were passed in a call's arguments.
+        """Hash the code of the user's classes and functions that a call's arguments hold.
 
         Args:
             definitions: The classes and functions.
-            code_so_far: The code and variables that the key already covers.
-            batch_cache: The code found for each definition, by its id. New entries are added, so
-                that the items of a batch can share the work.
+            code_so_far: The analyses of the code that is already in the key.
+            batch_cache: The analysis of each definition, by its id. New ones are added, so that the
+                items of a batch can share the work.
 
         Returns:
-            ``code_so_far`` followed by the code of the definitions, and a hash for each definition.
+            ``code_so_far`` followed by the analyses of the definitions, and a hash of each
+            definition.
         """
         sorted_definitions = sorted(definitions.items())
 
         all_code = list(code_so_far)
         for _, definition in sorted_definitions:
             if id(definition) not in batch_cache:
-                batch_cache[id(definition)] = self._reach_of_argument(definition, all_code)
+                batch_cache[id(definition)] = self._analyze_passed_code(definition, all_code)
             self.check_fully_hashed(batch_cache[id(definition)])
             all_code.append(batch_cache[id(definition)])
 
         digests = {}
         for symbol, definition in sorted_definitions:
             # A notebook may define ``Order`` twice with the same code. An instance of the old class
-            # then fails ``isinstance(order, Order)``, so it must get another key. For that, also
-            # hash where the function's code refers to this very class object.
-            uses = [code.definitions.class_labels.get(id(definition)) for code in all_code]
+            # fails ``isinstance(order, Order)``, and so needs a key of its own. To tell the classes
+            # apart, also hash the names by which the code refers to this very class object.
+            names_in_code = [code.definitions.class_labels.get(id(definition)) for code in all_code]
             code_digest = batch_cache[id(definition)].digest
-            digests[Symbol(SymbolKind.CODE, symbol)] = digest_of([code_digest, uses])
+            digests[Symbol(SymbolKind.CODE, symbol)] = digest_of([code_digest, names_in_code])
         return all_code, digests
 
-    def _reach_of_argument(self, definition: Any, code_so_far: Sequence[Reach]) -> Reach:
-        """Hash a class or function in an argument, or reuse an earlier result that is still valid.
+    def _analyze_passed_code(self, definition: Any, code_so_far: Sequence[Reach]) -> Reach:
+        """Analyze and hash a class or function in an argument, or reuse an earlier analysis.
 
-        Args:
-            definition: The class or function.
-            code_so_far: The code and variables in the key, beginning with the cached function's.
+        ``code_so_far`` holds the analyses of the code that is already in the key, beginning with
+        the cached function's. They affect the new analysis in three ways.
         """
-        # An attribute such as ``__doc__`` is hashed only if the cached function may read it.
+        # 1. An attribute such as ``__doc__`` is hashed only if the cached function may read it.
         attributes_read = code_so_far[0].names.possible_attributes
         introspected = frozenset(attributes_read.intersection(INTROSPECTED))
 
-        # Large packages that are already in the key need not be hashed again.
+        # 2. Large packages that are already in the key need not be hashed again.
         code_with_package_hashes = _with_most_summaries(code_so_far)
 
-        # Only so much code is analyzed for one key. The exact amount so far differs from call to
-        # call, and would keep them from sharing this analysis. So round it to all or nothing.
+        # 3. There is a budget for the analysis of one key. Tell the new analysis only whether that
+        # is spent. The exact amount varies among calls, and would prevent reuse.
         is_budget_spent = sum(code.work for code in code_so_far) > MAX_TOTAL_WORK
         earlier_work = MAX_TOTAL_WORK if is_budget_spent else 0
 
-        # The id is safe to use as a key, because a cached result keeps its definition alive.
+        # The id cannot be reused by another object, because a cached analysis keeps its definition.
         cache_key = (id(definition), introspected, earlier_work)
-        cached = self._other_reaches.get(cache_key)
+        cached = self._earlier_analyses.get(cache_key)
         if cached is not None:
             has_same_package_hashes = cached.origin.earlier_findings is code_with_package_hashes
             if has_same_package_hashes and cached.is_current():
@@ -203,7 +207,7 @@ class CodeHasher:
         )
         is_nested_or_lambda = "<" in getattr(definition, "__qualname__", "")
         if not is_nested_or_lambda:  # caching a closure could keep a lot of data alive
-            self._other_reaches.put(cache_key, code)
+            self._earlier_analyses.put(cache_key, code)
         return code
 
     def _hash_argument_code(
@@ -213,15 +217,16 @@ class CodeHasher:
         known_packages: Reach | None,
         earlier_work: int,
     ) -> Reach:
-        """Find and hash the code and variables that a class or function in an argument refers to.
+        """Hash a class or function in an argument, with all code and variables that it refers to.
 
         Args:
             definition: The class or function.
             introspected: The attributes, such as ``__doc__``, that are to be hashed as well.
-            known_packages: Other code in the key, whose hashes of large packages can be reused.
-            earlier_work: How much of the limit on the work for one key is already used up.
+            known_packages: An earlier analysis, whose hashes of large packages can be reused.
+            earlier_work: How much of the budget for analyzing one key is already spent.
         """
         settings = self._settings
+        # Use the cached function's options, except for ``depends_on``, which its key has already.
         options = settings.tracking._replace(depends_on=None, introspected=introspected)
         try:
             return reach_of(
@@ -244,10 +249,10 @@ class CodeHasher:
             cache_key: Identifies the code, so that the result can be reused while it is current.
             build_root: Returns the functions at which the search starts.
         """
-        reach = self._other_reaches.get(cache_key)
+        reach = self._earlier_analyses.get(cache_key)
         if reach is None or not reach.is_current():
             reach = reach_of(build_root(), self._settings.tracking, self._settings.checkout)
-            self._other_reaches.put(cache_key, reach)
+            self._earlier_analyses.put(cache_key, reach)
         return reach
 
     def hash_global(self, dotted_name: str) -> bytes:
@@ -271,8 +276,8 @@ class CodeHasher:
     def check_unchanged(self, call: Call) -> None:
         """Verify after a run that the code and variables in the cache key have not changed.
 
-        Values that the function has loaded on first use are accepted. In that case, the new state
-        of its code and variables is saved in ``call.reachable_code_after``.
+        Lazy loading, as in ``if model is None: model = load()``, is allowed. The function is then
+        analyzed again, and the result is saved in ``call.reachable_code_after``.
 
         Raises:
             HasHiddenInputs: The function has changed a variable that it also reads.
@@ -290,8 +295,7 @@ class CodeHasher:
         if changes.by_others:
             raise _changed_during_run(call, changes.by_others)
 
-        # The only changes are harmless, such as ``if model is None: model = load()``. Hashing the
-        # function again shows which values it has loaded in that way.
+        # Only lazy loading and the like has happened. A new analysis shows what was loaded.
         function_code = self.current_version().reach
         if function_code.indexed_variables:  # it reads items such as ``RATES[country]``
             call.reachable_code_after = self.hash_selected_parts(call, function_code).reachable_code
@@ -301,13 +305,14 @@ class CodeHasher:
     def find_code_outside_key(
         self, call: Call, definitions: Iterable[tuple[str, ...]]
     ) -> Iterator[HiddenInput]:
-        """Yield each of the user's classes and functions that a run has used, but the key lacks.
+        """Yield a complaint for each class or function that a run has used, but its key lacks.
 
-        A saved model, for example, holds only the names of the user's transformers, not their code.
+        For example, a pickled model names the user's transformer class. Loading the model runs that
+        class's code, although the cached function never mentions it. An edit would go unnoticed.
 
         Args:
             call: The call.
-            definitions: The module and the qualified name of each class or function.
+            definitions: The module and the qualified name of each class or function that was used.
         """
         for module_key, qualname in sorted(definitions):
             module = sys.modules.get(module_key)

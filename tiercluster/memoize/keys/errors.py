@@ -76,28 +76,29 @@ class ImportedLate(SerializationError):
 
 
 def unhashable_variables_error(function: str, variables: Mapping[Symbol, HashedVariable]) -> NoKey:
-    """Return the error for variables that cannot be hashed, with options that can be pasted."""
-    omissions: dict[type, str] = {}
+    """Return the error for variables that cannot be hashed, with advice that can be pasted."""
+    # Collect the classes of the unhashable objects, each with the reason why hashing has failed.
+    reason_by_class: dict[type, str] = {}
     for variable in variables.values():
-        omissions.update(variable.omissions)
+        reason_by_class.update(variable.omissions)
 
-    advice = advise_hash_by(omissions)
-    if _may_be_database(omissions):
+    advice = advise_hash_by(reason_by_class)
+    if _may_be_database(reason_by_class):
         advice += ". Changes to the data in a database are not noticed, even with hash_by="
     names = sorted({variable.id.name for variable in variables.values() if variable.id.name})
     if names:
         advice += f". If the result does not depend on the value, pass untracked={names}"
 
-    reason = next(iter(omissions.values()))
-    brief = f"the {listed(sorted(variables))} cannot be hashed"
-    return NoKey(function, brief, f" ({reason}). {advice}")
+    reason = next(iter(reason_by_class.values()))
+    summary = f"the {listed(sorted(variables))} cannot be hashed"
+    return NoKey(function, summary, f" ({reason}). {advice}")
 
 
 def advise_hash_by(classes: Collection[type]) -> str:
-    """Return the advice to identify the objects of these classes with ``hash_by``.
+    """Return advice on how to hash the objects of these classes with the ``hash_by`` option.
 
-    The option never has a constant as a placeholder. Pasted as it is, that would give all
-    databases the same key.
+    An example is ``hash_by={sqlite3.Connection: lambda value: ADDRESS}``. The placeholder is
+    deliberately an undefined name. A constant, pasted as it is, would give all databases one key.
     """
     names = {cls: _name_in_code(cls) for cls in classes}
     if not all(names.values()):

@@ -87,10 +87,9 @@ class ExternalInputs:
     # --- files and URLs -------------------------------------------------------------------------
 
     def hash_files_and_urls(self, call: Call) -> None:
-        """Hash the contents of a call's files and the versions of its URLs. This blocks.
+        """Hash the files and URLs that a call's key depends on, and store the results in ``call``.
 
-        The hashes are added to ``call.inputs``. The call also gets the hash of each single file
-        (``files``), and the list of the paths that do not exist (``missing_paths``).
+        This blocks, since it reads the files and asks the web servers.
 
         Raises:
             UncheckableInput: A URL cannot be checked for changes.
@@ -111,8 +110,8 @@ class ExternalInputs:
             inputs[self.file_symbol(path)] = digest_of(entries)
             file_digests |= digests
 
-        call.inputs = inputs
-        call.files = file_digests
+        call.inputs = inputs  # one hash for each URL or path; these go into the key
+        call.files = file_digests  # one hash for each single file, to tell later which has changed
         call.missing_paths = [
             path for path in paths if path not in file_digests and not os_path.isdir(path)
         ]
@@ -120,11 +119,12 @@ class ExternalInputs:
     def _collect_paths(self, call: Call) -> dict[str, bool]:
         """Return the paths in a call's key, each with whether to hash it even if it is a directory.
 
-        Directories are usually not hashed, because the run shows which of their files are read.
-        That does not work if its reads are not recorded, or if a library's object holds the path.
+        A directory is usually not hashed, because we see which of its files the function opens.
+        That does not work if the user has passed ``watch=False``. Nor does it work for a
+        `DataPath`, which is a path inside a library's object, such as a data set.
         """
         paths = {}
-        # The paths in variables. A `DataPath` is one from a library's object, such as a data set.
+        # The paths in global variables.
         for code in call.reachable_code:
             for path in code.files.paths:
                 paths[path] = type(path) is DataPath
@@ -183,26 +183,28 @@ def check_external_inputs(before: Call, after: Call, watch: Watch) -> None:
 
 
 def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
-    """Return whether a file or directory that differs after a run was written by the function.
+    """Return whether the function itself wrote a file or directory that differs after its run.
 
     Args:
         path: The file or directory.
         before: The call, with the hashes that its files had before the run.
         after: The call, with the hashes that they have now.
-        watch: The paths that the run was seen to read and write.
+        watch: The paths that Python was seen to read and write during the run.
     """
     real_path = os_path.realpath(path)
     if real_path in watch.written:
-        # The file must still exist, because deleting an input is not output.
-        return path in after.files
+        return path in after.files  # If it is gone, the function has deleted an input.
 
     is_input = path in before.files or real_path in watch.read
     if is_input:
         return False  # something other than the function has changed it
 
-    # The path is new, but we did not see it being written. Native code writes unobserved, so assume
-    # that the function has created it if the call was given this path, or a parent that was absent.
-    if any(f"{path}/".startswith(f"{absent}/") for absent in before.missing_paths):
+    # The path is new, but native code may have written it unseen. Assume so if the call was given
+    # this path, or a directory above it, when that did not exist yet.
+    was_given_as_missing_path = any(
+        f"{path}/".startswith(f"{missing}/") for missing in before.missing_paths
+    )
+    if was_given_as_missing_path:
         return True
 
     # A new directory was probably made for the files that the run has written. A new file in an

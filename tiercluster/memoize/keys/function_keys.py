@@ -101,7 +101,8 @@ class FunctionKeys:
         self._tags = checked_tags(tags)
         self._tag_binder = TemplateBinder(function, self.name, templates=tags)
 
-        self.scheme: Scheme
+        self.scheme: Scheme  # derives the keys
+        # These three are for custom keys. `clear` finds their results by the pattern or the tag.
         self.template: KeyTemplate | None = None
         self.pattern: KeyPattern | None = None
         self.own_tag: str | None = None

@@ -78,14 +78,15 @@ class LibraryVersions:
     def _compare(self, recorded: Libraries) -> list[Input]:
         """Return the libraries whose versions have changed since a result was stored.
 
-        This covers the libraries that the function uses, and all that those require. The ones in
-        ``untracked`` are left out.
+        This covers the libraries that the function uses directly, and all that those require in
+        turn. The ones that the user has listed in ``untracked=`` are left out.
         """
         changed = self._input_checker.find_changed(recorded.used)
         if recorded.requirement_hashes is None:
             return changed
 
-        # Of the requirements, the result has only a hash of each name and version.
+        # For each indirect requirement, the result has only a hash of its name and version. So a
+        # requirement has changed if its present hash is not among those.
         directly_used = _distributions_of(recorded.used)
         recorded_hashes = _split_hashes(recorded.requirement_hashes)
         for name, version in sorted(required_versions(directly_used).items()):

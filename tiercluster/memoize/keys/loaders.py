@@ -57,15 +57,15 @@ class _History:
         files: The files that it has read, and whose code opened each.
         stringified_paths: The paths that it has turned into text, perhaps for native code.
         inherited_by_function: The expiry and tags of the cached results that it has used.
-        seen_misses: For a memoized function, how often it had run when the last cached call ended.
-        has_unseen_values: Whether a memoized function has also run outside of cached calls.
+        misses_after_last_call: How often a memoized function had run by the last cached call's end.
+        has_run_outside_cached_calls: Whether it has values whose loading we did not see.
     """
 
     files: dict[str, Caller] = field(default_factory=dict)
     stringified_paths: set[str] = field(default_factory=set)
     inherited_by_function: InheritedByFunction = field(default_factory=dict)
-    seen_misses: int = 0
-    has_unseen_values: bool = False
+    misses_after_last_call: int = 0
+    has_run_outside_cached_calls: bool = False
 
 
 _histories = WeakKeyDictionary[Any, _History]()
@@ -85,7 +85,11 @@ class Loaders:
     """The loaders that one run may use. Create this right before the run."""
 
     def __init__(self, call: Call, watch: Watch, inheritance: Inheriting | None) -> None:
-        """Note the state of each memoized function, to tell afterwards how the run has used it."""
+        """Take a snapshot of each `functools.cache` helper that a cached function may call.
+
+        After the run, the counters of each helper show whether it has loaded a new value, or
+        returned an old one whose files the result then depends on.
+        """
         self._watch = watch
         self._inheritance = inheritance
         self._hits_before: dict[Any, int] = {}
@@ -95,15 +99,17 @@ class Loaders:
             info = memoized.cache_info()
             self._hits_before[memoized] = info.hits
 
+            # The history lists the files that the helper has read. It ends with `cache_clear`.
             history = _histories.setdefault(memoized, _History())
-            was_cleared = info.currsize == 0 or info.misses < history.seen_misses
+            was_cleared = info.currsize == 0 or info.misses < history.misses_after_last_call
             if was_cleared:
                 history = _histories[memoized] = _History()
 
-            has_run_outside_cached_calls = info.currsize > 0 and info.misses != history.seen_misses
-            if has_run_outside_cached_calls:
-                history.has_unseen_values = True
+            # If it has run since the last cached call, we did not see which files it read.
+            if info.currsize > 0 and info.misses != history.misses_after_last_call:
+                history.has_run_outside_cached_calls = True
 
+            # Hash its values, to notice if the run modifies them.
             values = memo_values.values_of(memoized, hash_by={})
             values.update(memoized, is_by_cached_call=bool(RUNNING))
             self._changes_before[memoized] = values.change_count
@@ -134,12 +140,12 @@ class Loaders:
         """Make the result depend on the files behind variables that are loaded on first use.
 
         After ``if model is None: model = load(path)``, later runs use the model without reading its
-        file. So the file is remembered, and added to the inputs of those runs.
+        file. So the variable's *history* remembers the file, as an input for those runs.
         """
         cached_function = innermost(call.reachable_code[0].origin.root)
 
         for variable, all_loaders in _lazy_loads_of(call):
-            loaders = list(all_loaders)
+            loaders = list(all_loaders)  # the functions that may load the variable
             if variable in _histories:  # An earlier run has loaded it.
                 self._add_earlier_inputs(_histories[variable])
                 # If the cached function has loaded the variable itself, then what it reads in
@@ -152,58 +158,72 @@ class Loaders:
     def _record_memoized(
         self, call: Call, memoized: Any, arguments: Sequence[Any], *, was_filled: bool
     ) -> list[HiddenInput]:
-        """Handle one function under `functools.cache`, and return what cannot be checked of it.
+        """After a run, make its result depend on what it got from a `functools.cache` helper.
 
         Args:
             call: The cached call.
-            memoized: The function.
+            memoized: The helper.
             arguments: The arguments of the cached call.
-            was_filled: Whether it belongs to a plugin, and held values when the run began.
+            was_filled: Whether the helper was discovered only during the run, but had values
+                before.
+
+        Returns:
+            The reasons, if any, why changes to the helper's values would go unnoticed.
         """
         info = memoized.cache_info()
-        history = _histories.setdefault(memoized, _History(has_unseen_values=was_filled))
+        history = _histories.setdefault(memoized, _History(has_run_outside_cached_calls=was_filled))
+        has_loaded_new_value = info.misses != history.misses_after_last_call
+        has_returned_old_value = info.hits > self._hits_before.get(memoized, 0)
 
-        # If its values were inspected before the run, or it had none, any new ones are this run's.
-        was_inspected = memoized in self._hits_before
+        # Hash its values again. New ones are this run's if we know which ones it had before.
+        are_earlier_values_known = memoized in self._hits_before or not was_filled
         values = memo_values.values_of(memoized, hash_by={})
         changes_before = self._changes_before.get(memoized, values.change_count)
-        has_run = info.misses != history.seen_misses
         values.update(
             memoized,
-            is_by_cached_call=was_inspected or not was_filled,
-            may_change_new_values=has_run and _changes_values_of(call, memoized),
+            is_by_cached_call=are_earlier_values_known,
+            may_change_new_values=has_loaded_new_value and _changes_values_of(call, memoized),
         )
 
-        has_returned_old_value = info.hits > self._hits_before.get(memoized, 0)
-        if has_returned_old_value:
+        if has_returned_old_value:  # The files that it has read earlier are inputs of this run.
             self._add_earlier_inputs(history)
 
         hidden_inputs: list[HiddenInput] = []
-        if has_returned_old_value or has_run:
-            if values.change_count > changes_before:
+        if has_returned_old_value or has_loaded_new_value:
+            if values.change_count > changes_before:  # The run has modified a value.
                 hidden_inputs.append(_describe_change(memoized))
             hidden_inputs += self._record_values(memoized, values, history)
-            # A value may name a folder, which the run may have passed on to native code.
-            for folder in filter(os_path.isdir, values.plain_strings()):
-                self._watch.record_stringified_path(folder, Caller.USER)
+            self._record_folders_in(values)
 
+        # Remember what the helper has read during this run, for the runs that reuse its values.
         self._remember_inputs(history, [innermost(memoized)], arguments)
-        history.seen_misses = info.misses
+        history.misses_after_last_call = info.misses
         return hidden_inputs
+
+    def _record_folders_in(self, values: memo_values.MemoValues) -> None:
+        """Record the folders that a helper's values name, since native code may have got them."""
+        for folder in filter(os_path.isdir, values.plain_strings()):
+            self._watch.record_stringified_path(folder, Caller.USER)
 
     def _remember_inputs(
         self, history: _History, loaders: Iterable[Any], arguments: Sequence[Any]
     ) -> None:
-        """Add what the loaders have used during this run to the history of their value."""
+        """Remember what went into a value that this run has loaded, for the runs that reuse it.
+
+        ``loaders`` are the functions that may have loaded the value. What they have used is added
+        to the value's ``history``. ``arguments`` are those of the cached call.
+        """
         watch = self._watch
         codes = [loader.__code__ for loader in loaders if type(loader) is FunctionType]
 
+        # Collect the files that the loaders have opened, or may have passed to native code.
         opened_files: dict[str, Caller] = {}
         for code in codes:
             opened_files |= watch.reads_by_code.get(code, {})
             if len(history.stringified_paths) <= MAX_WATCHED:
                 history.stringified_paths |= watch.stringified_paths_by_code.get(code, set())
 
+        # A value that was built from another cached result takes on its tags and expiry.
         has_called_cached_function = not watch.cached_callers.isdisjoint(codes)
         if has_called_cached_function and self._inheritance is not None:
             self._inheritance.pass_on_to_loader(history.inherited_by_function)
@@ -234,20 +254,30 @@ class Loaders:
     def _record_values(
         self, memoized: Any, values: memo_values.MemoValues, history: _History
     ) -> Iterator[HiddenInput]:
-        """Make a memoized function's values inputs of the run, or yield why they cannot be."""
+        """Make the result depend on the values that a `functools.cache` helper holds.
+
+        If those values cannot be checked for changes, yield the reason and a remedy.
+        """
         name = memo_values.name_of(memoized)
         short_name = name.rpartition(".")[2]
-        declaration = f"loaded:{short_name}"
+        untracked_entry = f"loaded:{short_name}"  # with this in ``untracked=``, the user opts out
 
-        states = dict(values.valid_states())
+        # A large cache is not hashed. That is safe if its values are immutable, and if either we
+        # saw them all being loaded, or the helper only calculates.
         is_large = memoized.cache_info().currsize > memo_values.MAX_ENTRIES
-        has_too_many = values.has_too_many
-        if is_large and history.has_unseen_values:
+        has_too_many = values.has_too_many  # it is large, and has mutable values
+        if is_large and history.has_run_outside_cached_calls:
             has_too_many |= not memo_values.depends_only_on_arguments(memoized)
-        if not (states or has_too_many) or self._watch.exclusions.excludes_name(declaration):
-            return
 
-        self._watch.memo_values.update({(name, key): valid for key, valid in states.items()})
+        hashes_by_key = dict(values.valid_states())
+        if not (hashes_by_key or has_too_many):
+            return
+        if self._watch.exclusions.excludes_name(untracked_entry):
+            return
+        self._watch.memo_values.update(
+            {(name, key): hashes for key, hashes in hashes_by_key.items()}
+        )
+
         if has_too_many:
             problem = f"more than {memo_values.MAX_ENTRIES} values, too many to check for changes"
         elif memo_values.UNHASHABLE in values.current_states().values():
@@ -257,7 +287,7 @@ class Loaders:
         yield HiddenInput(
             f"{short_name} holds {problem}",
             f"List the files that {short_name} reads in depends_on=, and never change its values",
-            name=declaration,
+            name=untracked_entry,
         )
 
 

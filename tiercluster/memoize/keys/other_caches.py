@@ -71,7 +71,11 @@ def _values_around(function: FunctionType) -> Iterator[Any]:
 
 
 def _describe_if_cached(value: Any) -> HiddenInput | None:
-    """Describe a value if it is a user's function inside the caching decorator of a library."""
+    """Return a complaint if a value is a user's function that another library caches.
+
+    That library may return an outdated result without our knowledge.
+    """
+    # Peel off the decorators one by one, and note if one of them is a cache.
     library = None
     for _ in range(MAX_DECORATORS):
         wrapped = _unwrap_once(value)

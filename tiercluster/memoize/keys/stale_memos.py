@@ -37,20 +37,20 @@ def check_memos(
     guessed: Mapping[InputId, bytes],
     seen: Mapping[InputId, bytes],
 ) -> Iterator[HiddenInput]:
-    """Yield each in-memory cache that was filled before one of its inputs changed.
+    """Yield a complaint for each in-memory cache (*memo*) whose inputs have changed.
 
-    An example is a memoized function that has read a file, which was then edited. Call
-    this before a run, and again afterwards with the inputs that the run has revealed.
+    For example, a `functools.cache` helper has read a file, and the file was then edited. The
+    helper still returns the old contents, so a result that is computed from them must not be
+    stored.
 
     Args:
         settings: The cached function's options.
-        call: The call.
-        guessed: The hashes of inputs that the run was not seen to read, perhaps because a loader
-            had cached them.
+        call: The call. It is checked both before and after its run.
+        guessed: The hashes of the inputs that the run was not seen to read, but may depend on.
         seen: The hashes of the inputs that the run has read itself.
     """
     for memo, code_digest in _memos_of(call):
-        first_digests = _input_digests_of(memo)  # each input's hash when the cache was filled
+        first_digests = _input_digests_of(memo)  # each input's hash when the memo was filled
 
         # What the run has just read did not come from the memo, so it cannot be outdated.
         for name, digest in seen.items():
@@ -85,8 +85,12 @@ def note_empty_memos(memos: Iterable[Any]) -> None:
 
 
 def _memos_of(call: Call) -> Iterator[tuple[Any, bytes | None]]:
-    """Yield each memo that a call may use, with the hash of its loader's code if that is known."""
-    # The memos that the code referred to before the run.
+    """Yield each in-memory cache that a call may use, with the hash of the code that fills it.
+
+    Such a cache is a `functools.cache` helper, or a variable or attribute that is loaded on first
+    use. The hash is None if that code is unknown.
+    """
+    # The helpers and variables that the analysis of the code has found before the run.
     for code in call.reachable_code:
         yield from code.memo_digests.items()
 
@@ -97,10 +101,9 @@ def _memos_of(call: Call) -> Iterator[tuple[Any, bytes | None]]:
         if has_lazy_variables:
             yield from code.memo_digests.items()
 
-    # The attributes of arguments that are loaded on first use, by methods of their classes.
+    # The attributes of arguments are filled by the methods of the arguments' classes.
     argument_classes = [code for code in call.reachable_code if code.origin.is_argument]
-    lazy_attributes = call.lazily_loaded_attributes
-    for attribute in lazy_attributes:
+    for attribute in call.lazily_loaded_attributes:
         method_digests: set[bytes] = set()
         for class_code in argument_classes:
             method_digests.update(class_code.hash_loaders_of(attribute.name))
@@ -111,24 +114,26 @@ def _memos_of(call: Call) -> Iterator[tuple[Any, bytes | None]]:
 def _possible_inputs(
     settings: KeySettings, call: Call, code_digest: bytes | None
 ) -> Iterator[tuple[Hashable, bytes]]:
-    """Yield each input that a memo's value may depend on, as an identifier and its current hash.
+    """Yield what a value in an in-memory cache may depend on, as pairs of an id and a hash.
 
-    These are the loader's code, and the call's files, environment variables and URLs.
-    ``code_digest`` is the hash of the loader's own code and variables, if that is known.
+    That is the code which has loaded the value, and the call's files, environment variables and
+    URLs. ``code_digest`` is the hash of that code, or None if the code is unknown. Hashes with the
+    same id are compared between calls.
     """
     if code_digest is None:
-        # Any change of the cached function's code may then be a change of the loader.
+        # Fall back to all of the cached function's code, with the function's name as the id.
         function_code = call.reachable_code[0]
         yield settings.prefix, function_code.digest
     else:
-        # The loader's hash depends on these options, so compare it only under the same options.
+        # The hash depends on these options. With them as the id, it is only compared with hashes
+        # that were computed in the same way.
         options = (settings.tracking.untracked, *settings.tracking.hash_by)
         yield options, code_digest
 
     for path, digest in call.files.items():
         yield InputId(Kind.FILE, path), digest
     for symbol, digest in call.inputs.items():
-        if symbol.kind in _SHARED_INPUT_KINDS:
+        if symbol.kind in _SHARED_INPUT_KINDS:  # an environment variable or a URL
             yield symbol, digest
 
 

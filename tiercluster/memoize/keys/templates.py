@@ -57,10 +57,11 @@ class TemplateBinder:
         self._inspect_wrappers(function, names)
 
     def _inspect_wrappers(self, function: Any, names: set[str]) -> None:
-        """Adopt the defaults, and if possible the signature, of the decorators around a function.
+        """Choose the signature to match calls to, when other decorators have wrapped the function.
 
         A decorator's wrapper may have other defaults than the function, or supply some arguments
-        itself. So calls are bound to the outermost wrapper that explicitly lists all the ``names``.
+        itself. So this takes the outermost wrapper that has all the ``names`` in the templates as
+        explicit parameters. It also collects the defaults of the wrappers on the way there.
         """
         while isinstance(function, FunctionType) and hasattr(function, "__wrapped__"):
             signature = signature_of(function, follow_wrapped=False)
@@ -140,13 +141,14 @@ class KeyTemplate(Formatter):
                 the first one ends.
         """
         self._template = template
-        self._literals = _split_at_fields(template)
+        self._literals = _split_at_fields(template)  # "user:{id}:v2" gives "user:" and ":v2"
         between_fields = self._literals[1:-1]
         if not all(_PUNCTUATION.search(text) for text in between_fields):
             raise ValueError(
                 f"the template {template!r} needs a colon or other punctuation between its fields"
             )
 
+        # `clear` can recognize the keys if they are constant, or begin with a text like "user:".
         self.head = self._literals[0]
         has_fields = len(self._literals) > 1
         self.is_recognizable = not has_fields or bool(_PUNCTUATION.search(self.head))

@@ -89,15 +89,17 @@ class Trust:
         self._api = api
         self._ttl_s = ttl_s
         self._keys = keys
-        self._calls_by_key = WeakValueDictionary[bytes, Call]()
-        # Most pickles of a function need the same library versions. The signature is verified only
-        # the first time that these are checked.
+        self.libraries = LibraryVersions(keys.scheme.input_checker)
+        self._calls_by_key = WeakValueDictionary[bytes, Call]()  # the calls in progress
+
+        # The traces of pickled results often list the same library versions and nothing else. Once
+        # that list has been accepted, later hits need not verify its signature.
         self._verified_versions: tuple[Input, ...] = ()
 
-        # For each call whose stored result needs other random states, the names of the generators.
+        # These two remember why recent calls have missed, by the call's key. The first names the
+        # random generators whose states differed. The second has the changed libraries and secrets,
+        # about which the user is warned before the function runs.
         self._generators_by_call = Recent[bytes, list[str]](MAX_REMEMBERED_CALLS)
-        self.libraries = LibraryVersions(keys.scheme.input_checker)
-        # By the key of the call, without its variant. Empty once another variant has been accepted.
         self._changes_to_announce = Recent[bytes, Sequence[Input]](MAX_REMEMBERED_CALLS)
 
     def needs_signature(self, data: bytes) -> bool:
@@ -115,15 +117,19 @@ class Trust:
         return signed_trace(self._signing_keys[0], encode_key(call.key), data)
 
     def drop_outdated(self, entries: dict[int, Envelope], keys: Sequence[bytes]) -> Procedure[None]:
-        """Remove the results that are too old, or whose inputs have changed; see `TraceCheck`."""
+        """Remove from ``entries`` the results that are too old, or whose inputs have changed.
+
+        ``entries`` holds the stored results that a read has found, each under the index of its key
+        in ``keys``.
+        """
         if self._ttl_s is not None:
             traces = {keys[index]: entry.metadata.trace for index, entry in entries.items()}
             expired_keys = yield from self.find_expired(traces)
             for index in [index for index in entries if keys[index] in expired_keys]:
                 del entries[index]
 
-        # The results in a batch mostly have the same inputs, which are then checked only once.
-        # Their signatures differ, so traces are compared without those.
+        # The results in a batch mostly have the same trace, which is then checked only once. Each
+        # trace ends with a signature of its own, so cut that off before comparing them.
         accepted_traces = set[bytes]()
         for index, entry in list(entries.items()):
             signed_trace = entry.metadata.trace
@@ -137,53 +143,61 @@ class Trust:
     def find_expired(self, traces: Mapping[bytes, bytes]) -> Procedure[set[bytes]]:
         """Return the keys of the results that are older than the function's present TTL.
 
-        That happens after the user has shortened the TTL. A result's age is the TTL that it was
-        stored with, minus the time that it has left. Asking for the latter takes another request,
-        but needs no synchronized clocks.
+        If the user shortens the TTL from a day to an hour, older results are still stored, but must
+        not be used. ``traces`` has the signed trace of each result, which records its original TTL.
         """
         if self._ttl_s is None:
             return set()
 
+        # Only a result that was stored with a longer or an unknown TTL can be too old.
         has_custom_key = not self._keys.scheme.has_variants
-        stored_ttls = {}
-        for encoded_key, data in traces.items():
-            if has_custom_key and not data:
+        longer_ttls = {}
+        for encoded_key, signed in traces.items():
+            if has_custom_key and not signed:
                 continue  # the user may have set this value under the custom key
-            trace = unpack_trace(data[:-SIGNATURE_BYTES]) if data else Trace()
+            trace = unpack_trace(signed[:-SIGNATURE_BYTES]) if signed else Trace()
             if trace is not None and (trace.ttl_s is None or trace.ttl_s > self._ttl_s):
-                stored_ttls[encoded_key] = trace.ttl_s
-        if not stored_ttls:
+                longer_ttls[encoded_key] = trace.ttl_s
+        if not longer_ttls:
             return set()
 
-        peek = PeekOp(list(stored_ttls))
+        # A result's age is its original TTL minus the time that it has left. Asking for that time
+        # takes another request, but needs no synchronized clocks.
+        peek = PeekOp(list(longer_ttls))
         yield peek
         return {
             encoded_key
             for encoded_key, remaining_s in zip(peek.keys, peek.ttls, strict=True)
-            if _is_older_than(self._ttl_s, stored_ttls[encoded_key], remaining_s)
+            if _is_older_than(self._ttl_s, longer_ttls[encoded_key], remaining_s)
         }
 
     def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
         """Return whether a cached result is still valid, given its signed trace in ``data``.
 
-        If so, report its inputs to the cached functions that are running around this call.
+        If so, the call is a hit, and this also arranges to repeat the side effects of the original
+        run.
         """
         trace = unpack_trace(data[:-SIGNATURE_BYTES])  # `_find_changes` verifies the signature
         if trace is None:
             return False  # the data is malformed
 
-        if not self._is_known_to_hold(trace):
+        if not self._is_known_to_hold(trace):  # a quick check, for traces that list only libraries
             changed = yield from self._find_changes_without_blocking(encoded_key, data, trace)
             if changed:
                 self._note_refusal(encoded_key, changed)
                 return False
 
-        if self._changes_to_announce:  # The call will not run, so cancel any warning that it will.
+        # Another result of this call may have been refused. Cancel the warning that it will run.
+        if self._changes_to_announce:
             self._changes_to_announce.put(without_variant(encoded_key), ())
-        if trace.generator_changes:  # The hit must advance random generators as the run did.
+
+        # The hit must advance random generators and streams as the original run did.
+        if trace.generator_changes:
             _prepare_generator_changes(trace)
         if trace.streams_read and (scope := current_scope.get()) is not None:
             scope.streams_read[:] = trace.streams_read
+
+        # Any cached function that has made this call depends on the same inputs.
         self._keys.scheme.input_checker.report_to_callers(trace)
         return True
 
@@ -200,9 +214,13 @@ class Trust:
     def _find_changes_without_blocking(
         self, encoded_key: bytes, data: bytes, trace: Trace
     ) -> Procedure[Sequence[Input]]:
-        """Return the inputs of a stored result that have changed, or that are unsafe to check."""
+        """Return the inputs of a stored result that have changed, or that are unsafe to check.
+
+        ``data`` is the result's trace as it is stored, with its signature. ``trace`` is the same,
+        parsed.
+        """
         call = self._find_call(encoded_key)
-        if call is None:  # without the call, we cannot tell what is safe to check
+        if call is None:  # We cannot tell what is safe to check, so report everything as changed.
             return (*trace.inputs, *trace.libraries.used)
 
         find_changes = partial(self._find_changes, call, data, trace)
@@ -213,8 +231,8 @@ class Trust:
         else:
             changes = find_changes()
 
-        # Most pickles list the same library versions and nothing else. Remember those, so that the
-        # next hit need not verify a signature.
+        # The traces of pickled results often list the same library versions and nothing else.
+        # Remember that list, so that the next hit need not verify a signature.
         lists_only_versions = all(recorded.kind is Kind.PICKLED for recorded in trace.inputs)
         if lists_only_versions and not changes.inputs:
             self._verified_versions = trace.inputs
@@ -246,24 +264,26 @@ class Trust:
         self._keys.caveats.log()
 
     def with_generator_states(self, call: Call) -> Call | None:
-        """Give a call a new key if its stored result was computed from another random seed.
+        """Give a call a new key if it has missed because its stored result used another seed.
 
-        A call can keep only a few results under one key, too few for a loop over seeds. So the new
-        key also covers the current states of the random generators.
+        A program may loop over ``random.seed(n)``, and make the same call each time. One key has
+        room for only a few results, so the new key also covers the states of the random generators.
 
         Returns:
-            A copy of the call with that key. None if the call has missed for another reason, or
+            A copy of the call with the new key. None if the call has missed for another reason, or
             if its key already covers those states.
         """
         scheme = self._keys.scheme
-        if not (self._generators_by_call and isinstance(scheme, DefaultKeys)):
+        if not self._generators_by_call or not isinstance(scheme, DefaultKeys):
             return None
 
+        # `_find_changes` has noted which generators the stored result depends on.
         names = self._generators_by_call.get(without_variant(encode_key(call.key))) or ()
         states = {
             Symbol(SymbolKind.GENERATOR, name): generators.current_digest(name) for name in names
         }
-        if states.keys() <= call.inputs.keys():
+        has_nothing_to_add = states.keys() <= call.inputs.keys()
+        if has_nothing_to_add:
             return None
         return scheme.with_inputs(call, states)
 
@@ -290,7 +310,8 @@ class Trust:
 
     def _find_changes(self, call: Call, data: bytes, trace: Trace) -> _Changes:
         """Compare the inputs of a stored result with their current states. This may read files."""
-        # An untrusted writer may have us check only what our own call refers to.
+        # Without a trusted signature, the trace may list only what our own call refers to. Its
+        # writer could otherwise learn about any of our files, from whether we get a hit.
         if trace.inputs and not self._has_trusted_signature(call, data):
             forbidden = self._find_forbidden_input(call, trace.inputs)
             if forbidden is not None:
@@ -300,7 +321,8 @@ class Trust:
         changed = self._keys.scheme.input_checker_for(call).find_changed(trace.inputs)
         call.add_file_time(cpu_time() - started_at)
 
-        # If the result came from another seed, `with_generator_states` will try another key.
+        # If the result came from another random seed, note the names of its generators. The call is
+        # then retried with a key that includes their states (`with_generator_states`).
         if any(recorded.kind is Kind.GENERATOR for recorded in changed):
             names = [os.fsdecode(each.name) for each in trace.inputs if each.kind is Kind.GENERATOR]
             self._generators_by_call.put(without_variant(encode_key(call.key)), names)
@@ -338,7 +360,7 @@ class Trust:
             key = encoded_key.removeprefix(self._api.space.prefix)
             return Call(args=(), kwargs={}, key=key)
 
-        # Ignore the key's last digit, which only numbers the results of one call.
+        # One call may have several results, whose keys differ in the last digit (the *variant*).
         wanted_key = without_variant(encoded_key)
         known_call = self._calls_by_key.get(wanted_key)
         if known_call is not None:
@@ -364,8 +386,11 @@ class Trust:
 
     @cached_property
     def _signing_keys(self) -> tuple[bytes, ...]:
-        """The client's signing keys, followed by the user's local ones. The first key signs."""
-        # Imported late: a client that checks no trace needs nothing of a local cache.
+        """The secret keys whose signatures this client trusts. The first is used for signing.
+
+        They are the client's own keys, followed by those in the user's local cache directory.
+        """
+        # These imports are deferred, because a client that checks no trace never needs them.
         from tiercluster.calls.local_secret import LocalSecret, existing_keys  # noqa: PLC0415
         from tiercluster.operations import local_directory  # noqa: PLC0415
 
