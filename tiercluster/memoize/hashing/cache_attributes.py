@@ -85,7 +85,10 @@ def cache_roles(cls: type, names: tuple[str, ...]) -> Mapping[str, AttributeRole
 
 
 def _guess_role(cls: type, name: str) -> AttributeRole:
-    """Decide from a class's code whether an attribute is ordinary state or a kind of cache."""
+    """Decide from a class's code whether an attribute is ordinary state or a kind of cache.
+
+    A function that only fills a cache of its argument has not changed that argument.
+    """
     class_member = inspect.getattr_static(cls, name, None)
     if _is_cached_property(class_member):
         # If a method also assigns the attribute, it holds more than the property's result.
@@ -94,7 +97,7 @@ def _guess_role(cls: type, name: str) -> AttributeRole:
 
     if _is_irrelevant(cls, name):
         return AttributeRole.IRRELEVANT
-    if _CACHE_NAME.search(name):
+    if _CACHE_NAME.search(name):  # such as ``_cache`` or ``memo``
         return AttributeRole.MEMO
     if is_user_code(cls) and _is_loaded_by_each_reader(cls, name):
         return AttributeRole.LAZY_VALUE
@@ -108,8 +111,11 @@ def _guess_role(cls: type, name: str) -> AttributeRole:
 def _guess_role_of_private(cls: type, name: str) -> AttributeRole:
     """Decide whether a private attribute is state or a cache, from how the methods write to it.
 
-    A lazy value is loaded on first use. A memo is a dict of earlier results. Metadata is what a
-    library adds to a finished object, such as the time of its last use.
+    There are three kinds of cache:
+
+    - A lazy value is loaded on first use.
+    - A memo is a dict of earlier results.
+    - Metadata is what a library adds to a finished object, such as the time of its last use.
     """
     # Both caches and ordinary state get reset to None, so such writes tell nothing.
     writes = _write_kinds(cls, name) - {_WriteKind.RESET}
@@ -136,8 +142,7 @@ def refine_role(cls: type, name: str, guess: AttributeRole, value: Any) -> Attri
     value_type: type = type(value)
     match guess:
         case AttributeRole.LAZY_VALUE:  # loaded on first use
-            # Public data, such as ``self.table``, is often a result that the caller goes on to
-            # read.
+            # Public data, such as ``self.table``, is often a result that the caller reads later.
             is_public = not name.startswith("_")
             if is_public and value is not None and _is_stdlib_table_or_dataclass(value_type):
                 return AttributeRole.STATE
@@ -372,7 +377,7 @@ def _code_objects_in(member: Any, max_depth: int) -> Iterator[CodeType]:
     if issubclass(cls, property):
         yield from _code_objects_in(member.fget, max_depth - 1)
         yield from _code_objects_in(member.fset, max_depth - 1)
-    elif hasattr(cls, "__get__") and cls.__dictoffset__:
+    elif hasattr(cls, "__get__") and cls.__dictoffset__:  # a descriptor with a ``__dict__``
         # `functools.wraps` sets ``__wrapped__``, and `functools.cached_property` sets ``func``.
         attrs = object.__getattribute__(member, "__dict__")
         yield from _code_objects_in(attrs.get("__wrapped__"), max_depth - 1)
@@ -446,7 +451,7 @@ def _classify_assignment(
     if not is_after_check and _assigns_only_empty(method, name):
         return _WriteKind.RESET
 
-    # A value that depends on the method's arguments does not follow from the object's state.
+    # A value that depends on the method's arguments is new state. A load uses only the object.
     if _assigns_from_arguments(method, name):
         return _WriteKind.MUTATE
     if is_after_check:

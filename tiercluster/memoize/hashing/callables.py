@@ -62,7 +62,8 @@ def exported_name(value: Any) -> str | None:
         if module is None:
             continue
         if _look_up(module, str(name)) is value and not is_user_code(module):
-            return f"{POSIX_NAMES.get(candidate, candidate)}.{name}"
+            portable_module_name = POSIX_NAMES.get(candidate, candidate)  # ntpath -> posixpath
+            return f"{portable_module_name}.{name}"
     return None
 
 
@@ -117,7 +118,7 @@ def wrapper_state(wrapper: Any) -> State:
     if module_of(cls) == "joblib.memory":
         return State({})  # its options only say where results are stored
 
-    if not is_wrapt_wrapper(cls):
+    if not is_wrapt_wrapper(cls):  # a wrapper from the library wrapt is a proxy
         with suppress(Exception):  # its pickling methods may raise anything
             return state_of(wrapper)
 

@@ -160,10 +160,12 @@ def split_into_columns(group: Column, max_length: int) -> list[Column] | None:
 
 
 def _split_containers(cls: type, containers: Column, max_length: int) -> list[Column] | None:
-    """Split built-in containers into a column with a hash of their lengths, and one of all items.
+    """Split built-in containers of the type ``cls`` into flat lists (*columns*).
 
-    Dicts get a third column for their values. Return None if there are too many items, or if the
-    containers are sets whose members cannot be sorted.
+    For example, ``[[1, 2], [3]]`` gives a column with a hash of the lengths, and ``[1, 2, 3]``.
+    Dicts get one column for their keys and one for their values.
+
+    Return None if there are too many items, or if they are in sets and cannot be sorted.
     """
     lengths = list(map(len, containers))
     if sum(lengths) > max_length:
@@ -183,8 +185,7 @@ def _split_containers(cls: type, containers: Column, max_length: int) -> list[Co
 def _split_arrays(arrays: Column) -> list[Column] | None:
     """Hash many small numpy arrays together, and return the hashes as a single column.
 
-    Return None unless all arrays have the same plain numeric dtype. The caller then hashes them one
-    by one.
+    Return None unless all arrays have the same plain numeric dtype.
     """
     # Hot path: there may be millions of arrays, so `map` and `attrgetter` run the loops in C.
     dtypes = list(map(attrgetter("dtype"), arrays))

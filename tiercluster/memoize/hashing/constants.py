@@ -50,7 +50,7 @@ _kept_alive: dict[int, object] = {}  # the values without weak references, the o
 
 
 def declare(value: object, constant: Constant) -> None:
-    """Remember a value's description for as long as the value lives."""
+    """Remember the hash (``constant``) of a value for as long as the value lives."""
     value_id = id(value)
     with fork_lock():
         try:
@@ -58,7 +58,7 @@ def declare(value: object, constant: Constant) -> None:
             # reference, which `pop` takes as its default, so a missing entry raises no error.
             constant.watcher = ref(value, partial(DECLARED_CONSTANTS.pop, value_id))
         except TypeError:  # the type does not support weak references
-            _kept_alive[value_id] = value
+            _kept_alive[value_id] = value  # so that no other object can get its id
         DECLARED_CONSTANTS[value_id] = constant
 
         if len(_kept_alive) > MAX_HELD:

@@ -629,8 +629,8 @@ class Hasher:
         if self._context is not _IN_USER_DATA:
             items = self._process_library_strings(items)
 
-        # A number or string is its own description, which saves a call. But the user may have
-        # passed a long string to `tiercluster.constant`, and then `describe` must see it.
+        # A number or string is its own description, so `describe` need not be called for it. The
+        # exception is a long string whose hash `tiercluster.constant` has computed already.
         includes_constant = DECLARED_CONSTANTS and has_constant(items)
         plain_types = () if includes_constant else self._primitive_types
         descriptions = []
@@ -810,7 +810,7 @@ class Hasher:
         """Describe a list of values for hashing, in bulk where possible, since that is quicker.
 
         The first item of the result is a tag that says which method was used. ``nesting`` limits
-        how far the values may be split into lists of their components.
+        the size of the lists that nested values may be flattened into.
         """
         if len(items) < MIN_ROWS:  # too few to gain anything from the bulk methods
             return ["few", *self._describe_items(items, max_depth)]
@@ -1137,7 +1137,7 @@ class Hasher:
             return [type_name, value.shape, is_fortran_order, digest]
 
         cls: type = type(value)
-        serializer = library_shape(cls)
+        serializer = library_shape(cls)  # knows how to split this type into its components
         split = serializer.key or serializer.components  # some types have a special form for keys
         try:
             components = list(split(value))
@@ -1239,11 +1239,14 @@ class Hasher:
         """
         cls: type = type(wrapper)
         self._record_module(package_of(cls))
-        if cls is LRU_CACHE_WRAPPER:  # from `functools.lru_cache`
+
+        # The values in a `functools.lru_cache` can become outdated, so record it for later checks.
+        if cls is LRU_CACHE_WRAPPER:
             function_name = str(getattr(wrapper, "__name__", "a function"))
             self._add_definition(wrapper, Symbol(SymbolKind.MEMOIZED_HELPER, function_name))
 
-        wrapt_decorator = peek_attribute(wrapper, "_self_wrapper")  # None for other libraries
+        # The library wrapt also keeps the decorator's own function. Other libraries give None here.
+        wrapt_decorator = peek_attribute(wrapper, "_self_wrapper")
         functions = self._describe_items((wrapped, wrapt_decorator), max_depth)
 
         # The wrapper's attributes are the decorator's options, except for private ones that its
@@ -1315,7 +1318,7 @@ class Hasher:
     def _describe_object(self, value: Any, max_depth: int) -> Any:
         """Describe an object that is neither a built-in container, nor an array, nor code."""
         cls: Any = type(value)
-        if module_of(cls) in _TYPE_HINT_MODULES:
+        if module_of(cls) in _TYPE_HINT_MODULES:  # it may be a type hint, such as ``list[int]``
             structure = type_structure(value)
             if structure is not value:
                 return ["hint", self.describe(structure, max_depth)]
@@ -1329,14 +1332,14 @@ class Hasher:
             array = value.view(type(value).__base__)
             return self._describe_by_type(array, max_depth)
 
-        # `DataFrame.itertuples` creates a new named tuple class at each call.
+        # `DataFrame.itertuples` creates a new named tuple class each time, so use only its name.
         if module_of(cls) == "pandas.core.frame" and issubclass(cls, tuple):
             return ["row", cls.__name__, self.describe(value._asdict(), max_depth)]
 
         if isinstance(value, PurePath):
             return self._describe_path(value, max_depth)
 
-        # A decorator's own context variables are internal to it, and are skipped as unhashable.
+        # Hash a context variable by its current value, unless it is only a decorator's internal.
         if cls is ContextVar and self._context.owned_by is not OwnedBy.DECORATOR:
             self._require_rehashing()  # each thread and task has a value of its own
             return ["context", *self._describe_items(_current_state_of(value), max_depth)]
@@ -1529,16 +1532,16 @@ class Hasher:
     def _describe_state(
         self, value: Any, state: State, context: _Context, max_depth: int
     ) -> list[Any]:
-        """Describe an object's state by its attribute names, their values, and its other data.
+        """Describe an object by its attributes' names, their values, and its other contents.
 
-        ``context`` says whether the state is the user's data or a library's. It is in effect until
-        this method returns.
+        ``context`` says whether these are the user's data or a library's. It applies to all nested
+        values, until this method returns.
         """
         outer_context = self._context
         self._context = context
         try:
             attrs = self._select_attributes(value, state)
-            self.paths += state.paths
+            self.paths += state.paths  # such as the files that a lazy query will read
 
             values = self._describe_items(attrs.values(), max_depth)
             if _are_few_identifiers(attrs):  # ordinary names can be hashed as they are
@@ -1634,7 +1637,7 @@ def _identifying_parts(value: Any) -> tuple[Any, ...] | None:
     them only by name.
     """
     match value:
-        case StandsFor():
+        case StandsFor():  # a tiercluster client or cached function, which names a substitute
             return (value._stands_for(),)
         case Enum():
             # The name is not enough for combined flags, or for a member made by ``_missing_``.

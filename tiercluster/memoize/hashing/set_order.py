@@ -45,7 +45,10 @@ class SetSorter:
         return sorted(members, key=lambda member: self._rough_hash(member, depth))
 
     def _rough_hash(self, value: Any, depth: int) -> bytes:
-        """Hash the top ``depth`` levels of a value. Deeper objects contribute only their type."""
+        """Hash the top ``depth`` levels of a value. Deeper objects contribute only their type.
+
+        The hash serves only to sort the members of a set, so it need not be exact.
+        """
         cls: type = type(value)
         if cls in PRIMITIVES:
             return digest_of(value)

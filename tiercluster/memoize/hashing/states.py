@@ -374,7 +374,7 @@ def _nearest_library_class(cls: type) -> type:
 def _state_from_reduction(value: Any, library_class: type, reduction: _Reduction) -> State:
     """Convert the result of an object's ``__reduce__`` to a `State` that can be hashed.
 
-    Attributes that may affect results are included even if ``__reduce__`` leaves them out.
+    A pickle may omit attributes that affect results, so those are added from the object itself.
     """
     pickled_attrs, other_state = _split_pickled_state(reduction.state, value)
 
@@ -383,6 +383,7 @@ def _state_from_reduction(value: Any, library_class: type, reduction: _Reduction
         fields = _without_private_caches(library_class, pickled_attrs["__dict__"])
         pickled_attrs = pickled_attrs | {"__dict__": fields}
 
+    # Everything that is not a named attribute.
     extras = (
         reduction.constructor,
         reduction.arguments,

@@ -142,8 +142,8 @@ def _name_in_code(cls: type) -> str | None:
     if module_of(cls) == "builtins":
         return None
 
-    # A class is often defined in a private module, and exported by a public one. That is
-    # mostly its package. The classes of `_thread` are the exception: `threading` exports them.
+    # A class is often defined in a private module, such as `_sqlite3`, and exported by a public one
+    # without the underscore. The classes of `_thread` are exported by `threading`.
     package = package_of(cls).lstrip("_")
     for module in (package, "threading"):
         for name, value in list(globals_in(sys.modules.get(module)).items()):

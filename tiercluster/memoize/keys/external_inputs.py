@@ -47,6 +47,7 @@ class ExternalInputs:
         labels = Labels()  # numbers the inputs that have the same name
         digests = {}
 
+        # The cached functions that this one calls may have a ``depends_on`` option too.
         for depends_on in _depends_on_options(call):
             arguments = self._arguments_for(depends_on, call)
             for symbol, value in depends_on.values(arguments):
