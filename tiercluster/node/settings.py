@@ -266,6 +266,7 @@ class NodeSettings:
         if not 1 <= self.replicas <= MAX_REPLICAS:
             raise ValueError(f"replicas must be from 1 to {MAX_REPLICAS}")
 
+        # A node gets the tier map in exactly one way: from etcd, as a Raft voter, or from a member.
         if self.map and (self.join or self.peers):
             raise ValueError(
                 "use only one of --map (etcd), --peer (a voter) and --join (a non-voter)"

@@ -231,6 +231,7 @@ class ConnectionLimits(Generic[C]):
             bytes_by_application[connection.application] += connection.counted_bytes
 
         def drop_priority(connection: C) -> tuple[bool, int, int]:
+            """Return a sort key, which is higher for a connection that should go sooner."""
             is_large = connection.counted_bytes > SMALL_CONNECTION_BYTES
             return (
                 is_large and not connection.is_authenticated,

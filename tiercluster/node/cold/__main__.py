@@ -27,8 +27,9 @@ def main() -> None:
     # The node decides when this process exits, even if a terminal signals the whole group.
     for signal_number in STOP_AND_RELOAD:
         signal.signal(signal_number, signal.SIG_IGN)
-    keep_free_pages(BUFFER_BYTES)
+    keep_free_pages(BUFFER_BYTES)  # Have the allocator keep this much freed memory for reuse.
 
+    # The node passes three sockets: for commands, simulated faults, and clients' connections.
     commands_fd, faults_fd, connections_fd, directory, data_directory, node = sys.argv[1:]
     worker = ColdWorker(
         directory,

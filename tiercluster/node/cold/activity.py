@@ -82,7 +82,7 @@ class ActivityReporter:
         traffic_before = disk_traffic(self._directory)
         time.sleep(REPORT_S)
 
-        activity = self._get_activity()
+        activity = self._get_activity()  # the unanswered commands, and the running disk operations
         self._age_operations(activity.operations)
 
         # A busy node sends many short commands, so this process may look idle at any single moment.
@@ -118,18 +118,21 @@ class ActivityReporter:
             for operation in running_operations
         }
 
+    def _wait_for_simulated_delay(self) -> None:
+        """Wait for any delay that a test has injected, in steps, as it may change meanwhile."""
+        started_at = monotonic()
+        while True:
+            remaining_s = started_at + self._stall_s() - monotonic()
+            if remaining_s <= 0:
+                return
+            time.sleep(min(remaining_s, REPORT_S))
+
     def _read_from_disk(self) -> None:
         """Read a small file past the page cache, which blocks for as long as the disk hangs.
 
         An error is ignored here: it shows that the disk responds, and the real commands report it.
         """
-        # Tests can simulate a slow disk. Wait for that delay in steps, as it may change meanwhile.
-        started_at = monotonic()
-        while True:
-            remaining_s = started_at + self._stall_s() - monotonic()
-            if remaining_s <= 0:
-                break
-            time.sleep(min(remaining_s, REPORT_S))
+        self._wait_for_simulated_delay()
 
         path = os.path.join(self._directory, IDENTITY_FILE)
         with suppress(OSError), open(path, "rb", buffering=0) as identity:

@@ -209,7 +209,7 @@ class ColdStore:
                 return None
             if not directory.has_identity(last_close.store, last_close.session):
                 raise Damaged("the marker file belongs to another cold tier")
-            check_files(self._path, last_close.segments)
+            check_files(self._path, last_close.segments)  # the log's files, which the marker lists
         except Damaged as damage:
             new_name = set_aside(self._path, MARKER_NAME)
             damage_notes.append(f"{new_name}: {damage}")
@@ -280,13 +280,14 @@ class ColdStore:
             index: The node's encoded index of entries, which is saved in the file.
         """
         directory, log = self._require_open()
-        directory.check()
+        directory.check()  # raises if the disk has been unmounted
         log.finish()  # Flush first, so that a power cut cannot lose blocks that the marker lists.
         if closed_by is None:
             return
 
         store_id, session_id = self._identity
         while True:
+            # List the log's files (segments) anew for each attempt, as some may have been evicted.
             segments = tuple(segment for segment in log.segments if len(segment) > 0)
             clean_close = CleanClose(store_id, session_id, closed_by, segments, index)
             try:
@@ -537,7 +538,8 @@ class ColdStore:
             self._add_to_probe_time(lambda: write_all(fd, PROBE_BYTES, 0))
             sync(fd)
             read_back = self._add_to_probe_time(lambda: os.pread(fd, len(PROBE_BYTES), 0))
-            if self._faults.after_read(read_back) != PROBE_BYTES:
+            read_back = self._faults.after_read(read_back)  # A test may corrupt the bytes here.
+            if read_back != PROBE_BYTES:
                 raise Damaged("the probe block is corrupt")
         finally:
             os.close(fd)

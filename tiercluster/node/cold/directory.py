@@ -300,6 +300,7 @@ def _is_real_disk(current: _MountedDisk, previous: _MountedDisk, *, has_values: 
         return True
     if has_values and not previous.source:  # The source is unknown, but the values show a disk.
         return True
+    # Accept the previous source, or a shorter suffix of it. A longer one means a missing disk.
     return previous.source.endswith(current.source.rstrip("/"))
 
 
@@ -313,8 +314,9 @@ def _record_disk(disk: _MountedDisk, store_path: Path, data_path: Path) -> None:
     if disk.label and disk == previous:
         return  # Nothing has changed.
 
-    # Keep a label that this node has never seen. The disk may belong to another node, as after a
-    # start with the wrong --data, and that node would not accept it with a new label.
+    # If the disk has a label that this node has not recorded, only record it. The disk may belong
+    # to another node, as after a start with the wrong --data, and that node would not accept it
+    # with a new label.
     is_label_unknown = previous is None or previous.label not in (b"", disk.label)
     if disk.label and is_label_unknown:
         disk.record_in(data_path)

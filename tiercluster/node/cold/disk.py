@@ -143,13 +143,13 @@ class Flusher:
             self._changed.wait_for(lambda: not self._is_running)
 
     def _run(self) -> None:
-        """Flush until the queue is empty."""
+        """Flush the queued ranges of files (extents) to the disk, until the queue is empty."""
         while True:
             extent = self._take_next_extent()
             if extent is None:
                 return
 
-            with self._operations.running(is_bulk=True):
+            with self._operations.running(is_bulk=True):  # lets other threads see this I/O
                 error = _flush(extent)
 
             with self._changed:
@@ -157,7 +157,7 @@ class Flusher:
                     self._error = error
                 self._flushed_bytes += extent.size
                 self.flushes += 1
-                self._changed.notify_all()
+                self._changed.notify_all()  # Writers may be waiting for the queue to shrink.
 
     def _take_next_extent(self) -> _Extent | None:
         """Return the next range to flush, or mark the flusher idle and return None."""
@@ -194,7 +194,7 @@ class FairSemaphore:
         has_turn = threading.Event()
         with self._lock:
             self._queue.append(has_turn)
-            self._admit()
+            self._wake_first_waiters()
         try:
             yield has_turn
         finally:
@@ -202,9 +202,9 @@ class FairSemaphore:
                 if has_turn.is_set():
                     self.ended += 1  # Other threads watch this count, to see that the queue moves.
                 self._queue.remove(has_turn)
-                self._admit()
+                self._wake_first_waiters()
 
-    def _admit(self) -> None:
+    def _wake_first_waiters(self) -> None:
         for admitted in self._queue[:MAX_READS]:
             admitted.set()
 

@@ -115,33 +115,35 @@ class ColdFrameReader:
 
     def __init__(self, source: socket) -> None:
         self._socket = source
-        self._expect(LENGTH.size, is_length=True)
+        self._start_new_buffer(LENGTH.size, is_length=True)
 
-    def _expect(self, size: int, *, is_length: bool) -> None:
+    def _start_new_buffer(self, size: int, *, is_length: bool) -> None:
         """Start on a new buffer of ``size`` bytes, for a frame's length or for the frame itself."""
         self._buffer = uncleared(bytearray, size)
         self._filled_bytes = 0
         self._is_reading_length = is_length
 
     def next(self) -> bytearray | None:
-        """Return the next frame, or None if it has not fully arrived yet.
+        """Return the next message's bytes, or None if they have not fully arrived yet.
+
+        Each message is preceded by its length, so it is read in two steps. Neither step blocks.
 
         Raises:
             EOFError: The other end is closed.
         """
         if self._is_reading_length:
-            if not self._fill():
+            if not self._fill_buffer():
                 return None
             (frame_bytes,) = LENGTH.unpack(self._buffer)
-            self._expect(frame_bytes, is_length=False)
+            self._start_new_buffer(frame_bytes, is_length=False)
 
-        if not self._fill():
+        if not self._fill_buffer():
             return None
         frame = self._buffer
-        self._expect(LENGTH.size, is_length=True)
+        self._start_new_buffer(LENGTH.size, is_length=True)
         return frame
 
-    def _fill(self) -> bool:
+    def _fill_buffer(self) -> bool:
         """Receive into the buffer without blocking, and return whether the buffer is now full."""
         while self._filled_bytes < len(self._buffer):
             unfilled = memoryview(self._buffer)[self._filled_bytes :]

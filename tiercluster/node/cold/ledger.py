@@ -185,7 +185,7 @@ class LedgerTables:
             self._forget_incomplete_parts(is_complete)
 
         part_rows = self._run("SELECT part, cost, hits, priority, stamp, lease FROM parts")
-        part_pages = in_pages(part_rows)
+        part_pages = in_pages(part_rows)  # compressed, because there may be very many
         return FoundLedger(
             commit=last_commit,
             last_row=last_row,
@@ -277,7 +277,7 @@ class LedgerTables:
         """
         parameters = {"slot": slot}
         all_rows = self._run(_SLOT_INDEX, parameters).fetchall()
-        current_rows, replaced_ids = _drop_replaced_rows(slot, all_rows)
+        current_rows, replaced_ids = _drop_replaced_rows(slot, all_rows)  # one row for each key
 
         # The index has one array for each column, so transpose the rows. (`strict` is off because
         # an empty slot has no columns at all.)
@@ -478,7 +478,7 @@ class LedgerTables:
                     _stored_bytes(block),
                 )
             )
-            row_number = put.id & ROW_MASK
+            row_number = put.id & ROW_MASK  # The id's higher bits are the slot.
             block_rows.append((row_number, block.head, block.key, block.block))
 
         self._insert("entries", entry_rows)
@@ -547,16 +547,10 @@ class LedgerTables:
         if commit.rows_to_evict_first:
             id_list = ", ".join(f"{id:d}" for id in commit.rows_to_evict_first)
             self._remove_rows(f"WHERE id IN ({id_list})", evict_bytes=self._removable_bytes)
+
         evicted_ranks = self._evict_lowest_ranked(max_bytes, up_to=Rank(*commit.evicts_below))
 
-        # The base rises to the priority of the evicted rows, but not above that of the newest
-        # writes. Otherwise a new cheap value would rank as high as the expensive ones.
-        # Tags are left out, because they have special priorities from TOKEN_PRIORITY upwards.
-        base_priority, _written_bytes, previous_write_priority = commit.ranking
-        write_priorities = [put.priority for put in puts if put.priority < TOKEN_PRIORITY]
-        newest_write_priority = max(write_priorities, default=previous_write_priority)
-        highest_evicted = max((rank.priority for rank in evicted_ranks), default=-inf)
-        return max(base_priority, min(highest_evicted, newest_write_priority))
+        return _next_base_priority(commit, puts, evicted_ranks)
 
     def _evict_lowest_ranked(self, max_bytes: int, up_to: Rank) -> list[Rank]:
         """Evict the least valuable rows until the database fits, and return their ranks.
@@ -564,6 +558,8 @@ class LedgerTables:
         Large values share the disk, but are stored outside the database. ``up_to`` is the rank of
         the least valuable of those. Rows that rank higher stay, since that value should go first.
         """
+        # A rank is the pair (stamp, priority). The stamp is 0 except for recent writes, which go
+        # last.
         lowest_first = "WHERE (stamp, priority) <= (:stamp, :priority) ORDER BY stamp, priority"
         evicted_ranks: list[Rank] = []
         while True:
@@ -574,7 +570,7 @@ class LedgerTables:
             ranks = self._remove_rows(
                 lowest_first, evict_bytes=excess_bytes, stamp=up_to.stamp, priority=up_to.priority
             )
-            if not ranks:
+            if not ranks:  # No row ranks low enough, or this commit has removed as much as it may.
                 return evicted_ranks
             evicted_ranks += ranks
 
@@ -725,7 +721,7 @@ class LedgerFile:
         # After a failed sync, the page cache may show commits that are not on the disk. A
         # checkpoint writes them again.
         self._write_connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
-        self._inodes = self._read_inodes()
+        self._inodes = self._read_inodes()  # to notice later if a file is deleted or replaced
 
     def _check_no_commit_is_lost(self) -> None:
         """Raise `Damaged` if the database lacks a commit that the counter file has recorded."""
@@ -772,7 +768,7 @@ class LedgerFile:
         buffer = memoryview(bytearray(bytes_of(piece_count=1)))
         try:
             with open(os.path.join(self._directory, part.name), "rb", 0) as file:
-                for start in pieces(0, part.size_bytes):
+                for start in pieces(0, part.size_bytes):  # Each piece has its own checksum.
                     piece = buffer[: part.size_bytes - start]
                     PartFile(part, file.fileno()).read(start, piece)  # raises on a bad checksum
                 sync_file(file.fileno())
@@ -919,6 +915,20 @@ def _drop_replaced_rows(slot: int, rows: list[_IndexRow]) -> tuple[list[_IndexRo
         row_number = check_and_number & ROW_MASK
         replaced_ids.append((slot << ROW_BITS) | row_number)
     return newest_rows, replaced_ids
+
+
+def _next_base_priority(commit: Commit, puts: list[Put], evicted_ranks: list[Rank]) -> float:
+    """Return the base priority after an eviction: the highest priority of the evicted rows.
+
+    The base never falls. Nor does it rise above the priority of the newest writes, or a new cheap
+    value would rank as high as the expensive ones.
+    """
+    base_priority, _written_bytes, previous_write_priority = commit.ranking
+    # Tags are left out, because they have special priorities from TOKEN_PRIORITY upwards.
+    write_priorities = [put.priority for put in puts if put.priority < TOKEN_PRIORITY]
+    newest_write_priority = max(write_priorities, default=previous_write_priority)
+    highest_evicted = max((rank.priority for rank in evicted_ranks), default=-inf)
+    return max(base_priority, min(highest_evicted, newest_write_priority))
 
 
 def _with_tag_priorities(puts: Sequence[Put], newest_tag_priority: float) -> list[Put]:

@@ -239,7 +239,7 @@ class BlockLog:
             (number, content) for number, content in blocks if not self._is_stored(number, content)
         ]
         new_bytes = stored_bytes(new_blocks)
-        self._flusher.check()
+        self._flusher.check()  # raises if an earlier background flush has failed
         self._evict(max_bytes=capacity_bytes - new_bytes)
         if not new_blocks:
             return
@@ -309,7 +309,7 @@ class BlockLog:
             except FileNotFoundError:
                 os.stat(self._directory)  # raises if the whole directory is gone
 
-            self._size_bytes -= oldest.end
+            self._size_bytes -= oldest.end  # A segment's `end` is the size of its file.
             del self.segments[0]
             self._by_number.remove(oldest)
             self._first_numbers.remove(oldest.first)
@@ -327,6 +327,7 @@ class BlockLog:
 
         first_number, _ = blocks[0]
         last_number, _ = blocks[-1]
+        # A full log has about SEGMENTS files, unless that would make them too small or too large.
         max_segment_bytes = min(
             max(capacity_bytes // SEGMENTS, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES
         )
@@ -407,8 +408,8 @@ class BlockLog:
         if number > self._highest_number:
             return None
 
-        # The last segment that starts at or before the number nearly always has the block. But
-        # blocks that arrived late are in their own segment, whose range overlaps another's.
+        # Search backwards from the last segment that starts at or before this number. That one
+        # nearly always has the block, but blocks that arrived out of order are in an extra segment.
         candidate_count = bisect_right(self._first_numbers, number)
         for index in reversed(range(candidate_count)):
             segment = self._by_number[index]
@@ -457,9 +458,8 @@ class BlockLog:
         if len(stored) != read_bytes:
             raise Damaged("truncated")
 
-        content = _verify_and_unwrap(
-            self._faults.after_read(stored), number, size_bytes, self._seed
-        )
+        stored = self._faults.after_read(stored)  # A test may corrupt the bytes here.
+        content = _verify_and_unwrap(stored, number, size_bytes, self._seed)
         is_partial_read = read_bytes < size_bytes
         if is_partial_read and not preamble_bytes(content):
             # This block has no metadata at its start, because it holds several entries.

@@ -54,6 +54,8 @@ def write_marker(directory: str, clean: CleanClose) -> None:
 def read_marker(directory: str) -> CleanClose | None:
     """Return the state saved by the last close, or None if that close was not clean.
 
+    The file has a header, a table of the log's files, and the node's index of entries.
+
     Raises:
         Damaged: The marker is corrupt.
     """
@@ -68,7 +70,8 @@ def read_marker(directory: str) -> CleanClose | None:
             raise Damaged("the marker is truncated")
 
         magic, expected_checksum, table_bytes, index_bytes = HEADER_FORMAT.unpack(head)
-        if magic != MARKER_MAGIC or HEADER_FORMAT.size + table_bytes + index_bytes != file_bytes:
+        expected_file_bytes = HEADER_FORMAT.size + table_bytes + index_bytes
+        if magic != MARKER_MAGIC or file_bytes != expected_file_bytes:
             raise Damaged("the marker is malformed")
         table = _read_up_to(file.fileno(), table_bytes)
         index = _read_up_to(file.fileno(), index_bytes)

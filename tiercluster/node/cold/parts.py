@@ -70,7 +70,7 @@ FLUSHED_PIECES = 4  # the pieces written between two flushes
 
 _FILE_NAME = re.compile(rf"[0-9a-f]+-[0-9]+{re.escape(SUFFIX)}")
 _SHED = Failure(FailureKind.SHED, "too many transfers")
-_HUNG = Failure(
+_TIMED_OUT = Failure(
     FailureKind.TIMEOUT, f"a read or write of a part has taken over {PIECE_TIMEOUT_S:g} s"
 )
 
@@ -208,8 +208,8 @@ class PartWorkers:
             self.send(ColdPartDone(command.request_id, data))
 
     def _carry_out_in_directory(self, command: ColdPartCommand) -> bytes:
-        """Carry out a command that moves no data, and return the data of its answer."""
-        self.faults.before_io(writes=False)
+        """Delete, sync, list or check the files of large values; return the data for the answer."""
+        self.faults.before_io(writes=False)  # raises or waits if a test simulates a disk fault
         match command:
             case ColdRemoveParts():
                 for name in command.names.split():
@@ -224,16 +224,16 @@ class PartWorkers:
         return b""
 
     def _create(self, command: ColdMovePart) -> None:
-        """Create the file of a part that is about to be written, and allocate its disk space."""
-        self.faults.before_io(writes=True)
+        """Create one file (a "part") of a large value, and allocate all its disk space up front."""
+        self.faults.before_io(writes=True)  # raises or waits if a test simulates a disk fault
         part = read_part(command.part)
-        self._unlink(part.name)  # never reuse a file: somebody may have mapped it
+        self._unlink(part.name)  # Never overwrite a file, which a reader may have memory-mapped.
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
         descriptor = os.open(os.path.join(self.directory, part.name), flags, 0o600)
         try:
             PartFile(part, descriptor).allocate()
         except OSError:
-            self._unlink(part.name)  # at once: it may have taken the last free block
+            self._unlink(part.name)  # The partial file may have taken the disk's last free space.
             raise
         finally:
             os.close(descriptor)
@@ -418,7 +418,7 @@ class _Transfer:
 
         if self._waited_s > PIECE_TIMEOUT_S:
             if is_waiting_for_disk:
-                self._answer(_HUNG)
+                self._answer(_TIMED_OUT)
             self.interrupt()
 
     def _tell_caller_to_wait(self) -> None:
@@ -585,7 +585,7 @@ class _Transfer:
         """
         command = self._command
         buffer = self._get_buffer(max_pieces=RELAYED_PIECES)
-        for start in pieces(command.start, command.end):
+        for start in pieces(command.start, command.end):  # Files are handled in fixed-size pieces.
             buffer_offset = len(command.head) + start - command.start
             piece_bytes = min(command.end - start, bytes_of(piece_count=1))
             piece = buffer[buffer_offset : buffer_offset + piece_bytes]

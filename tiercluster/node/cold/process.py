@@ -89,6 +89,16 @@ class ColdWorker:
         connections: socket | None = None,
         node: str = "",
     ) -> None:
+        """Set up the worker for the store in ``directory``, with three sockets to the node.
+
+        Args:
+            directory: The store's directory.
+            commands: Carries the node's commands, and their answers.
+            faults: Carries simulated disk faults, for testing.
+            data: The node's data directory, if that is not the parent of ``directory``.
+            connections: Carries clients' TCP connections, for transfers of large values.
+            node: The node's id.
+        """
         # The sockets to the node.
         self._command_socket = commands
         self._command_frames = ColdFrameReader(commands)
@@ -192,9 +202,12 @@ class ColdWorker:
         except ValueError as error:
             self._send(ColdNote("warning", "cold_fault_rejected", (("error", str(error)),)))
             return
+
         self._faults.use(plan)
-        if self._parts is not None:
+        if self._parts is not None:  # The background threads have a fault injector of their own.
             self._parts.faults.follow(self._faults)
+
+        # The node writes our log messages for us.
         fields = (
             ("kind", fault.kind or "cleared"),
             ("ms", fault.ms),
@@ -320,7 +333,7 @@ class ColdWorker:
                 return ColdFailed(command.request_id, result, monotonic() - started_at)
             return ColdLedgerDone(command.request_id, cbor2.dumps(result))
 
-        injected_faults = self._get_part_workers().faults  # shared by all background threads
+        injected_faults = self._get_part_workers().faults  # simulated disk errors, for testing
         self._ledger_work = self._ledger_thread.submit(run_operation, injected_faults)
         self._ledger_work.add_done_callback(lambda done: self._send_unless_gone(done.result()))
 
@@ -338,7 +351,8 @@ class ColdWorker:
                 return ColdFailed(request_id, from_oserror(error), monotonic() - started_at)
             return ColdSpeedTested(request_id, writing, reading)
 
-        self._speed_test = self._speed_test_thread.submit(run_test, self._get_part_workers().faults)
+        injected_faults = self._get_part_workers().faults  # simulated disk errors, for testing
+        self._speed_test = self._speed_test_thread.submit(run_test, injected_faults)
         self._speed_test.add_done_callback(lambda done: self._send_unless_gone(done.result()))
 
     def _wait_for_thread(self, work: Future[ColdAnswer] | None) -> None:
@@ -365,7 +379,7 @@ class ColdWorker:
     def _write(self, command: ColdWrite, started_at: float, drop_before: int = 0) -> None:
         """Append blocks to the log, drop any blocks numbered below ``drop_before``, and answer."""
         store = self._store
-        failure = self._directory_failure
+        failure = self._directory_failure  # set if the periodic check has found the disk missing
         if failure is None:
             failure = store.write(command.blocks, command.capacity_bytes)
         if failure is None and drop_before > 0:
@@ -428,8 +442,9 @@ class ColdWorker:
         """Open the store, and tell the node what has survived on the disk."""
         self._wait_for_thread(self._ledger_work)
         store = self._store
-        if not command.wipe and (store.marker_bytes > 0 or store.has_ledger):
-            self._send(ColdOpening(store.marker_bytes))  # restoring may take a while
+        has_data_to_restore = not command.wipe and (store.marker_bytes > 0 or store.has_ledger)
+        if has_data_to_restore:
+            self._send(ColdOpening(store.marker_bytes))  # Warn the node that this may take a while.
 
         opened = store.open(wipe=command.wipe, process=command.process)
         self._directory_failure = None
@@ -437,22 +452,23 @@ class ColdWorker:
             self._send_outcome(command.request_id, opened, started_at)
             return
 
-        if opened.note is not None:
+        if opened.note is not None:  # Some files were damaged. Have the node log that.
             fields = (
                 ("note", opened.note),
                 ("effect", "entries on this disk may have been lost"),
                 ("remedy", "check `dmesg`, and replace the disk if it reports errors"),
             )
             self._send(ColdNote("error", "cold_store_damaged", fields))
+
         encoded_ledger = cbor2.dumps(opened.ledger) if opened.ledger else b""
         self._send(
             ColdOpened(
                 command.request_id,
-                opened.marker,
-                opened.index,
-                store.oldest,
-                store.size_bytes,
-                encoded_ledger,
+                marker=opened.marker,
+                index=opened.index,
+                oldest=store.oldest,
+                size_bytes=store.size_bytes,
+                ledger=encoded_ledger,
             )
         )
 

@@ -77,9 +77,10 @@ class DelayReporter:
                 self._send(ColdDelayed(timing))
 
     def _sample_one_period(self) -> float:
-        """Sample for PERIOD_S, and return how much of that time was spent waiting for the disk.
+        """Return for how much of the next PERIOD_S this process was waiting for the disk.
 
-        An interval counts if some disk operation has lasted through all of it.
+        The period is sampled in short intervals. An interval counts as waiting if some disk
+        operation has lasted through all of it.
         """
         ends_at = monotonic() + PERIOD_S
         waited_s = 0.0
@@ -116,7 +117,11 @@ def run_speed_test(
 
 
 def _time_steps(directory: str, steps: Iterator[int], limit_s: float) -> DiskTiming:
-    """Carry out steps of I/O, each of which yields its bytes. Skip those after the time limit."""
+    """Run the steps of a speed test, and measure their time and the disk's traffic.
+
+    Each step does some I/O, and yields how many bytes it has moved. The test ends after
+    ``limit_s``.
+    """
     traffic_before = disk_traffic(directory)
     started_at = monotonic()
     moved_bytes = 0

@@ -77,6 +77,7 @@ class PeerRequests(Job):
         self._pending[request_id] = _Pending(finish, deadline, len(body), node)
         self._pending_bytes += len(body)
 
+        # The event loop sends whatever is in the outbox.
         if node == self._node:
             self._outbox.append(ToItself(kind, fields, request_id))
         else:

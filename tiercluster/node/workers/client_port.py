@@ -151,7 +151,7 @@ class ClientPort:
         if len(unchanged_keys) < len(old_credentials):
             self.connections.keep_only(unchanged_keys)
 
-        if keys.server != self._server_key:
+        if keys.server != self._server_key:  # The cluster's own key has been rotated.
             self._server_key = keys.server
             self.listener.rotate_key(keys.server.public, keys.server.secret)
 
@@ -521,6 +521,7 @@ class KeyAuthorizer:
             return True
 
         try:
+            # The key may belong to an application that was added since the keys were loaded.
             is_admitted = self._admit_if_added(key)
         except ValueError as error:
             if self._is_warning_due():

@@ -215,7 +215,7 @@ class ColdProcess:
         exit_code = child.process.poll()
         if exit_code is None:  # The process is stuck in disk I/O.
             child.process.kill()
-            self._unreaped.append(child.process)
+            self._unreaped.append(child.process)  # to collect its exit status later
 
         reason = _describe_exit(exit_code)
         if child.cause_of_death:
@@ -410,7 +410,8 @@ def _spawn(store: _StoreArguments, *sockets: socket) -> subprocess.Popen[bytes]:
     arguments = [str(descriptor) for descriptor in descriptors]
     arguments += [str(store.directory), str(store.data), store.node]
 
-    # The child inherits the blocked signals, so they cannot end it before it starts ignoring them.
+    # The child is meant to ignore these signals. Block them here, so that it starts with them
+    # blocked, and is not killed before it has set that up.
     with blocked(*STOP_AND_RELOAD):
         return subprocess.Popen(
             python_command("-S", "-m", "tiercluster.node.cold", *arguments),

@@ -113,9 +113,9 @@ class ControlWorker:
         return self.inbox.tell(report)
 
     def _report_hang(self, is_hung: bool) -> None:
-        """Tell the shard and the log that the control thread hangs, or runs again."""
+        """Tell the thread that serves requests that the control thread hangs, or runs again."""
         if not self.tell_shard(ControlHung(is_hung)):
-            return  # The shard's next report tries again.
+            return  # The shard's inbox is full. The next check for a hang tries again.
 
         self._is_hung = is_hung
         if is_hung:
@@ -186,7 +186,8 @@ class ControlWorker:
         while self._loop.finish is None:
             timeout_s = self._loop.pause_s(monotonic())
             poll.poll(timeout_s * 1000)
-            self._loop.turn(self.inbox.drain(), monotonic(), time.time())
+            messages = self.inbox.drain()
+            self._loop.turn(messages, monotonic(), time.time())
 
             # Publish the new state for the other threads.
             self._view = self._coordinator.view()

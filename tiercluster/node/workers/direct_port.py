@@ -149,7 +149,7 @@ class DirectPort:
         self._credentials = keys.credentials
         is_new_cluster_key = keys.server != self.server_key
 
-        for client in self._clients:
+        for client in self._clients:  # `client.sender` is the credential that it has shown.
             new_credential = self._credentials.get(client.key)
             old_role = client.sender.role if client.sender else None
             new_role = new_credential.role if new_credential else None
@@ -409,7 +409,7 @@ class DirectPort:
                     error=str(error),
                     remedy="check the limit on open files (LimitNOFILE= or `ulimit -n`)",
                 )
-                self._watch_listener(0)
+                self._watch_listener(events=0)  # Stop accepting for a while, instead of spinning.
                 self._is_accept_paused = True
                 return
 
@@ -418,7 +418,7 @@ class DirectPort:
                 connection.close()
                 continue
 
-            self._make_room()
+            self._make_room()  # If the port is full, this drops an unauthenticated connection.
             if len(self._clients) >= self._limit:
                 self._counters["direct_clients_refused"] += 1
                 connection.close()
@@ -517,6 +517,7 @@ class DirectPort:
         client.connection_lost()
 
         del self._connections[client.identity]
+        # Only the clients with a valid access token were added to their application's count.
         was_admitted_by_token = client.key and client.sender is not None
         if was_admitted_by_token:
             self._connection_counts[client.application] -= 1

@@ -177,7 +177,7 @@ class EtcdClient:
             reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
             self._last_errors[self.endpoint] = reason
             self.close()
-            self._failures += 1  # This selects the next endpoint.
+            self._failures += 1  # `self.endpoint` depends on this count, and so moves to the next.
 
             summary = "; ".join(
                 f"{endpoint}: {message}" for endpoint, message in self._last_errors.items()
@@ -216,10 +216,11 @@ class EtcdClient:
         connection = self._connect()
         try:
             prefix = f"{self._location.name}/"
+            # Watch all keys with this prefix. etcd takes that as a range of base64-encoded keys.
             body = {"create_request": {"key": b64(prefix), "range_end": b64(range_end(prefix))}}
             connection.request("POST", "/v3/watch", json.dumps(body), self._headers())
             watch: socket.socket = connection.sock
-            connection.getresponse()
+            connection.getresponse()  # Read only the headers. The body is an endless stream.
         except BaseException:
             connection.close()
             raise

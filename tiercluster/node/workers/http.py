@@ -317,7 +317,7 @@ class _BoundedRequestHandler(BaseHTTPRequestHandler):
                 raise TimeoutError
             self.connection.settimeout(remaining_s)
 
-            data = self.rfile.read1(2 * MAX_HEAD_BYTES)
+            data = self.rfile.read1(2 * MAX_HEAD_BYTES)  # returns whatever has arrived
             if not data:
                 break
             head += data

@@ -64,7 +64,8 @@ class Inbox(Generic[M]):
         with contextlib.suppress(BlockingIOError):
             os.read(self._read_fd, 4096)  # Discard the wake-up bytes.
 
-        # Clear the flag before taking the messages. In the opposite order, a wake-up could be lost:
+        # Writers skip the wake-up while `_is_woken` is set. So clear that flag before taking the
+        # messages, or a wake-up could be lost:
         # 1. The reader takes the last message, while the flag is still set.
         # 2. A writer adds a message, sees the flag, and does not wake the reader.
         # 3. The reader clears the flag and sleeps, with that message in the inbox.

@@ -60,7 +60,10 @@ class NonBlockingStream:
                 self._stream.flush()
 
     def _take_pending_text(self) -> str:
-        """Wait for queued text, and return all of it. The writing thread calls this when idle."""
+        """Wait until log lines are queued, and return them all. The writing thread calls this.
+
+        If lines were dropped because the queue was full, a last line says how many.
+        """
         with self._changed:
             # The previous write has finished. Wake any thread that is waiting for that.
             self._is_writing = False

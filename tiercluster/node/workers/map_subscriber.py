@@ -124,7 +124,7 @@ class MapSubscriberWorker:
     def _turn(self, now: float) -> None:
         """Run one iteration: apply new keys, then handle replies, queued messages and timers."""
         while self._new_keys:
-            self._keys = self._new_keys.popleft().for_links
+            self._keys = self._new_keys.popleft().for_links  # the keys for outgoing connections
             if self._link is not None:
                 self._link.use_keys(self._keys)
 

@@ -160,8 +160,9 @@ class PeerLinks:
     def _member_addresses(self) -> dict[str, str]:
         """Return the addresses of the members to connect to, by their ids.
 
-        A member whose key was revoked is left out. It still presents the cluster's key, so a
-        connection to it would succeed, but it must not receive any more entries.
+        A member whose key was revoked is left out, because it must not receive any more entries. A
+        connection to it would still succeed, since all members accept connections with one shared
+        key.
         """
         other_members = [member for member in self._map.members if member.id != self._node]
         if self._keys is None:
@@ -182,6 +183,8 @@ class PeerLinks:
             self.receivers[socket] = partial(self._receive, node, socket)
             self._poller.register(socket, zmq.POLLIN)
 
+        # A dialer opens a new socket whenever it reconnects, and reports that through the
+        # callbacks.
         dialer = Dialer(
             self._make_opener(for_pings),
             address,

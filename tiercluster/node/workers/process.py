@@ -375,7 +375,7 @@ class Node:
         log.info(
             "keys_renewed",
             own=keys.own.public.decode(),
-            shown=keys.server.public.decode(),
+            shown=keys.server.public.decode(),  # the key that this node presents to clients
             nodes=len(keys.nodes),
             admins=len(keys.admins),
             clients=len(keys.clients),
@@ -525,9 +525,10 @@ def _check_voter_keys(settings: NodeSettings, keys: NodeKeys | None) -> None:
 
 
 def _check_keeps_quorum(settings: NodeSettings, keys: NodeKeys, tier_map: TierMap) -> None:
-    """Check that reloaded keys still admit a majority of the voters.
+    """Check that the reloaded security keys still let a majority of the Raft voters connect.
 
-    A single voter's key may be revoked, as when its machine is stolen. That is only logged.
+    If only a minority's keys are missing, that is merely logged. The operator may have revoked them
+    on purpose, as when a machine was stolen.
 
     Raises:
         WrongSettings: The keys of at least half of the voters are missing. This suggests an
@@ -560,6 +561,7 @@ def start_errors(settings: NodeSettings) -> Iterator[tuple[str, StartError]]:
     """
     try:
         check_formats(settings.data)
+        # The data directory can change the settings, which the checks below must then use.
         settings = _plan_start(settings, examine(settings.data)).settings
     except StartError as error:
         yield "data", error
@@ -572,7 +574,7 @@ def start_errors(settings: NodeSettings) -> Iterator[tuple[str, StartError]]:
         yield "credentials", error
 
     try:
-        if settings.map:
+        if settings.map:  # The tier map is kept in etcd.
             load_secrets(settings.map_secrets)
     except ValueError as error:
         yield "etcd secrets", WrongSettings(f"--map-secrets: {error}")
@@ -643,7 +645,7 @@ def _find_duplicate(
     if member is None or member.address == settings.address:
         return None
 
-    other = greet(member.address, keys)
+    other = greet(member.address, keys)  # Ask whoever listens there for its id and its map.
     if other is None:
         return None
 

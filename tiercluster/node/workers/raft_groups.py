@@ -222,10 +222,11 @@ class RaftWorkers:
         self._learner.start()
 
     def _retire_threads(self) -> Callable[[], None]:
-        """Stop the learner, and let go of it and of the Raft worker, which is already stopped.
+        """Stop using the current Raft threads, and return a function that waits until they end.
 
-        Returns:
-            A function that waits until their threads, and all earlier ones, have ended.
+        The caller has already stopped the Raft worker. The learner, which tests a node that is
+        about to become a voter, is stopped here. The wait also covers older threads that are still
+        running.
         """
         if self._learner is not None:
             self._learner.stop()
@@ -319,8 +320,8 @@ class RaftWorkers:
         settings = self._settings
         return RaftSettings(
             node_id=settings.id,
-            raft_address=settings.raft,
-            advertised=settings.raft_address,
+            raft_address=settings.raft,  # where this node listens
+            advertised=settings.raft_address,  # where the others can reach it
             peers=self._role.peers,
             directory=groups.directory_of(settings.data, self._role.group),
             cluster=settings.cluster,

@@ -100,8 +100,8 @@ class ZmqWire:
             self._connections = Connections(
                 self._listener, ConnectionTable(MAX_CONNECTIONS), is_private=settings.is_private
             )
-            self._port = Listener(self._listener, settings.raft_address)
-            self._port.bind()
+            self._binding = Listener(self._listener, settings.raft_address)
+            self._binding.bind()
             self._dialers = {
                 peer: Dialer(self._make_opener(), address, self._keys_of(peer))
                 for peer, address in settings.peers
@@ -181,14 +181,14 @@ class ZmqWire:
         self._peer_by_key = _index_peers_by_key(keys)
 
         if old_keys is not None and old_keys.public != keys.public:
-            self._port.rotate_key(keys.public, keys.secret)
+            self._binding.rotate_key(keys.public, keys.secret)
 
         for peer, dialer in self._dialers.items():
             dialer.renew(self._make_opener(), self._keys_of(peer))
 
     def poll(self, timeout_s: float) -> None:
         """Wait for at most ``timeout_s``, and deliver the messages that have arrived."""
-        self._port.rebind_if_needed()  # A change of keys may have left the port unbound.
+        self._binding.rebind_if_needed()  # A change of keys may have left the port unbound.
 
         # `idle_until` tells a watchdog that this thread is waiting, and does not hang.
         self.idle_until = monotonic() + timeout_s
@@ -291,7 +291,7 @@ class ZmqWire:
             except zmq.Again:
                 return
 
-            descriptor = source_of(frames[-1])
+            descriptor = source_of(frames[-1])  # of the connection on which the message came
             if self._is_private and not self._admit_own_user(descriptor):
                 continue
 
@@ -302,7 +302,10 @@ class ZmqWire:
                 self._connections.shut(descriptor)
 
     def _admit_own_user(self, descriptor: int) -> bool:
-        """Return whether our own user has sent the message just received, and hang up if not."""
+        """Return whether the message just received is from the OS user that runs this node.
+
+        A node without security keys trusts only that user, and hangs up on anybody else.
+        """
         author = self._connections.author_of(descriptor)
         if author is Author.OWN_USER:
             return True

@@ -32,7 +32,8 @@ log = structlog.get_logger("tiercluster.node")
 def examine(data: Path) -> DataFound:
     """Read what a data directory says about its cluster. Damage is reported, not raised."""
     damage = ""
-    group = groups.newest_group(data)  # the newest set of voters that has a Raft directory
+    # Each set of Raft voters is a numbered "group", with a directory of its own.
+    group = groups.newest_group(data)
     try:
         peers = groups.peers_of(data, group)
     except JournalError:

@@ -167,7 +167,7 @@ class ShardWorker:
                 return self._direct.listen(settings.listen, default_port)
 
         port = self._direct.listen(settings.listen, port=0)
-        if not settings.is_private:  # No firewall stands between a private node and its clients.
+        if not settings.is_private:  # A private node has only local clients, and so no firewall.
             log.warning(
                 "direct_port_moved",
                 port=port,

@@ -592,7 +592,7 @@ def _advice_to_regain_quorum(view: View) -> str:
 def _check_votes(view: View) -> Iterator[Finding]:
     """Report an operator's unfinished change of the voters, and each voter that is not voting."""
     change = view.map.voter_change
-    is_change_pending = bool(change.since)
+    is_change_pending = bool(change.since)  # `since` is 0 if no change is under way.
     if is_change_pending and not change.is_automatic:
         is_adding_voter = bool(change.raft)  # only an addition has a Raft address
         verb = "get" if is_adding_voter else "lose"
@@ -621,7 +621,7 @@ def _check_vote_of_member(view: View, member: Member) -> Iterator[Finding]:
     if status.is_log_stuck:
         return  # `_check_stuck_disks` reports this.
 
-    if member.raft == ON_ETCD:
+    if member.raft == ON_ETCD:  # It should talk to etcd. `status.note` says why it cannot.
         advice = (
             "fix the cause; until then, the node gets changes to the tier map only through other "
             "members"
@@ -962,6 +962,7 @@ def _check_drains(member: Member) -> Iterator[Finding]:
 def _check_replicas(view: View, member: Member) -> Iterator[Finding]:
     """Check that a member has all the replicas it should, and that its values are replicated."""
     node = member.id
+    # A disk that has failed or was drained stops counting, and other nodes store its values.
     if member.disk_counts_as_copy:
         yield from _check_unfinished_copying(view, member)
     else:
@@ -971,7 +972,7 @@ def _check_replicas(view: View, member: Member) -> Iterator[Finding]:
     if values_at_risk:
         yield _describe_values_at_risk(view, node, values_at_risk)
 
-    if member.out_of_sync:
+    if member.out_of_sync:  # the owners whose writes this member has missed
         text = f"{node} is not replicating the keys of {listed(member.out_of_sync)} yet"
         advice = "it retries automatically within a minute"
         yield Finding(FindingKind.OUT_OF_SYNC, node, text, advice)
@@ -1474,6 +1475,7 @@ def _check_round_trip_times(node: str, status: NodeStatus) -> Iterator[Finding]:
         "nodes must keep renewing)"
     )
 
+    # Recommend a lease that is long enough for these round trips.
     lease_s = math.ceil(ROUND_TRIPS_PER_LEASE * longest_ms / 1000)
     advice = (
         "check whether these machines are overloaded; if the network is the cause, "

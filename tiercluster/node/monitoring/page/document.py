@@ -135,6 +135,7 @@ def _cluster_fields(
 ) -> dict[str, Any]:
     """Return all fields of the dashboard's JSON document, except for the events."""
     all_machines = machines(view.map)
+    # The page lists machines only if grouping the members by machine helps the reader.
     shown_machines = all_machines if is_grouped(all_machines) else []
     repair = view.repair
 
@@ -213,7 +214,7 @@ def _tier_fields(record: TierRecord, report: TierReport) -> dict[str, Any]:
         "note": report.note,
     }
 
-    is_reported = bool(report.tier)
+    is_reported = bool(report.tier)  # A missing report is an empty one, without a tier's name.
     for name in TIER_FIGURES:
         fields[name] = getattr(report, name) if is_reported else None
     return fields

@@ -41,7 +41,10 @@ def verdict(answers: Answers, can_succeed: bool = True) -> tuple[int, bytes]:
 
 
 def merged_metrics(answers: Answers, restarts: Mapping[str, int], refused: int) -> bytes:
-    """Merge the shards' /metrics, so that each family appears once, with a ``shard`` label.
+    """Merge the Prometheus metrics of a machine's shards (its node processes) into one page.
+
+    Prometheus needs all lines of one metric (a "family") to be together. So the lines are regrouped
+    by family, and each sample gets a ``shard`` label.
 
     Args:
         answers: The HTTP status and body of each shard.

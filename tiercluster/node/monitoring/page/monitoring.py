@@ -351,8 +351,10 @@ def _shard_gauges(counters: dict[str, int]) -> Iterator[Metric]:
         wait_reasons.add_metric((str(reason),), backfill.waits_for is reason)
     yield wait_reasons
 
-    tombstones = counters.get("prefix_marks", 0)
-    yield _gauge("prefix_marks", "Deleted prefixes whose entries are not yet removed", tombstones)
+    deleted_prefixes = counters.get("prefix_marks", 0)
+    yield _gauge(
+        "prefix_marks", "Deleted prefixes whose entries are not yet removed", deleted_prefixes
+    )
 
     for name, help_text in _DISK_GAUGES.items():
         yield _gauge(name, help_text, counters.get(name, 0))
