@@ -308,7 +308,7 @@ class ClientPort:
             return True
 
         routing_id = identity[:-KEY_CHARACTERS] if self._authorizer else identity
-        self._poller.sockets_to_recheck.add(self.socket)
+        self._poller.sockets_to_recheck.add(self.socket)  # A send may hide new input from the poll.
         size = sum(map(len, frames))
         unread = self.unread_answers
         try:

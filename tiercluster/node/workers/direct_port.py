@@ -324,21 +324,29 @@ class DirectPort:
             del queue[client]
 
             if client is None:  # None stands for the listening socket.
-                self._watch_listener(READ)  # Nothing is polled while queued, so resume that.
+                self._watch_listener(READ)  # Poll it again, now that it has left the queue.
                 self._accept(max_connections=1)
-            elif unauthenticated.may_read(client):
-                self._watch(client, may_read=True)
-                self._serve(client, READ)
-                if client.is_authenticated:
-                    unauthenticated.remove(client)
-            else:  # It has needed too many reads without authenticating.
-                self._drop_and_report(client, reason="unknown")
+            else:
+                self._continue_handshake(client, unauthenticated)
 
             unauthenticated.spend(time.thread_time() - cpu_time_before, now)
 
         if queue:
             return min(unauthenticated.due, self._next_housekeeping_at)
         return self._next_housekeeping_at
+
+    def _continue_handshake(
+        self, client: TcpClient, unauthenticated: UnauthenticatedConnections[TcpClient]
+    ) -> None:
+        """Read from a client that has yet to authenticate, or drop it after too many reads."""
+        if not unauthenticated.may_read(client):
+            self._drop_and_report(client, reason="unknown")
+            return
+
+        self._watch(client, may_read=True)
+        self._serve(client, READ)
+        if client.is_authenticated:
+            unauthenticated.remove(client)
 
     def _serve(self, client: TcpClient, events: int) -> None:
         """Start a client's waiting requests, read its new ones, and send its answers."""
@@ -625,6 +633,7 @@ class TcpClient(Connection):
             if data or self._large_body is not None:
                 self._data_received(data)
 
+            # Read again only if a large body is still arriving.
             if self._large_body is None or not self.wants_input or stream.is_over:
                 break
 
@@ -724,7 +733,7 @@ class TcpClient(Connection):
         self.is_collecting_answers = True  # The answers are sent together afterwards.
         while requests and self.sender is not None and not self.output.is_full:
             self._port.serve(self.identity, requests.popleft(), self.sender)
-            self.is_authenticated = True  # On a node without keys, any valid request is enough.
+            self.is_authenticated = True  # On a node without keys, any request is enough.
             if requests and not self._port.time_slice.has_time():
                 break
         self.is_collecting_answers = False

@@ -115,7 +115,8 @@ class MemoryWatch:
             return
 
         self._entries_at_last_attempt = entry_count
-        yield from self._trim_heap(MAX_HEAP_FACTOR * self._limit_bytes)
+        max_heap_bytes = MAX_HEAP_FACTOR * self._limit_bytes  # A larger heap is not trimmed here.
+        yield from self._trim_heap(max_heap_bytes)
         if now >= self._next_defragment_at:
             yield from self._defragment()
         self._next_trim_at = self._clock() + PAUSE_S

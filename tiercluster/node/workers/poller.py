@@ -73,10 +73,9 @@ class Poller(zmq.Poller):
                 self._poll.unregister(descriptor)
 
     def wait(self, seconds: float) -> dict[Any, int]:
-        """Wait for at most ``seconds`` until any socket is ready, and return the events of each.
+        """Wait for at most ``seconds`` until any socket is ready.
 
-        The result's keys are ZeroMQ sockets, descriptors, or the ``data`` given to `watch`. A
-        ZeroMQ socket may be reported without a message, because trying to read costs less than
+        A ZeroMQ socket may be reported without a message, because trying to read it costs less than
         asking first.
 
         Returns:

@@ -972,7 +972,7 @@ def _check_replicas(view: View, member: Member) -> Iterator[Finding]:
     if values_at_risk:
         yield _describe_values_at_risk(view, node, values_at_risk)
 
-    if member.out_of_sync:  # the owners whose writes this member has missed
+    if member.out_of_sync:  # the owners that currently write without this replica
         text = f"{node} is not replicating the keys of {listed(member.out_of_sync)} yet"
         advice = "it retries automatically within a minute"
         yield Finding(FindingKind.OUT_OF_SYNC, node, text, advice)
