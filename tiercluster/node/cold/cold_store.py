@@ -538,8 +538,7 @@ class ColdStore:
             self._add_to_probe_time(lambda: write_all(fd, PROBE_BYTES, 0))
             sync(fd)
             read_back = self._add_to_probe_time(lambda: os.pread(fd, len(PROBE_BYTES), 0))
-            read_back = self._faults.after_read(read_back)  # A test may corrupt the bytes here.
-            if read_back != PROBE_BYTES:
+            if self._faults.after_read(read_back) != PROBE_BYTES:  # A test may simulate corruption.
                 raise Damaged("the probe block is corrupt")
         finally:
             os.close(fd)

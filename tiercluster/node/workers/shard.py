@@ -376,7 +376,6 @@ class ShardWorker:
         # message after the reply, which the port tracks instead.
         trailer = None
         if self._needs_trailers and len(reply.body) >= RECEIPT_BYTES:
-            # The request id 0 matches no request, so the client ignores this message.
             notice = Reply(Kind.RECEIVING, 0, reply.map_version, reply.clock_ms, Status.OK, Ack())
             trailer = encode_reply(notice)
 
