@@ -9,7 +9,7 @@ from tiercluster.memoize.calls.payoff import (
     CHECKS_PER_MISS,
     COSTLY_RUN_FACTOR,
     STREAK_LENGTH,
-    Check,
+    CallTimes,
     Payoff,
     RunTime,
     State,
@@ -24,7 +24,7 @@ CHECK_S = 2.0
 
 def calls_until_bypassed(payoff: Payoff) -> int:
     for count in range(1, 1000):
-        payoff.judge_streak(CHECK_S, [QUICK])
+        payoff.compare_with_run_times(CHECK_S, [QUICK])
         payoff.bypass_if_losing()
         if payoff.state is State.BYPASSED:
             return count
@@ -43,7 +43,7 @@ def calls_until_bypassed(payoff: Payoff) -> int:
 )
 def test_only_quick_runs_that_mostly_compute_go_uncached(runs: list[RunTime], state: State) -> None:
     payoff = Payoff()
-    payoff.judge_streak(CHECK_S, runs)
+    payoff.compare_with_run_times(CHECK_S, runs)
     payoff.bypass_if_losing()
     assert payoff.state is state
 
@@ -52,7 +52,7 @@ def test_checks_must_waste_what_a_hit_can_save_and_much_more_once_that_was_lost(
     payoff = Payoff()
     checks_saved_by_hit = (SLOW.seconds - CHECK_S) / CHECK_S
 
-    payoff.judge_streak(CHECK_S, [SLOW])
+    payoff.compare_with_run_times(CHECK_S, [SLOW])
     assert calls_until_bypassed(payoff) == checks_saved_by_hit + 1
 
     payoff.record_uncached_run(SLOW)
@@ -72,7 +72,7 @@ def test_a_run_that_is_slow_or_waits_brings_the_cache_back(run: RunTime, state: 
 
 def test_a_run_that_is_barely_slower_than_a_check_changes_nothing() -> None:
     payoff = Payoff()
-    payoff.judge_streak(0.012, [RunTime(0.009, has_waited=False)])
+    payoff.compare_with_run_times(0.012, [RunTime(0.009, has_waited=False)])
     payoff.bypass_if_losing()
     states = []
     for share in (0.9, 1.1):
@@ -95,11 +95,13 @@ def test_each_return_of_the_cache_lasts_longer() -> None:
 @pytest.mark.parametrize(("began", "judged"), [(0.9, 0), (1.0, STREAK_LENGTH)])
 def test_only_the_checks_that_overlap_the_first_are_left_out(began: float, judged: int) -> None:
     payoff = Payoff()
-    first = Check(seconds=0.03, started_at=0.0, ended_at=1.0, run=QUICK, key="key", item_count=1)
-    payoff.extend_streak(first)
+    first = CallTimes(
+        check_s=0.03, started_at=0.0, ended_at=1.0, run=QUICK, key="key", item_count=1
+    )
+    payoff.collect_slow_calls(first)
 
     later = first._replace(started_at=began, ended_at=2.0)
-    assert sum(len(payoff.extend_streak(later)) for _ in range(STREAK_LENGTH)) == judged
+    assert sum(len(payoff.collect_slow_calls(later)) for _ in range(STREAK_LENGTH)) == judged
 
 
 @pytest.mark.parametrize(
@@ -114,6 +116,6 @@ def test_a_hit_must_save_enough_to_pay_for_the_checks_of_a_miss(
     check_s: float, run_s: float, state: State
 ) -> None:
     payoff = Payoff()
-    payoff.judge_streak(check_s, [RunTime(run_s, has_waited=False)] * STREAK_LENGTH)
+    payoff.compare_with_run_times(check_s, [RunTime(run_s, has_waited=False)] * STREAK_LENGTH)
     payoff.bypass_if_losing()
     assert payoff.state is state

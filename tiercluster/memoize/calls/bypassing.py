@@ -1,7 +1,6 @@
-"""Stops caching a function, or warns, if hashing (*checking*) its inputs takes longer than a run.
+"""Skips (*bypasses*) the cache, or warns, if hashing (*checking*) the inputs is slower than a run.
 
-To *bypass* the cache is to run the function directly. The *catalog* holds the measurements that all
-processes share.
+The *catalog* holds the measurements that all processes share.
 
 This module takes the measurements, reads and writes the catalog, and warns. `payoff` decides.
 """
@@ -32,7 +31,7 @@ from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.operations.steps import Procedure, with_one_timeout
 from tiercluster.values.keys import Key
 
-from .payoff import SLOW_CHECK_S, Check, Payoff, RunTime, State
+from .payoff import SLOW_CHECK_S, CallTimes, Payoff, RunTime, State
 
 MAX_RECORDS_READ: Final = 1000  # records that are searched for a costly result
 MAX_NESTED_FUNCTIONS: Final = 256  # whose `Payoff` is kept for their next decoration
@@ -66,18 +65,18 @@ class KeepReason(Enum):
 
 
 def payoff_for(function: object, options: tuple[object, ...]) -> Payoff:
-    """Return the `Payoff` for a function that is being decorated with these options.
+    """Return the object that measures whether caching saves time, for a newly decorated function.
 
-    A nested function keeps its earlier one, since each call of the outer function decorates it
-    anew.
+    A function that is defined inside another is decorated again on each call of the outer one. It
+    gets the same object each time, since it might otherwise never collect enough measurements.
     """
     code = getattr(function, "__code__", None)
     is_nested = "<locals>" in getattr(code, "co_qualname", "")
     if not is_nested:
         return Payoff()
 
-    # Running a notebook cell again creates a new but equal code object. The id tells the two apart,
-    # so that the measurements start afresh.
+    # The measurements should start afresh if a notebook cell is run again. That creates a new code
+    # object which equals the old one, so compare its id as well.
     definition = (code, id(code), options)
     payoff = _nested_payoffs.get(definition) or Payoff()
     _nested_payoffs.put(definition, payoff)
@@ -116,7 +115,11 @@ class PayoffMonitor:
         return _describe_times(self._payoff.check_s, self._payoff.run_s)
 
     def time_uncached_run(self, run: Procedure[Any]) -> Procedure[Any]:
-        """Run the function without the cache, and go back to caching if the run was slow."""
+        """Run the function without the cache, and go back to caching if the run was slow.
+
+        Caching was turned off because the function seemed quicker than hashing its inputs. Other
+        arguments may prove that wrong, so each uncached run is timed.
+        """
         stopwatch = Stopwatch(is_thorough=True)
         started_at = monotonic()
         value = yield from run
@@ -124,16 +127,17 @@ class PayoffMonitor:
         run_time = _run_time(elapsed_s, stopwatch.busy_s(elapsed_s))
 
         with fork_lock():
-            is_costly = self._payoff.record_uncached_run(run_time)
-        yield from self._forbid_bypass_after_long_wait(run_time)
+            was_costly = self._payoff.record_uncached_run(run_time)  # may turn caching on again
+        yield from self._keep_caching_if_run_waited(run_time)
 
-        if is_costly:
-            # Skipping the cache was a mistake. Make later processes more reluctant to do so, too.
-            write = self._catalog.set_bypass_threshold(self._payoff.threshold_s)
-            yield from self._api.circuit_breaker.guard(write)
+        if was_costly:
+            # Skipping the cache was a mistake, and we now require more wasted time before doing
+            # so again. Store that threshold, so that later processes are just as careful.
+            store_threshold = self._catalog.set_bypass_threshold(self._payoff.threshold_s)
+            yield from self._api.circuit_breaker.guard(store_threshold)
         return value
 
-    def _forbid_bypass_after_long_wait(self, run: RunTime) -> Procedure[None]:
+    def _keep_caching_if_run_waited(self, run: RunTime) -> Procedure[None]:
         """Keep a function cached in all processes once it has waited, perhaps for a paid API."""
         if run.is_long_wait and not self._payoff.is_bypass_forbidden:
             with fork_lock():
@@ -143,51 +147,59 @@ class PayoffMonitor:
     def review_call(
         self, call: Call, started_at: float, key: Key, item_count: int = 1
     ) -> Procedure[None]:
-        """Record how long a call took to check (hash) its inputs, and judge if caching saves time.
+        """After a call, record how long it took to hash its inputs, and react if that is too long.
+
+        Several slow calls in a row may turn caching off. Calls that are only a little slow cause
+        at most a warning, once their time has added up.
 
         Args:
             call: The call, with its measured times.
             started_at: The monotonic time at which the call began.
-            key: The key of the call's result. After a hit, the run time is read from its record.
-            item_count: The number of items in a batched call, which multiplies that time.
+            key: The key of the call's result. After a hit, the run time is looked up by this key.
+            item_count: The number of items in a batched call, which multiplies that run time.
         """
         if switches.is_strict():  # in strict mode, the machine's speed must not matter
             return
 
-        check = _check_of(call, started_at, key, item_count)
+        times = _times_of(call, started_at, key, item_count)
         with fork_lock():
             is_slow_again = self._payoff.was_last_check_slow and call.check_s > SLOW_CHECK_S
-            consecutive_slow_checks = self._payoff.extend_streak(check)
-            have_moderate_checks_added_up = self._payoff.add_moderate_check(call.check_s)
+            slow_calls = self._payoff.collect_slow_calls(times)  # empty until there are enough
+            is_warning_due = self._payoff.add_moderate_check(call.check_s)
 
-        # Repeated slow checks may soon turn caching off. Prevent that if the function has waited
-        # for long, since it may be calling a paid service.
-        if is_slow_again and check.run is not None:
-            yield from self._forbid_bypass_after_long_wait(check.run)
+        # A function that spends its time waiting may be calling a paid service. Mark it now, so
+        # that caching is not turned off below.
+        if is_slow_again and times.run is not None:
+            yield from self._keep_caching_if_run_waited(times.run)
 
-        # Slow checks can turn caching off. Moderately slow ones cause at most a warning.
-        if consecutive_slow_checks:
-            yield from self._run_best_effort(self._judge_slow_checks(call, consecutive_slow_checks))
-        elif have_moderate_checks_added_up:
+        if slow_calls:
+            yield from self._run_best_effort(self._stop_caching_if_slower(call, slow_calls))
+        elif is_warning_due:
             yield from self._run_best_effort(self._warn_if_check_exceeds_runs(call, item_count))
 
     def _run_best_effort(self, procedure: Procedure[None]) -> Procedure[None]:
         with suppress(TierclusterError):
             yield from self._api.circuit_breaker.guard(with_one_timeout(procedure))
 
-    def _judge_slow_checks(self, call: Call, checks: Sequence[Check]) -> Procedure[None]:
-        """After several calls were slow to hash their inputs, stop caching if it loses time."""
-        runs = yield from self._read_run_times(checks)
-        if runs is None:
+    def _stop_caching_if_slower(
+        self, call: Call, slow_calls: Sequence[CallTimes]
+    ) -> Procedure[None]:
+        """Stop caching the function if hashing its inputs takes more time than hits save.
+
+        This is called after several calls in a row were slow to hash their inputs. If the function
+        has to stay cached, for example because it has a TTL, the user gets a warning instead.
+        """
+        run_times = yield from self._read_run_times(slow_calls)
+        if run_times is None:
             return
 
-        shortest_check_s = min(check.seconds for check in checks)
+        shortest_hashing_s = min(times.check_s for times in slow_calls)
         with fork_lock():
-            self._payoff.judge_streak(shortest_check_s, runs)
+            self._payoff.compare_with_run_times(shortest_hashing_s, run_times)  # updates its state
+        is_losing_time = self._payoff.state is State.LOSING_TIME
 
-        may_stop_caching = self._reason_to_keep_caching() is None
-        if self._payoff.state is State.LOSING_TIME and may_stop_caching:
-            yield from self._try_to_bypass(call)
+        if is_losing_time and self._reason_to_keep_caching() is None:
+            yield from self._stop_caching_unless_costly(call)
 
         self._warn_if_kept_at_a_cost(call)
 
@@ -204,36 +216,39 @@ class PayoffMonitor:
         elif keep_reason is KeepReason.ASYNC:  # hashing the inputs blocks the event loop
             self._warn(_BLOCKING_WARNING, call, self.describe_times())
 
-    def _read_run_times(self, checks: Sequence[Check]) -> Procedure[list[RunTime] | None]:
+    def _read_run_times(self, calls: Sequence[CallTimes]) -> Procedure[list[RunTime] | None]:
         """Return the function's run time for each of these calls; None if any is unknown."""
-        runs = []
-        for check in checks:
-            if check.run is not None:
-                runs.append(check.run)
+        run_times = []
+        for times in calls:
+            if times.run is not None:  # the call was a miss, so its run was measured
+                run_times.append(times.run)
                 continue
 
-            # The call was a hit, so the run time is in the record of the cached result.
-            record = yield from self._catalog.read_record(check.key)
+            # The call was a hit. The run time is in the record that describes the cached result.
+            record = yield from self._catalog.read_record(times.key)
             if record is None:
                 return None
-            runs.append(_recorded_run_time(record, check.item_count))
-        return runs
+            run_times.append(_recorded_run_time(record, times.item_count))
+        return run_times
 
-    def _try_to_bypass(self, call: Call) -> Procedure[None]:
+    def _stop_caching_unless_costly(self, call: Call) -> Procedure[None]:
         """Stop caching a function whose inputs are slow to hash, unless it was costly elsewhere.
 
-        Another process may have recorded a slow run, or a run that mostly waited and so may have
-        called a paid service.
+        This process has seen only quick runs. But another process may have recorded a slow run, or
+        a run that mostly waited, and so may have called a paid service.
         """
         shared_limits = yield from self._catalog.read_bypass_limits()
         recorded_runs = yield from self._read_recorded_runs(call)
 
-        # A slow run in any process raises the time that must be wasted before caching stops.
         payoff = self._payoff
         with fork_lock():
+            # Add what the other processes have seen. The slower their runs were, the more time
+            # must be wasted on hashing (the threshold) before caching stops.
             payoff.is_bypass_forbidden |= shared_limits.is_forbidden
             payoff.record_runs(recorded_runs)
             payoff.raise_threshold(shared_limits.threshold_s)
+
+            # Turn caching off if it is still a loss.
             payoff.bypass_if_losing()
 
         if self.should_bypass():
@@ -266,13 +281,20 @@ class PayoffMonitor:
     def _warn(
         self, template: str, call: Call, times: str, keep_reason: KeepReason | None = None
     ) -> None:
-        """Warn, once per process, about slow checks, and name the slowest input."""
+        """Warn, once per process, that the inputs are slow to hash, and name the slowest one.
+
+        Args:
+            template: The text of the warning, with ``{}`` for the details.
+            call: The call whose inputs were hashed.
+            times: A description of the times for hashing and for running.
+            keep_reason: Why the function stays cached anyway, if the warning is to say so.
+        """
         caveats = self._keys.caveats
         if not caveats.is_first_mention(template):
             return
 
         scheme = self._keys.scheme
-        assert isinstance(scheme, DefaultKeys)  # custom keys check nothing
+        assert isinstance(scheme, DefaultKeys)  # with ``key=``, no inputs are hashed
         slowest = scheme.slowest_input(call)
 
         remedy = _REMEDY_FOR_CODE_OR_FILES if slowest in (CODE, FILES) else _REMEDY_FOR_VALUE
@@ -286,15 +308,15 @@ def _describe_times(check_s: float, run_s: float) -> str:
     return f"checking its inputs takes {format_duration(check_s)}, and running it takes {run}"
 
 
-def _check_of(call: Call, started_at: float, key: Key, item_count: int) -> Check:
-    """Collect the times that were measured during a call."""
+def _times_of(call: Call, started_at: float, key: Key, item_count: int) -> CallTimes:
+    """Collect how long a call took to check (hash) its inputs, and to run if it was a miss."""
     run = None
     if call.run_times is not None:
         elapsed_s, busy_s = call.run_times
         run = _run_time(elapsed_s, busy_s)
 
-    return Check(
-        seconds=call.check_s,
+    return CallTimes(
+        check_s=call.check_s,
         started_at=started_at,
         ended_at=call.checked_at,
         run=run,

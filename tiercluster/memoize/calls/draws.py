@@ -1,7 +1,7 @@
-"""Makes a global random generator an input and an output of the runs that draw from it.
+"""Gives a program the same random numbers, whether a cached function runs or hits the cache.
 
-A hit requires the generator's state from before the run, and then sets the state that the run left,
-so the program gets the same random numbers with and without the cache.
+A global random generator is both an input and an output of a run that draws from it. So a hit
+requires the generator's state from before the run, and then sets the state that the run left.
 
     the run has...                        a hit requires...         and afterwards...
     drawn from a seeded generator         the same state            sets the state that the run left
@@ -74,38 +74,51 @@ class DrawDetector:
     def describe(
         self, call: Call, *, used_by_hits: Collection[str], used_network: bool, is_batch: bool
     ) -> Draws:
-        """Compare each generator's states before and after the run, and say what a hit must do.
+        """Say what a cache hit must do about each global random generator that the run has used.
+
+        If a function calls ``random.random()``, its result depends on the generator's state. So a
+        hit must find the state that the run found, and leave the state that the run left.
 
         Args:
             call: The call, after its run.
-            used_by_hits: The generators that inner cached calls depend on. Their hits leave an
-                unseeded generator unchanged, so the comparison would overlook them.
+            used_by_hits: The generators that inner cached calls depend on.
             used_network: Whether the run has talked to a server.
-            is_batch: Whether the result is stored by item.
+            is_batch: Whether the function is batched, so that each item has its own result.
         """
         draws = Draws(inputs=[], changes=[], hidden_inputs=[])
-        seeded_by_function = call.reachable_code[0].seeded_generators
+
+        # Some uses leave a generator unchanged, such as an inner hit, or merely reading its state.
         used_without_change = {*used_by_hits, *_generators_used_without_change(call)}
 
         for name, after in self._after.items():
-            before = self._before.get(name)  # None if the run has imported the module
-            package = name.partition(".")[0]
-            is_seeded_by_function = name in seeded_by_function or package in seeded_by_function
-            is_known_to_be_used = name in used_without_change
-            if not (is_known_to_be_used or is_seeded_by_function or _has_moved(before, after)):
-                continue
+            before = self._before.get(name)  # None if the run has imported the generator's module
+            if _is_seeded_by_function(call, name):
+                start_hash = None  # after ``random.seed(0)``, the earlier state does not matter
+            elif name in used_without_change or _has_moved(before, after):
+                start_hash = _hash_of_state(before)
+                # Numbers that only vary the pauses between retries do not affect the result.
+                if name in used_without_change or not _is_only_for_pauses(call, name, used_network):
+                    _require_start_state(draws, name, start_hash, after, is_batch=is_batch)
+            else:
+                continue  # the run has not used this generator
 
-            # The state before the run matters, unless the function begins by setting a seed.
-            start = None
-            if not is_seeded_by_function:
-                start = (UNSEEDED if before is None else before.digest())[:STATE_BYTES]
-                if is_known_to_be_used or not _is_only_jitter(call, name, used_network):
-                    _require_start_state(draws, name, start, after, is_batch=is_batch)
-
-            # A hit has to leave a seeded generator in the state in which the run left it.
-            if after.pack() and after.is_seeded() and not is_batch:
-                draws.changes.append(GeneratorChange(name, start, after.pack()))
+            can_save_end_state = bool(after.pack())
+            if can_save_end_state and after.is_seeded() and not is_batch:
+                draws.changes.append(GeneratorChange(name, start_hash, after.pack()))
         return draws
+
+
+def _is_seeded_by_function(call: Call, generator: str) -> bool:
+    """Return whether the cached function begins by setting the seed of this generator."""
+    seeded = call.reachable_code[0].seeded_generators
+    package = generator.partition(".")[0]
+    return generator in seeded or package in seeded
+
+
+def _hash_of_state(snapshot: Snapshot | None) -> bytes:
+    """Hash a generator's state. None stands for a generator that has not been imported yet."""
+    digest = UNSEEDED if snapshot is None else snapshot.digest()
+    return digest[:STATE_BYTES]
 
 
 def _has_moved(before: Snapshot | None, after: Snapshot) -> bool:
@@ -139,11 +152,13 @@ def _require_start_state(
         draws.hidden_inputs.append(_describe_unrepeatable_draw(generator))
 
 
-def _is_only_jitter(call: Call, generator: str, used_network: bool) -> bool:
-    """Return whether a run has used a generator only to vary its pauses, as between retries.
+def _is_only_for_pauses(call: Call, generator: str, used_network: bool) -> bool:
+    """Return whether a run has used a random generator only to vary its pauses (jitter).
 
-    Such random numbers do not affect the result, so a hit need not require the same state.
+    An example is ``time.sleep(random.random())`` before a retry. Such numbers do not affect the
+    result, so the generator's state need not prevent a hit. If in doubt, the answer is False.
     """
+    # The numbers matter if the user's code uses them, or a library such as pandas takes samples.
     packages = call.library_packages
     uses_sampling_library = not packages.isdisjoint(_SAMPLERS.get(generator, ()))
     if _has_own_draws(call, generator) or uses_sampling_library:
@@ -152,17 +167,21 @@ def _is_only_jitter(call: Call, generator: str, used_network: bool) -> bool:
     has_random_pause_in_code = any(
         generator in code.random_use.pausing_generators for code in call.reachable_code
     )
-    if generator != "random":
+    is_standard_random_module = generator == "random"
+    if not is_standard_random_module:
         return has_random_pause_in_code
 
-    # Network clients and retry libraries take their jitter from the module `random`.
+    # Network clients and retry libraries also take their pauses from the module `random`.
     uses_retry_library = not RETRY_LIBRARIES.isdisjoint(packages)
-    if not (has_random_pause_in_code or used_network or uses_retry_library):
+    may_have_paused = has_random_pause_in_code or used_network or uses_retry_library
+    if not may_have_paused:
         return False
 
-    # But any other library might have used that module for something else.
+    # Finally, no other library in the run may seem to use `random` for something else.
     other_libraries = filter(is_library, packages - RETRY_LIBRARIES - {"tiercluster"})
-    return not any(_may_sample(library, len(sys.modules)) for library in other_libraries)
+    return not any(
+        _may_sample(library, module_count=len(sys.modules)) for library in other_libraries
+    )
 
 
 @lru_cache(MAX_MODULES)

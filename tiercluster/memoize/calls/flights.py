@@ -60,7 +60,7 @@ class Flight:
     def __init__(self, key: Hashable, *, owns_claim: bool) -> None:
         self._key = key
         self._pid = os.getpid()  # in the child of a fork, the flight would never finish
-        self._awaited: list[Flight] = []  # by the calls that its function has made
+        self._awaited_flights: list[Flight] = []  # by the calls that its function has made
         self._stalls = StallDetector()
         self._checked_at = 0.0
         self._has_stalled = False
@@ -90,27 +90,34 @@ class Flight:
         self._stalls.watch = None  # `_flights_of_watch` would otherwise keep the watch alive
 
     def wait(self) -> Procedure[Ending | None]:
-        """Wait for the flight, and return how it has ended; None if waiting could last for ever."""
-        # This caller may itself be running inside other flights, which then wait too.
-        waiting_flights = _enclosing_flights()
+        """Wait until this flight has ended, and return how. Return None if we give up waiting.
+
+        We give up if waiting would cause a deadlock, or if the flight seems to be stuck.
+        """
+        # The caller may be inside cached functions that are flights themselves. If ``a()`` calls
+        # ``b()`` in one thread, and ``b()`` calls ``a()`` in another, each would wait for the
+        # other. To detect that, every flight lists the flights that it is waiting for.
+        callers_flights = _enclosing_flights()
         with fork_lock():
-            would_deadlock = any(self._waits_for(flight) for flight in waiting_flights)
+            would_deadlock = any(self._waits_for(flight) for flight in callers_flights)
             if would_deadlock:
                 return None
-            for flight in waiting_flights:
-                flight._awaited.append(self)
+            for flight in callers_flights:
+                flight._awaited_flights.append(self)
 
-        # Polling needs no wake-up call, which would differ for threads, greenlets and event loops.
+        # Poll, because that works alike for threads, greenlets and event loops. The pauses grow
+        # with the time that we have waited.
         began_at = monotonic()
         try:
             while self.ending is None:
                 waited_s = monotonic() - began_at
                 if waited_s >= MAX_WAIT_S or self._is_stalled():
                     break
-                yield Pause(min(MIN_POLL_INTERVAL_S + POLL_SHARE * waited_s, MAX_POLL_INTERVAL_S))
+                pause_s = MIN_POLL_INTERVAL_S + POLL_SHARE * waited_s
+                yield Pause(min(pause_s, MAX_POLL_INTERVAL_S))
         finally:
-            for flight in waiting_flights:
-                flight._awaited.remove(self)
+            for flight in callers_flights:
+                flight._awaited_flights.remove(self)
         return self.ending
 
     def _is_stalled(self) -> bool:
@@ -122,7 +129,9 @@ class Flight:
 
     def _waits_for(self, other: Flight) -> bool:
         """Return whether this flight is the other, or cannot finish before the other has."""
-        return self is other or any(awaited._waits_for(other) for awaited in set(self._awaited))
+        return self is other or any(
+            awaited._waits_for(other) for awaited in set(self._awaited_flights)
+        )
 
 
 _flights: dict[Hashable, Flight] = {}

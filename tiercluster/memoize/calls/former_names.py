@@ -53,18 +53,19 @@ class FormerNames:
         self._keys = keys
         self._catalog = catalog
         self._script = script
-        self._may_have_any = True
+        self._may_have_former_names = True
 
     def find_after_miss(self) -> Procedure[list[Home]]:
-        """Return the former names to try after a miss, and register this copy's current name.
+        """After a miss, return the project's former names, under which the result may be stored.
 
-        Once it is known that there are none, later misses make no request.
+        The keys of a script's functions contain the project's name, which changes with ``git init``
+        or a new pyproject.toml. This also registers the current name, for use after a later change.
         """
-        if not self._script.path or not self._may_have_any:
+        if not self._script.path or not self._may_have_former_names:
             return []
 
         try:
-            entries = yield from self._read_ownership()
+            entries = yield from self._read_ownership()  # which script has used which name
         except TierclusterError:
             return []
 
@@ -72,8 +73,9 @@ class FormerNames:
             deadline = monotonic() + MAX_WRITE_S
             yield from with_deadline(deadline, self._register_current_name(entries))
 
+        # Remember if there are none, so that later misses need no request.
         former_names = self._names_owned_by_this_copy(entries)
-        self._may_have_any = bool(former_names)
+        self._may_have_former_names = bool(former_names)
         return former_names
 
     def find(self) -> Procedure[list[Home]]:
@@ -84,16 +86,22 @@ class FormerNames:
         return self._names_owned_by_this_copy(entries)
 
     def has_copy_under_other_name(self) -> Procedure[bool]:
-        """Return whether an equally named script has run this function, but in another project."""
+        """Return whether another copy of this script has run the function, in another project.
+
+        That explains why colleagues do not share results, because keys contain the project's name.
+        Each copy of a script identifies itself by a random token in the cache.
+        """
         if not self._script.path:
             return False
 
+        # If another copy has used our project's name, then a differing name is not the problem.
         entries = yield from self._read_ownership()
-        owner = entries[self._current_owner_key]
-        is_name_used_by_others = owner is not None and owner != entries[self._token_key]
-        if is_name_used_by_others:
+        our_token = entries[self._token_key]
+        token_of_name_owner = entries[self._current_owner_key]
+        if token_of_name_owner is not None and token_of_name_owner != our_token:
             return False
 
+        # No other copy has our project's name. So if there is one, it has a different name.
         token_keys = yield from self._catalog.list_copy_tokens(limit=2)  # one may be our own
         return any(key != self._token_key for key in token_keys)
 
@@ -136,7 +144,7 @@ class FormerNames:
 
     def reset(self) -> None:
         """Make the next miss register the current name again, after its owner was deleted."""
-        self._may_have_any = True
+        self._may_have_former_names = True
 
     @property
     def _is_in_project(self) -> bool:
@@ -181,25 +189,26 @@ class FormerNames:
     def _register_current_name(self, entries: _Entries) -> Procedure[None]:
         """Record that this copy of the script stores results under the project's current name.
 
-        If the project is renamed later, the copy may go on using those results, but only if no
-        other copy has used the same name. So the name is marked as shared once a second copy turns
-        up.
+        Each copy of a script (a path on a machine) has a random token. The first copy to use a
+        project name stores its token under that name. If the project is renamed later, the token
+        proves that the results under the old name are this copy's own.
         """
-        owner_key = self._current_owner_key
-        owner = entries[owner_key]
-        if owner == _SHARED:
+        name_key = self._current_owner_key
+        token_under_name = entries[name_key]
+        if token_under_name == _SHARED:
             return
 
-        # Create the token and the owner if they are missing. Another process may do so first.
+        # Create the two entries if they are missing. Another process may do so first.
         our_token = entries[self._token_key]
         if not our_token:
             our_token = yield from _set_default(self._token_key, os.urandom(TOKEN_BYTES))
-        if not owner:
-            owner = yield from _set_default(owner_key, our_token)
+        if not token_under_name:
+            token_under_name = yield from _set_default(name_key, our_token)
 
-        is_used_by_another_copy = owner != our_token
-        if is_used_by_another_copy:
-            yield StoreOp(Mode.SET, (owner_key,), (_SHARED,), _FLAGS, LAST_USE_TTL_S)
+        # If another copy was first, the results under this name are a mix of both. Mark the name
+        # as shared, so that neither copy uses those results after a rename.
+        if token_under_name != our_token:
+            yield StoreOp(Mode.SET, (name_key,), (_SHARED,), _FLAGS, LAST_USE_TTL_S)
 
 
 @lru_cache(MAX_HOMES)

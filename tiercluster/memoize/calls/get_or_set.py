@@ -104,12 +104,15 @@ class ValueLoader:
         if self._caller is not None:
             yield from self._caller.read_tokens(self._source, [self._tags], calls=None)
 
-        # Without a lock, the read that misses also claims the key, which saves a request.
-        cached = yield from self.api.cached(self.encoded_key, None if lock else self._claim.fetch)
+        # On a miss, `Claim.fetch` also reserves the key for our value, which saves a request. With
+        # a lock that would be premature, since another caller may get to compute.
+        fetch = None if lock else self._claim.fetch
+        cached = yield from self.api.cached(self.encoded_key, fetch)
         if cached is not None:
             self.api.lookups.count(is_hit=True)
             return cached.value
 
+        # However the load ends, release the key if it is still reserved.
         load = self._load(lock, started_at, deadline)
         outcome = yield from claims.withdraw_on_error([self._claim], load)
         yield from claims.withdraw([self._claim])
@@ -128,32 +131,32 @@ class ValueLoader:
 
     def compute_and_store(self, lock_state: LockState) -> Procedure[Outcome]:
         """Compute the value, and try to cache it. A failing cluster only leaves it uncached."""
-        metadata = yield from self._prepare(lock_state)  # None if the cluster has failed
+        # Reserve the key and read its tags first, so that an invalidation meanwhile is noticed.
+        metadata = yield from self._prepare(lock_state)
 
-        # The value inherits the tags and the TTLs of any cached results that the function uses.
+        # If the function uses other cached results, the value inherits their tags and TTLs.
         inheritance = Inheritance(self._source, is_untracked=None)
         value = self._value_or_function
         cost_s = 0.0
         if callable(value):
             value, cost_s = yield from inheritance.run(lock_state.compute_timed(value))
 
-        # Without our own tags and the inherited ones, an invalidation could go unnoticed.
+        # Do not store the value if its own tags or the inherited ones could not be read.
         if metadata is None:
             return Outcome(value, Status.UNPREPARED)
-        inherited_tokens = yield from inheritance.finish(own_tag_count=len(metadata.tokens))
+        inherited_tags = yield from inheritance.finish(own_tag_count=len(metadata.tokens))
         if not inheritance.is_complete:
             return Outcome(value, Status.UNPREPARED)
 
-        if inheritance.hidden_inputs:  # the value depends on something that a hit could not check
-            self.api.swallowed.note(
-                SerializationError(inheritance.hidden_inputs[0].reason), NOT_CACHED
-            )
+        # Nor if it depends on something that a hit could not check, such as too many tags.
+        if inheritance.hidden_inputs:
+            error = SerializationError(inheritance.hidden_inputs[0].reason)
+            self.api.swallowed.note(error, NOT_CACHED)
             return Outcome(value, Status.NOT_STORED)
 
-        metadata = add_inherited(inherited_tokens, metadata._replace(cost_s=cost_s))
-        store_once = partial(
-            self._store, value, metadata, inheritance.limit_ttl(self._source.ttl_s)
-        )
+        metadata = add_inherited(inherited_tags, metadata._replace(cost_s=cost_s))
+        ttl_s = inheritance.limit_ttl(self._source.ttl_s)
+        store_once = partial(self._store, value, metadata, ttl_s)
         store = lock_state.store_with_retries(self.api, store_once, cost_s)
         status = yield from self.api.errors.best_effort(store, fallback=Status.NOT_STORED)
         return Outcome(value, status)

@@ -101,49 +101,58 @@ class Inheritance:
     """
 
     def __init__(self, source: Source, is_untracked: Callable[[str], bool] | None) -> None:
-        """Start with nothing inherited: no tokens, and no expiry."""
+        """Prepare to collect the tags and the expiry of the cached results that one run uses.
+
+        Args:
+            source: The cached function that is about to run.
+            is_untracked: Tells whether a name is in its ``untracked=``. None if it has ``key=``.
+        """
         self._source = source
         self._has_default_key = is_untracked is not None
         self._is_untracked = is_untracked or (lambda name: False)
         self._is_running = False
 
-        # The first token that was seen for each tag, and the calls that are tracked one by one.
+        # The inherited tags, each with its token: a random value that an invalidation changes.
         self._tokens: dict[bytes, bytes] = {}
-        self._single_calls: dict[CallTags, set[bytes]] = {}
+        self.is_complete = True  # False once a token could not be read
 
-        # The names of the cached functions that the run has used. The dicts are ordered sets.
-        self._called: set[str] = set()
-        self._all_sources: dict[str, None] = {}  # those that gave any tokens
-        self._tagged_sources: dict[str, None] = {}  # those that gave tokens of the user's tags
+        # Each inner call also has an automatic tag. These are counted, since room is limited.
+        self._call_tags_by_function: dict[CallTags, set[bytes]] = {}
 
-        # What came from helpers that keep a loaded value in memory, as with `functools.cache`.
-        self._from_loaders: list[Inherited] = []
-
-        # When the first of the used results expires, and the name of its function.
+        # When the first of the used results expires.
         self._expires_at = inf
-        self._first_to_expire = ""
+        self._first_function_to_expire = ""
 
+        # The names of the cached functions that the run has called. The dicts are ordered sets.
+        self._called_functions: set[str] = set()
+        self._functions_with_tokens: dict[str, None] = {}
+        self._functions_with_user_tags: dict[str, None] = {}
+
+        # What came through helpers that keep a cached result in memory, as `functools.cache` does.
+        self._inherited_via_helpers: list[Inherited] = []
+
+        # The reasons, if any, why the run's result must not be stored.
         self.hidden_inputs: list[HiddenInput] = []
-        self.is_complete = True
 
     # --- during the run ---------------------------------------------------------------------------
 
     def run(self, procedure: Procedure[T]) -> Procedure[T]:
         """Run a procedure, and collect the tags and expiry of each cached result that it uses.
 
-        If another cached function is running around this one, it then inherits all of that, and
-        this function's own TTL.
+        Cached functions can be nested to any depth. So at the end, everything that was collected is
+        passed on to the enclosing cached function, if there is one.
         """
         outer = current_inheritance()
-        token = _current.set(self)
+        context_token = _current.set(self)
         self._is_running = True
         try:
             return (yield from procedure)
         finally:
             self._is_running = False
             with suppress(ValueError):  # an abandoned task is closed in another context
-                _current.reset(token)
+                _current.reset(context_token)
 
+            # The outer result must not outlive the results that we have used, or our own result.
             if outer is not None:
                 outer.add_tokens(self._source, self._tokens.items(), self.is_complete)
                 outer.add_expiry(self._source, self._expires_at - monotonic())
@@ -152,27 +161,31 @@ class Inheritance:
     def read_tokens(
         self, source: Source, tags: Iterable[Sequence[Key]], calls: Sequence[Key] | None
     ) -> Procedure[None]:
-        """Inherit the tags of inner cached calls, before they look up or compute their results.
+        """Inherit the tags of inner cached calls, such as ``price()`` within a cached ``report()``.
 
-        The tokens are read now, so that an invalidation during those calls is noticed.
+        Each tag has a token, a random value that changes when the tag is invalidated. The tokens
+        are read before the inner calls begin, so that an invalidation during them is noticed.
 
         Args:
-            source: The function that is called.
-            tags: The user's tags of each call.
-            calls: The custom key or `Call.group_prefix` of each call; None if they have none.
+            source: The inner function.
+            tags: The user's tags for each inner call.
+            calls: What identifies the arguments of each inner call; None if that is unknown.
         """
-        self._called.add(source.name)
-        record_cached_call(sys._getframe())
-        if not self.is_complete or not self._takes_tokens_of(source):
+        self._called_functions.add(source.name)
+        record_cached_call(sys._getframe())  # a helper on the stack may keep the result in memory
+        has_read_failed = not self.is_complete
+        if has_read_failed or not self._can_inherit_from(source):
             return
 
-        needed_ids = [tag_id for call_tags in tags for tag_id in tag_ids(call_tags)]
+        # Besides the user's tags, there are automatic ones, which ``price.invalidate()`` changes.
+        needed_ids = [tag_id for tags_of_call in tags for tag_id in tag_ids(tags_of_call)]
         if source.call_tags is not None:
             needed_ids += self._choose_call_tags(source.call_tags, calls)
 
         unread_ids = [tag_id for tag_id in dict.fromkeys(needed_ids) if not self._has_token(tag_id)]
         if unread_ids and not self._has_too_many_tags():
-            tokens = yield from self._read(unread_ids[: 2 * MAX_TAGS])  # more would not be stored
+            ids_to_read = unread_ids[: 2 * MAX_TAGS]  # a result with more could never be stored
+            tokens = yield from self._read_current_tokens(ids_to_read)
             self.add_tokens(source, tokens or (), is_complete=tokens is not None)
 
     def add_tokens(
@@ -180,13 +193,13 @@ class Inheritance:
     ) -> None:
         """Make the run's result invalid once any of these tokens is gone."""
         tokens = list(tokens)
-        if (tokens or not is_complete) and self._takes_tokens_of(source):
+        if (tokens or not is_complete) and self._can_inherit_from(source):
             self.is_complete &= is_complete
-            self._all_sources[source.name] = None
+            self._functions_with_tokens[source.name] = None
             for tag_id, token in tokens:
                 self._tokens.setdefault(tag_id, token)
                 if CallTags.containing(tag_id) is None:
-                    self._tagged_sources[source.name] = None
+                    self._functions_with_user_tags[source.name] = None
 
     def add_expiry(self, source: Source, ttl_s: float | None) -> None:
         """Make the run's result expire in ``ttl_s`` from now at the latest."""
@@ -196,11 +209,11 @@ class Inheritance:
             expires_at = monotonic() + ttl_s
             if expires_at < self._expires_at:
                 self._expires_at = expires_at
-                self._first_to_expire = source.name
+                self._first_function_to_expire = source.name
 
     def add_calls_in_workers(self, source: Source) -> Procedure[None]:
         """Account for a function that the run may have called in another process, unseen."""
-        if source.name in self._called or source is self._source:
+        if source.name in self._called_functions or source is self._source:
             return
         if source.ttl_s is not None or source.has_tags:
             reason = f"it may call {source.name} in a worker process, and cannot inherit its expiry"
@@ -217,7 +230,7 @@ class Inheritance:
     def inherit(self, inherited_by_function: InheritedByFunction) -> None:
         """Make the run's result depend on the cached results that a loader has used earlier."""
         for source, inherited in list(inherited_by_function.items()):
-            self._from_loaders.append(inherited)
+            self._inherited_via_helpers.append(inherited)
             self.add_tokens(source, inherited.tokens.items(), inherited.is_complete)
             self.add_expiry(source, inherited.expires_at - monotonic())
 
@@ -226,7 +239,7 @@ class Inheritance:
         if self._has_default_key and not is_untracked and hidden not in self.hidden_inputs:
             self.hidden_inputs.append(hidden)
 
-    def _takes_tokens_of(self, source: Source) -> bool:
+    def _can_inherit_from(self, source: Source) -> bool:
         name = f"expiry:{source.name}"
         if self._is_untracked(name):
             return False
@@ -244,7 +257,7 @@ class Inheritance:
             return [call_tags.any]
 
         ids = [call_tags.of(arguments) for arguments in calls]
-        all_ids = self._single_calls.setdefault(call_tags, set())
+        all_ids = self._call_tags_by_function.setdefault(call_tags, set())
         all_ids.update(ids)
         return [call_tags.any] if len(all_ids) > MAX_SINGLE_CALLS else [call_tags.whole, *ids]
 
@@ -258,7 +271,7 @@ class Inheritance:
         groups = {CallTags.containing(tag_id) or tag_id for tag_id in list(self._tokens)}
         return len(groups) > MAX_TAGS
 
-    def _read(self, ids: Sequence[bytes]) -> Procedure[Tokens | None]:
+    def _read_current_tokens(self, ids: Sequence[bytes]) -> Procedure[Tokens | None]:
         api = self._source.api
         read = with_one_timeout(api.tags.add_tokens_by_id(ids, _OPTIONAL, persist=False))
         metadata = yield from api.errors.best_effort(
@@ -269,26 +282,29 @@ class Inheritance:
     # --- after the run ----------------------------------------------------------------------------
 
     def finish(self, own_tag_count: int) -> Procedure[Tokens]:
-        """Return the inherited tokens that fit into the result, beside its own tags.
+        """After the run, return the inherited tags to store with the result, each with its token.
 
-        If there are too many, or if a result that the run used has already expired, the reason is
-        added to `hidden_inputs`. That list and `is_complete` then tell whether the result may be
-        stored.
+        The result must not be stored if those tags do not fit beside its own, or if a result that
+        the run used has expired already. In both cases, the reason is added to `hidden_inputs`.
         """
         room = MAX_TAGS - own_tag_count
 
-        # Try to make room, by tracking whole functions instead of their single calls.
-        if len(self._tokens) > room and self.is_complete and not self._has_too_many_tags():
+        # Each inner call has added an automatic tag. Try to make room by merging those into one
+        # tag for each function. That is pointless if a read has failed, or if it cannot be enough.
+        is_over_limit = len(self._tokens) > room
+        if is_over_limit and self.is_complete and not self._has_too_many_tags():
             yield from self._merge_call_tokens()
 
-        if len(self._tokens) > room and self.is_complete:
+        is_still_over_limit = len(self._tokens) > room
+        if is_still_over_limit and self.is_complete:
             self._report_too_many_tags()
 
         has_expired_input = self._expires_at + self._source.stale_s <= monotonic()
         if has_expired_input:
-            reason = f"a result of {self._first_to_expire} has expired during its run"
+            function = self._first_function_to_expire
+            reason = f"a result of {function} has expired during its run"
             remedy = "If that happens often, lengthen the ttl= of that function"
-            self.add_hidden_input(HiddenInput(reason, remedy, f"expiry:{self._first_to_expire}"))
+            self.add_hidden_input(HiddenInput(reason, remedy, f"expiry:{function}"))
         return tuple(self._tokens.items())[:room]
 
     def limit_ttl(self, ttl_s: float | None) -> float | None:
@@ -302,40 +318,43 @@ class Inheritance:
     def _report_too_many_tags(self) -> None:
         """Record that the result cannot hold all inherited tags, and which functions gave them."""
         reason = f"the results that it uses have more than {MAX_TAGS} tags"
-        for name in self._tagged_sources or self._all_sources:
+        for name in self._functions_with_user_tags or self._functions_with_tokens:
             if self._has_default_key:
                 self.add_hidden_input(HiddenInput(reason, _REMEDY, f"expiry:{name}"))
             else:  # without some of the tokens, an invalidation would miss the result
                 self.hidden_inputs = [HiddenInput(reason, "Give those results fewer tags")]
 
     def _merge_call_tokens(self) -> Procedure[None]:
-        """Save room by keeping one token for each called function, instead of one for each call.
+        """Save room by keeping one tag for each called function, instead of one for each call.
 
-        The result is then invalidated along with any call of those functions.
+        For example, the tags for ``price("a")`` and ``price("b")`` are replaced by the tag for any
+        call of ``price``. A tag's token is a random value that changes when it is invalidated.
         """
+        # 1. Read the tokens of the new tags.
         old_tokens = {
             tag_id: token for tag_id, token in self._tokens.items() if CallTags.containing(tag_id)
         }
         called_functions = filter(None, map(CallTags.containing, old_tokens))
-        any_call_tag_ids = {call_tags.any for call_tags in called_functions}
-        new_tokens = yield from self._read(list(any_call_tag_ids))
+        any_call_tag_ids = {function_tags.any for function_tags in called_functions}
+        new_tokens = yield from self._read_current_tokens(list(any_call_tag_ids))
         if new_tokens is None:
-            self.is_complete = False
+            self.is_complete = False  # this keeps the result from being stored
             return
 
-        # The new tokens say nothing about invalidations before now, so check the old ones.
+        # 2. The new tokens only show invalidations from now on. Check that there was none earlier.
         self.is_complete = False  # in case the check fails
         with suppress(TierclusterError):
             self.is_complete = yield from self._source.api.tags.are_current(old_tokens)
 
+        # 3. Replace the old tags.
         for tag_id in old_tokens:
             del self._tokens[tag_id]
         self._tokens.update(new_tokens)
 
-        # Values that are kept in memory pass their tokens on to later runs. Merge those as well,
-        # or each of those runs would have to check all the old tokens again.
+        # 4. Helpers under `functools.cache` remember the old tags for later runs. Replace them
+        # there as well, or each of those runs would have to repeat this work.
         if self.is_complete:
-            for inherited in self._from_loaders:
+            for inherited in self._inherited_via_helpers:
                 kept_ids = inherited.tokens.keys() - old_tokens.keys()
                 kept_tokens = {tag_id: inherited.tokens[tag_id] for tag_id in kept_ids}
                 inherited.tokens = dict(new_tokens) | kept_tokens
@@ -383,36 +402,42 @@ class SourceApi(Api):
         inheritance = current_inheritance()
         if inheritance is None and self._find_expired is None:
             return super().fetch(operation)
-        return self._fetch_for(inheritance, operation)
+        return self._fetch_and_pass_on(inheritance, operation)
 
     def load(self, entry: Envelope, read: GetOp, index: int) -> Procedure[Just | None]:
         loaded = yield from super().load(entry, read, index)
         inheritance = current_inheritance()
         if inheritance is not None:
-            self._report(inheritance, read, [index], {index: entry.metadata})
+            self._pass_on_hits(inheritance, read, [index], {index: entry.metadata})
         return loaded
 
-    def _fetch_for(
-        self, inheritance: Inheritance | None, read: GetOp
+    def _fetch_and_pass_on(
+        self, outer_run: Inheritance | None, read: GetOp
     ) -> Procedure[dict[int, Metadata]]:
-        """Read cached results, and pass their tags and TTLs on to the calling run, if any.
+        """Read cached results, and pass their tags and TTLs on to the cached function that asks.
 
-        The values are left in ``read``. Return the metadata of those that have any, by their
-        indexes.
+        Args:
+            outer_run: Collects the tags and TTLs for that function. None if there is none.
+            read: The request, which also receives the values.
+
+        Returns:
+            The metadata of the results that have any, by their indexes in ``read``.
         """
-        if inheritance is not None:
+        if outer_run is not None:
             read.meta = True  # asks for the remaining TTLs
         try:
             metadata = yield from super().fetch(read)
+
+            # A result without metadata may be from before the function had a TTL, and be too old.
             if len(metadata) < len(read.keys):
                 yield from self._drop_expired_without_metadata(read, metadata)
         except TierclusterError:
-            # Discard the values that have arrived, or a batch would use them unchecked.
+            # Some values may have arrived, but are unchecked. Discard them, so that none is used.
             read.datas = [None] * len(read.keys)
             raise
 
-        if inheritance is not None:
-            self._report(inheritance, read, range(len(read.keys)), metadata)
+        if outer_run is not None:
+            self._pass_on_hits(outer_run, read, range(len(read.keys)), metadata)
         return metadata
 
     def _drop_expired_without_metadata(
@@ -429,7 +454,7 @@ class SourceApi(Api):
             for encoded_key in expired_keys:
                 read.datas[unchecked[encoded_key]] = None
 
-    def _report(
+    def _pass_on_hits(
         self,
         inheritance: Inheritance,
         read: GetOp,

@@ -1,4 +1,4 @@
-"""Decides whether *checking* (hashing) a function's inputs takes longer than simply running it.
+"""Stops caching from wasting time, if hashing a function's inputs takes longer than running it.
 
 Each call of a cached function first *checks* its inputs, which means hashing them for the key. For
 a quick function of a large value, that takes longer than running the function.
@@ -52,11 +52,11 @@ class RunTime(NamedTuple):
         return self.has_waited and self.seconds >= LONG_WAIT_S
 
 
-class Check(NamedTuple):
-    """The time that one call has spent on deriving its key and checking its inputs.
+class CallTimes(NamedTuple):
+    """How long one call has taken to check its inputs, and to run the function.
 
     Attributes:
-        seconds: The processor time of the check.
+        check_s: The processor time of the check.
         started_at: The monotonic time at which the check began.
         ended_at: The monotonic time at which the check ended.
         run: How long the function ran; None if that must be read from the catalog.
@@ -64,7 +64,7 @@ class Check(NamedTuple):
         item_count: The number of items in a batched call, which multiplies the recorded time.
     """
 
-    seconds: float
+    check_s: float
     started_at: float
     ended_at: float
     run: RunTime | None
@@ -96,29 +96,40 @@ class Payoff:
     """
 
     def __init__(self) -> None:
-        """Start from the assumption that caching saves time, with nothing measured yet."""
+        """Start with nothing measured, and assume that caching saves time.
+
+        Each call first *checks* its inputs, which means that it hashes them for the cache key.
+        """
         self.state = State.SAVING_TIME
-        self.was_last_check_slow = False
-        self.has_slow_keys = False
-        self.is_bypass_forbidden = False
+        self.is_bypass_forbidden = False  # if True, caching stays on even if it is slower
+
+        # The latest measurements
         self.check_s = 0.0
         self.run_s = 0.0
+        self.was_last_check_slow = False  # slow enough to consider turning caching off
+        self.has_slow_keys = False  # slow enough to hold up an event loop
+
+        # Caching is turned off once the time wasted on checks exceeds the threshold.
+        self._wasted_s = 0.0
         self.threshold_s = 0.0
 
-        self._wasted_s = 0.0  # the time of the checks since the last slow run
+        # A function that mostly waits may be calling a paid service, and so stays cached.
         self._waited_s = 0.0  # the total time of the runs that mostly waited
         self._computed_s = 0.0  # the total time of the other runs
 
-        self._left_until_warning_s = WARN_AFTER_TOTAL_S
-        self._streak: list[Check] = []
+        # Decisions are based on several consecutive calls with slow checks.
+        self._slow_calls: list[CallTimes] = []
         self._first_slow_check_ended_at = 0.0
+
+        # Checks that are only a little slow count down to a warning instead.
+        self._check_s_until_warning = WARN_AFTER_TOTAL_S
 
     @property
     def may_cost_money(self) -> bool:
         """Whether the function waits, as it would for a paid service."""
         return self.is_bypass_forbidden or self._waited_s > self._computed_s
 
-    def extend_streak(self, check: Check) -> list[Check]:
+    def collect_slow_calls(self, times: CallTimes) -> list[CallTimes]:
         """Record how long a call took to hash its inputs, and collect consecutive slow calls.
 
         Returns:
@@ -127,38 +138,41 @@ class Payoff:
         if self.state is State.BYPASSED:
             return []
 
-        self._add_to_streak(check)
-        if not self._is_streak_complete():
+        self._update_slow_calls(times)
+        if not self._has_enough_slow_calls():
             return []
 
-        completed_streak = self._streak
-        self._streak = []
-        return completed_streak
+        slow_calls = self._slow_calls
+        self._slow_calls = []
+        return slow_calls
 
-    def _add_to_streak(self, check: Check) -> None:
-        """Add a slow check to the series of consecutive ones, or end the series at a quick one."""
-        if check.seconds <= SLOW_CHECK_S:
+    def _update_slow_calls(self, times: CallTimes) -> None:
+        """Add a call to the list of consecutive slow calls, or empty the list if it was quick.
+
+        What matters is how long the call took to check (hash) its inputs.
+        """
+        if times.check_s <= SLOW_CHECK_S:
             self.was_last_check_slow = False
-            self._streak = []
+            self._slow_calls = []
             return
 
         # The first slow call is not counted. It may have hashed a large value whose hash is now
         # remembered, so that later calls will be quick.
         if not self.was_last_check_slow:
             self.was_last_check_slow = True
-            self._first_slow_check_ended_at = check.ended_at
-            self._streak = []
+            self._first_slow_check_ended_at = times.ended_at
+            self._slow_calls = []
             return
 
-        # A call that began meanwhile, in another thread, could not use that hash yet either.
-        has_overlapped_first = check.started_at < self._first_slow_check_ended_at
+        # Nor is a call counted that overlapped the first one, since that hash was not ready yet.
+        has_overlapped_first = times.started_at < self._first_slow_check_ended_at
         if not has_overlapped_first:
-            self._streak.append(check)
+            self._slow_calls.append(times)
 
-    def _is_streak_complete(self) -> bool:
-        are_all_very_slow = all(check.seconds > VERY_SLOW_CHECK_S for check in self._streak)
+    def _has_enough_slow_calls(self) -> bool:
+        are_all_very_slow = all(times.check_s > VERY_SLOW_CHECK_S for times in self._slow_calls)
         needed_checks = STREAK_LENGTH - 1 if are_all_very_slow else STREAK_LENGTH
-        return len(self._streak) >= needed_checks
+        return len(self._slow_calls) >= needed_checks
 
     def add_moderate_check(self, check_s: float) -> bool:
         """Add up the checks that are noticeable, but too quick to lead to a bypass.
@@ -166,12 +180,12 @@ class Payoff:
         Return True just once, when their total reaches `WARN_AFTER_TOTAL_S`.
         """
         is_moderate = NOTICEABLE_CHECK_S < check_s <= SLOW_CHECK_S
-        if not is_moderate or self._left_until_warning_s <= 0:
+        if not is_moderate or self._check_s_until_warning <= 0:
             return False
-        self._left_until_warning_s -= check_s
-        return self._left_until_warning_s <= 0
+        self._check_s_until_warning -= check_s
+        return self._check_s_until_warning <= 0
 
-    def judge_streak(self, check_s: float, runs: Sequence[RunTime]) -> None:
+    def compare_with_run_times(self, check_s: float, runs: Sequence[RunTime]) -> None:
         """Decide from several consecutive calls whether caching is wasting time.
 
         A hit saves the function's run time, but still has to check (hash) the inputs. If the run
@@ -191,7 +205,7 @@ class Payoff:
         else:
             self._wasted_s += check_s * len(runs)
 
-        # This also updates `state`, by comparing the wasted time with the threshold.
+        # This sets `state` to LOSING_TIME if the wasted time has become too much.
         self.record_runs(runs)
 
     def record_runs(self, runs: Sequence[RunTime]) -> None:
@@ -233,8 +247,9 @@ class Payoff:
     def record_uncached_run(self, run: RunTime) -> bool:
         """Go back to caching if a run without the cache shows that skipping it was a mistake.
 
-        Each mistake raises `threshold_s`, the time that caching must waste before it is turned off
-        again. This is an exponential backoff, which keeps the decision from flipping to and fro.
+        Caching was turned off because hashing the inputs (`check_s`) took longer than the runs. But
+        some arguments make a run slow. Each such mistake raises `threshold_s`, the time that
+        caching must waste before it is turned off again, so that the decision settles.
 
         Returns:
             Whether the run was costly, meaning that a hit would have saved at least `COSTLY_S`.

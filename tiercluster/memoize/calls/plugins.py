@@ -152,16 +152,17 @@ def _on_exec(frame: FrameType, code: CodeType) -> None:
 
 @events.handles("import")
 def _on_import(frame: FrameType, module_name: str, *details: object) -> None:
-    """Record a plugin when code asks by name for one of the user's modules that is loaded already.
+    """Record a plugin when ``import_module`` asks for a module of the user's that is loaded.
 
-    If the module is not loaded yet, it is about to be executed, and `_on_exec` will record it.
+    A module that is not loaded yet is about to be executed, and `_on_exec` will record it then.
     """
     module: Any = sys.modules.get(module_name)
     namespace = globals_in(module)
     if not namespace or not is_user_code(module):
         return
 
-    # The requesting code may hold a string such as "envs:Grid", which selects a class or function.
+    # In ``gym.make("envs:Grid")``, the library imports ``envs`` and then takes ``Grid`` from it.
+    # Find such strings in its local variables, so that the class is recorded, too.
     definitions = _definitions_named_by(_strings_held_by_loader(frame), module_name)
     path = file_of(namespace)
     if path:
@@ -196,17 +197,20 @@ def _definitions_named_by(texts: Iterable[str], module_name: str) -> set[Definit
 
 
 def _record_plugin(frame: FrameType, plugin: Plugin) -> None:
-    """Record that code was requested, unless by an import statement or by tiercluster itself."""
+    """Add a plugin that is being loaded to the inputs of each cached function that is running."""
     requester = _find_requesting_frame(frame)
+
+    # The key already covers the modules in ordinary ``import`` statements.
     current_opcode = requester.f_code.co_code[requester.f_lasti]
-    if current_opcode == _IMPORT_STATEMENT_OPCODE:  # the key already covers such an import
+    if current_opcode == _IMPORT_STATEMENT_OPCODE:
         return
-    is_internal_request = find_caller(requester) is None
-    if is_internal_request:
+    is_requested_by_tiercluster = find_caller(requester) is None
+    if is_requested_by_tiercluster:
         return
 
-    # A library that has loaded a plugin may keep it, and so affect every function that uses the
-    # library later. That is not assumed of a module that the program had already imported.
+    # A library may keep a plugin that it has loaded, and use it again without another import. So
+    # later runs that use the library must depend on the plugin, too. That is not assumed of a
+    # module that the program had imported anyway.
     library_may_keep_it = _was_loaded_by_run(plugin)
 
     # Each cached function that is running has a watch, which collects its inputs.
@@ -242,15 +246,14 @@ class PluginInputs:
         self.hidden_inputs: list[HiddenInput] = []
 
     def record(self, call: Call, items: Sequence[Any]) -> Call:
-        """Record the source files and variables of the plugins that the run may have used.
+        """After a run, add the files and variables of its plugins to the inputs of its result.
 
-        Args:
-            call: The call, after its run.
-            items: The items of a batch; empty for a single call.
+        If the function has called ``import_module("models.net")``, then editing models/net.py must
+        cause a miss. ``items`` are the items of a batch, and empty for a single call.
 
         Returns:
-            The call, extended by the code of its plugins, so that the data files and environment
-            variables which that code names are found, too.
+            The call, extended by the code of its plugins. The caller searches that code for the
+            names of data files and environment variables.
 
         Raises:
             SerializationError: A module's file was edited after the module was imported.
@@ -262,7 +265,8 @@ class PluginInputs:
         strings = collect_call_strings(self._keys.settings.function, call, items)
         may_run_code_outside_key = call.computed_imports or _may_bring_new_code(plugins, strings)
         if not may_run_code_outside_key:
-            # The script is left out, since it holds the whole program and is edited most often.
+            # The key covers all code that has run, so recording the source files is enough. The
+            # main script is left out, or any edit of the program would cause a miss.
             source_files = _paths_of(plugins) - _script_files()
             self._record_source_files(source_files)
             return call
@@ -297,17 +301,26 @@ class PluginInputs:
     def _record_loaded_code(
         self, call: Call, plugins: set[Plugin], loaded_code: Collection[Plugin]
     ) -> None:
-        """Record the source files of all the user's modules, since a plugin may use any of them."""
+        """Make the result depend on all loaded modules of the user's, since a plugin may use any.
+
+        Args:
+            call: The call, after its run.
+            plugins: The code that the run has requested by name.
+            loaded_code: The user's loaded modules, without the main script.
+        """
+        # The main script is edited most often, so it is included only if it is a plugin itself.
         script_files = _script_files()
         requested_script_files = _paths_of(plugins) & script_files
         self._record_source_files(_paths_of(loaded_code) | requested_script_files)
 
+        # A module is imported only once, but the files that it read then affect every run.
         self._record_import_time_reads()
 
-        # A plugin that was missing during this run may be added later.
+        # If an import has failed, the result is outdated as soon as the user adds that module.
         for path in _paths_for_missing_modules(self._watch.imports):
             self._watch.record_missing(path, Caller.USER)
 
+        # A plugin that a notebook defines has no source file to check.
         is_notebook = not script_files
         if is_notebook:
             self._record_plugins_in_notebook(call, plugins)
@@ -338,22 +351,29 @@ class PluginInputs:
     ) -> Call:
         """Record the globals that plugins read, and return the call extended by the plugins' code.
 
-        The plugins are analyzed twice. Their globals are taken from the whole modules. But the
-        returned call gets only the functions that the call mentions, because it is searched for the
-        names of data files. Another function may name a file that it writes after each call, which
-        would make every call a miss.
+        Args:
+            call: The call, after its run.
+            namespaces: The globals of each loaded module of the user's.
+            strings: The strings and names in the call's code and arguments.
         """
-        requested = self._find_requested(namespaces, strings)
+        requested = self._find_requested(namespaces, strings)  # by this run
         all_plugins = requested | {plugin for plugin in namespaces if _is_certainly_plugin(plugin)}
         mentioned_names = _names_mentioned_in(strings)
 
-        # A global matters wherever a plugin reads it, so this looks at the whole modules.
-        whole_modules = self._analyze(all_plugins, namespaces, mentioned_names, with_source=True)
-        self._keys.code.check_fully_hashed(whole_modules)
-        self._record_inputs_of_modules(call, whole_modules)
+        # 1. Any function in a plugin may have run, so record the globals that any of them reads.
+        all_code = self._find_code_used_by(
+            all_plugins, namespaces, mentioned_names, whole_files=True
+        )
+        self._keys.code.check_fully_hashed(all_code)
+        self._record_inputs_of_modules(call, all_code)
 
+        # 2. The returned call is later searched for names of input files, so give it only the
+        # functions that it mentions. Another function might name a log file, which changes all the
+        # time, and would make every call a miss.
         likely_used = requested or all_plugins
-        mentioned_code = self._analyze(likely_used, namespaces, mentioned_names, with_source=False)
+        mentioned_code = self._find_code_used_by(
+            likely_used, namespaces, mentioned_names, whole_files=False
+        )
 
         # Helpers under `functools.cache` that were empty before the run hold nothing outdated.
         helpers = mentioned_code.definitions.memoized_helpers.keys()
@@ -381,66 +401,69 @@ class PluginInputs:
         requested.update(_plugins_by_watch.get(self._watch, ()))
         return requested.intersection(loaded_code)
 
-    def _analyze(
+    def _find_code_used_by(
         self,
         plugins: Iterable[Plugin],
         namespaces: Mapping[Plugin, Namespace],
         mentioned_names: Collection[str],
         *,
-        with_source: bool,
+        whole_files: bool,
     ) -> Reach:
-        """Find the code and variables that plugins may use, by the same analysis as for a key.
+        """Find the functions, classes and variables that plugins use, directly or indirectly.
 
         Args:
-            plugins: The modules and definitions to analyze.
-            namespaces: The globals of each.
-            mentioned_names: The names in the call's code and strings. In a module, the analysis
-                starts at the functions and classes with these names.
-            with_source: Whether to start at everything else in each module's source file, too.
+            plugins: Each is either a whole module, or a single function or class (`Definition`).
+            namespaces: The globals of each plugin.
+            mentioned_names: The names in the cached call's code and strings.
+            whole_files: Whether to search all code in each module. Otherwise, only its functions
+                and classes in ``mentioned_names`` are searched.
         """
-        entry_points = []
+        parts_to_search = []
         for plugin in sorted(plugins, key=str):
             if isinstance(plugin, Definition):
-                entry_points.append(_EntryPoint(plugin))
+                parts_to_search.append(_PluginParts(plugin))
                 continue
 
             module_globals = namespaces[plugin]
             names = sorted(name for name in mentioned_names if callable(module_globals.get(name)))
-            source = read_or_empty(plugin.path) if with_source else b""
-            entry_points.append(_EntryPoint(plugin, tuple(names), source))
+            source = read_or_empty(plugin.path) if whole_files else b""
+            parts_to_search.append(_PluginParts(plugin, tuple(names), source))
 
-        # The analysis works on functions. They are built only if its result is not cached yet.
+        # The search can only start from functions, so wrap each plugin in a made-up function. This
+        # is called only if the same search has not been done before.
         def build_functions() -> list[FunctionType | None]:
-            return [entry.to_function(namespaces[entry.plugin]) for entry in entry_points]
+            return [parts.to_function(namespaces[parts.plugin]) for parts in parts_to_search]
 
-        return self._keys.code.reach_of_extra_code(tuple(entry_points), build_functions)
+        return self._keys.code.reach_of_extra_code(tuple(parts_to_search), build_functions)
 
     def _record_globals(self, call: Call, plugin_code: Reach) -> Iterator[HiddenInput]:
-        """Record the hash of each global that plugins read, or else yield a hidden input for it.
+        """Record the hash of each global that plugins read, so that a later hit can compare it.
 
-        The globals are hashed only now, after the run. If the run may have changed one, its earlier
-        value is unknown, unless the key covers it.
+        We learn of these globals only after the run. If the run may have changed one, we do not
+        know the value that it started with. That is yielded as a reason not to store the result.
         """
-
         code_in_key = call.reachable_code
         all_code = [*code_in_key, plugin_code]
         for variable in _globals_read_by(plugin_code):
-            may_have_changed = any(
-                variable.name in code.writes.altered_globals for code in all_code
-            )
-            is_in_key = any(variable.symbol in code.digests_by_symbol for code in code_in_key)
-
             module, _ = split_at_loaded_module(variable.qualified_name)
             module_file = ModuleFile(file_of(globals_in(module)) or "")
             is_module_loaded_by_run = _was_loaded_by_run(module_file)
 
-            if is_module_loaded_by_run:
-                if not may_have_changed:
+            may_have_changed = any(
+                variable.name in code.writes.altered_globals for code in all_code
+            )
+            if not may_have_changed:
+                if is_module_loaded_by_run:  # so a hit may have to do without the module
                     self._record_global_of_late_module(module, variable.qualified_name)
-            elif not may_have_changed:
-                digest = self._keys.code.hash_global(variable.qualified_name)
-                self._watch.globals[variable.qualified_name] = [digest]
-            elif not is_in_key:
+                else:
+                    digest = self._keys.code.hash_global(variable.qualified_name)
+                    self._watch.globals[variable.qualified_name] = [digest]
+                continue
+
+            # A change is harmless if the key has the earlier value. Nor is it reported in a module
+            # that a run has loaded itself.
+            is_in_key = any(variable.symbol in code.digests_by_symbol for code in code_in_key)
+            if not (is_in_key or is_module_loaded_by_run):
                 yield HiddenInput(
                     f"it loads code that reads the {variable.symbol}, which it may also change",
                     "List whatever that variable is computed from in depends_on=",
@@ -460,16 +483,17 @@ class PluginInputs:
 
 
 def _classes_named_by_strings(call: Call) -> set[Plugin]:
-    """Return the user's classes that a call names only in strings, such as "Net".
+    """Return the user's classes that a call names only in strings, as in ``build(model="Net")``.
 
-    A library may look such a class up in the module of a function, without any import, so the key
-    does not cover its code. Functions are not matched, because their names are too often ordinary
-    words, such as "train".
+    A library may look such a class up in the module of one of the user's functions. No import
+    reveals that, so the key does not cover the class's code. Functions are not matched, because
+    their names are too often ordinary words, such as "train".
     """
     uses_library = any(map(is_library, call.library_packages - {"tiercluster"}))
     if not uses_library:
         return set()
 
+    # Collect the strings in the arguments and the code, and the globals of the modules involved.
     texts = {argument.value for argument in call.arguments if type(argument.value) is str}
     classes_in_key = set[int]()
     namespaces: dict[int, Namespace] = {}
@@ -479,6 +503,7 @@ def _classes_named_by_strings(call: Call) -> set[Plugin]:
         for function in code.definitions.functions:
             namespaces[id(function.__globals__)] = function.__globals__
 
+    # Find the strings that are the names of classes in those modules.
     classes: set[Plugin] = set()
     for namespace in namespaces.values():
         for name in texts & namespace.keys():
@@ -490,21 +515,24 @@ def _classes_named_by_strings(call: Call) -> set[Plugin]:
 
 
 def _may_bring_new_code(plugins: Iterable[Plugin], strings: CallStrings) -> bool:
-    """Return whether modules that were imported by name may run code that is not in the key.
+    """Return whether modules that were imported by name may have run code that the key lacks.
 
-    Often they cannot. `torch.compile` imports the module of each function that it compiles, and
-    `importlib.resources` a package whose data it reads, but the key already covers those.
+    Many such imports are harmless. For example, `torch.compile` imports the module of the function
+    that it compiles, but the key covers that function already.
     """
-    covered_files = {slashed(code.co_filename) for code in strings.code_objects}
+    # Harmless are the files with code in the key, and the packages whose data files the call reads
+    # (`importlib.resources` imports those).
+    harmless_files = {slashed(code.co_filename) for code in strings.code_objects}
     for directory in strings.package_directories:
-        covered_files.add(f"{slashed(directory)}/__init__.py")
+        harmless_files.add(f"{slashed(directory)}/__init__.py")
 
-    # The key covers only parts of those files. A string such as "models.Net" may select another.
-    covered_files -= _module_files_named_by(_dotted_strings(strings))
+    # But a string such as "models.Net" may select a class in such a file that is not in the key.
+    harmless_files -= _module_files_named_by(_dotted_strings(strings))
 
     for plugin in plugins:
-        is_covered = isinstance(plugin, ModuleFile) and plugin.path in covered_files
-        if not is_covered or _was_loaded_by_run(plugin):
+        is_harmless = isinstance(plugin, ModuleFile) and plugin.path in harmless_files
+        has_run_top_level_code = _was_loaded_by_run(plugin)
+        if not is_harmless or has_run_top_level_code:
             return True
     return False
 
@@ -549,9 +577,11 @@ def _module_files_named_by(names: Iterable[str]) -> set[str]:
 def _find_loaded_code(plugins: Iterable[Plugin], call: Call) -> dict[Plugin, Namespace]:
     """Return the plugins and all other loaded modules of the user's, each with its globals.
 
-    The script is omitted, and so are the packages whose source files are all in the call's key.
+    A plugin may use any of those modules. The main script is left out, and so are the packages
+    whose source files are all in the call's key already.
     """
-    # Start with minimal globals, since a plugin that `runpy` has run is not in `sys.modules`.
+    # A plugin that `runpy` has run is not in `sys.modules`, so start with made-up globals for each
+    # plugin. The loop replaces them with the real ones where it can.
     namespaces = {plugin: {"__name__": str(plugin), "__file__": str(plugin)} for plugin in plugins}
 
     for module in list(sys.modules.values()):
@@ -607,13 +637,18 @@ class _Global(NamedTuple):
 
 
 def _globals_read_by(plugin_code: Reach) -> Iterator[_Global]:
-    """Yield the globals and class attributes that plugins read, and that a hit can look up."""
+    """Yield the globals and class attributes that plugins read, such as ``config.RATE``.
+
+    A later hit looks each one up by its qualified name, and compares its value.
+    """
     class_names: dict[object, str] = {
         id(cls): f"{module_of(cls)}.{cls.__qualname__}" for cls in plugin_code.definitions.classes
     }
 
     for symbol, variable in plugin_code.variables.items():
         owner, name = variable.id  # The owner of a class attribute is the `id` of its class.
+
+        # Skip what has no name to look up, and what is tracked through its package's files instead.
         is_named_variable = bool(name)
         is_covered_by_package_files = bool(variable.summary)
         if not is_named_variable or is_covered_by_package_files:
@@ -641,7 +676,7 @@ def _should_hit_check(qualified_name: str, *, is_in_class: bool) -> bool:
 # --- presenting a plugin to the analysis of functions ---------------------------------------------
 
 
-class _EntryPoint(NamedTuple):
+class _PluginParts(NamedTuple):
     """The parts of a plugin from which the search for its code and variables starts.
 
     Attributes:
@@ -654,15 +689,18 @@ class _EntryPoint(NamedTuple):
     source: bytes = b""
 
     def to_function(self, namespace: Namespace) -> FunctionType | None:
-        """Return a function that uses these parts of the plugin, or None if its source is invalid.
+        """Make up a function that refers to these parts of the plugin; None if that fails to parse.
 
-        The function is never called. It exists because the analysis of keys works on functions.
+        The function is never called. It is only given to the analysis that finds out which code and
+        variables a function uses.
         """
         file_name = str(self.plugin)
         try:
             if isinstance(self.plugin, Definition):
+                # The body is ``from module import name``.
                 statements = [_import_statement_for(self.plugin)]
             else:
+                # The body is the module's source, if given, and then a bare ``name`` for each name.
                 statements = _statements_run_on_import(ast.parse(self.source, file_name))
                 statements += [_statement_reading(name) for name in self.names]
 

@@ -161,7 +161,7 @@ class DefaultKeyRun:
     def __init__(
         self, keys: FunctionKeys, scheme: DefaultKeys, libraries: LibraryVersions, call: Call
     ) -> None:
-        """Record the state of the process before the run, for comparison afterwards."""
+        """Prepare to observe one run, and note the state of the process for comparison after it."""
         self._keys = keys
         self._scheme = scheme
         self._settings = scheme.settings
@@ -169,31 +169,37 @@ class DefaultKeyRun:
         self._call = call
         self._workers = WorkerDetector()
 
-        # A helper under `functools.cache` may hold a value from before its inputs changed.
+        # A "hidden input" is something that may affect the result, but that no hit could check. One
+        # example is a helper under `functools.cache` that holds an outdated value.
         self._hidden_inputs = list(check_memos(scheme.settings, call, guessed={}, seen={}))
 
         # Copying `sys.modules` is slow, and needed only if the function may import more modules.
         self._modules_before = sys.modules.copy() if call.modules_to_import else None
 
-        # Prepare to observe what the function reads, also in the threads that it starts.
+        # The watch records what the function reads, except for what the user has excluded.
         self._exclusions = Exclusions(scheme.input_checker, scheme.arguments.excluded_paths(call))
         self._watch = Watch(self._exclusions)
+
+        # If the function starts threads, the cached calls in them must count as part of this run.
         follow_into_threads(self._watch)
         flights.follow_into_threads(self._watch)
+
+        # These track values that helpers keep in memory, and modules that are imported by name.
         self._loaders = Loaders(call, self._watch, current_inheritance())
         self._plugins = PluginInputs(scheme, call, self._watch)
 
-        # A path that is not in the key is a folder or does not exist. The run may add files there.
+        # Files in the arguments are covered by the key. Any other path is a folder or does not
+        # exist yet. Note what is there, so that we can tell which files the run adds.
         for path in call.paths:
             if call.is_watched and path not in call.files:
                 self._watch.record_path_argument(path)
 
-        # A hit restores the states of random generators. Discard any that were prepared for a
-        # stored result which then failed to load, and note the generators' current states.
+        # If a stored result has failed to load, it may have queued states for the random
+        # generators. Only a hit should apply those, so discard them.
         scope = current_scope.get()
         if scope is not None:
             scope.generator_states.clear()
-        self._draws = DrawDetector()
+        self._random_generators = DrawDetector()
 
     def compute(self, step: Compute) -> Procedure[Any]:
         """Have the user's function called, and record its inputs unless it has ``watch=False``."""
@@ -203,7 +209,7 @@ class DefaultKeyRun:
             else:
                 result = yield step
 
-        self._draws.stop()
+        self._random_generators.stop()
         return result
 
     # --- checking the key -----------------------------------------------------------------------
@@ -223,6 +229,8 @@ class DefaultKeyRun:
                 "not record all the files and other inputs that the function read, and would not "
                 "notice when they change"
             )
+
+        # We cannot observe worker processes, so some of the checks below are stricter with them.
         self._watch.has_workers |= self._workers.have_workers_existed()
 
         # Hashing the inputs again takes as long as the first time. If that was slow, let other
@@ -235,10 +243,13 @@ class DefaultKeyRun:
         self._scheme.libraries.check_unchanged(self._call)
 
         call_after = yield from self._reread_external_inputs()
-        if call_after is not self._call:  # It has external inputs, which may have changed.
+        has_external_inputs = call_after is not self._call  # such as files or ``depends_on=``
+        if has_external_inputs:
             check_external_inputs(self._call, call_after, self._watch)
 
         self._check_no_hidden_imports(call_after)
+
+        # Note which code new worker processes have, since they may outlive a change to that code.
         if self._watch.has_workers:
             code_digests = [code.digest for code in call_after.reachable_code]
             self._workers.remember_new_workers(self._watch.began_ns, code_digests)
@@ -249,11 +260,14 @@ class DefaultKeyRun:
         call = self._scheme.external.reevaluate(self._call)
         return (yield from complete_key(self._keys, call))
 
-    def _check_no_hidden_imports(self, call: Call) -> None:
-        """Raise SerializationError if the run may have executed a module that is not loaded here.
+    def _may_have_used_other_processes(self, call: Call) -> bool:
+        return self._watch.has_workers or not call.library_packages.isdisjoint(REMOTE_EXECUTORS)
 
-        The key covers only loaded modules. A module also runs if its import fails halfway, or if a
-        worker process imports it.
+    def _check_no_hidden_imports(self, call: Call) -> None:
+        """Raise SerializationError if the run may have executed a module that the key lacks.
+
+        The key covers only the modules that are loaded in this process. But a module's code also
+        runs if its import fails halfway, or if a worker process imports it.
         """
         for reachable_code in call.reachable_code:
             imports_in_code = reachable_code.imports
@@ -261,7 +275,7 @@ class DefaultKeyRun:
 
             if attempted_imports:
                 _check_all_loaded(attempted_imports, problem="it failed to import")
-            elif self._watch.has_workers or not call.library_packages.isdisjoint(REMOTE_EXECUTORS):
+            elif self._may_have_used_other_processes(call):
                 _check_all_loaded(
                     imports_in_code.possibly_in_workers,
                     problem="a worker process may have imported",
@@ -270,8 +284,12 @@ class DefaultKeyRun:
     def record_imports(
         self, catalog: Catalog, calls: Sequence[Call], ttl_s: float | None
     ) -> Procedure[None]:
-        """Store which of the user's modules the run imported, for `repeat_earlier_imports`."""
-        if self._modules_before is None:  # The function's code imports nothing that is not loaded.
+        """Store the names of the user's modules that the function has imported during this run.
+
+        The result's key includes the code of those modules. A later process can then import the
+        same modules before its lookup, and arrive at the same key without running the function.
+        """
+        if self._modules_before is None:  # All that the function imports was loaded already.
             return
 
         new_modules = []
@@ -280,7 +298,8 @@ class DefaultKeyRun:
             if name not in self._modules_before and globals_in(module) and is_user_code(module):
                 new_modules.append(name)
 
-        # The run may also have loaded attributes of modules that have a ``__getattr__``.
+        # A package with a ``__getattr__`` may load ``package.name`` only when it is first used. Add
+        # the names that the run has loaded in this way.
         unloaded_before_run = self._call.modules_to_import.difference(new_modules)
         new_modules += sorted(filter(is_loaded, unloaded_before_run))
 
@@ -288,14 +307,19 @@ class DefaultKeyRun:
             yield from catalog.add_imports(self._scheme.imports_id(calls), new_modules, ttl_s)
 
     def add_late_imports_to_key(self, error: ImportedLate) -> Procedure[Call]:
-        """Derive the key again, so that it covers the modules that the function has imported."""
+        """Derive the key again, so that it covers the modules that the function has imported.
+
+        The first key could not include the code of modules that were not loaded yet. ``error`` has
+        reported that, and is raised again if the key cannot be corrected.
+        """
         if self._modules_before is None:  # We cannot tell which modules are new.
             raise error
 
         extended_call = self._scheme.rederive_after_imports(self._call, error, self._modules_before)
         extended_call = yield from complete_key(self._keys, extended_call)
 
-        # The files are checked last, so that a change while the new key was derived is also found.
+        # Check that the input files are still as they were before the run. This comes last, so that
+        # it also finds a change while the new key was being derived.
         call_after = yield from self._reread_external_inputs()
         check_external_inputs(self._call, call_after, self._watch)
 
@@ -307,9 +331,10 @@ class DefaultKeyRun:
     def build_traces(
         self, call: Call, result: Any, items: Sequence[Any] = ()
     ) -> Procedure[list[bytes]]:
-        """Return the serialized trace for each result: the inputs to store with it.
+        """Return the serialized *trace* of each result: the inputs that a later hit must check.
 
-        A single call has one result, and a batch has one for each of its ``items``.
+        These are the inputs that only the run has revealed, such as the files that it opened. A
+        single call has one result, and a batch has one for each of its ``items``.
 
         Raises:
             HasHiddenInputs: The run has an input that no hit could check.
@@ -318,31 +343,12 @@ class DefaultKeyRun:
         if self._call.is_watched:
             inputs_per_result = yield from self._collect_inputs(call, result, items)
         else:
-            # Reads were not observed, so only look for outdated values under `functools.cache`.
+            # With ``watch=False``, only look for outdated values in `functools.cache` helpers.
             inputs_per_result = [()] * _count_results(items)
             self._hidden_inputs += check_memos(self._settings, call, guessed={}, seen={})
 
         yield from self._inherit_from_workers(call)
-        used_network = self._has_used_network(call)
-        random_use = self._draws.describe(
-            call,
-            used_by_hits=self._watch.generators,
-            used_network=used_network,
-            is_batch=bool(items),
-        )
-        self._check_no_hidden_inputs(call, random_use.hidden_inputs)
-
-        common_trace = Trace(
-            inputs=(
-                *random_use.inputs,
-                *self._find_inputs_outside_key(call),
-                *self._exclusions.used_patterns_as_inputs(),
-            ),
-            libraries=self._libraries.record(call),
-            generator_changes=tuple(random_use.changes),
-            used_network=used_network,
-            streams_read=self._scheme.arguments.find_streams_read(self._call, is_batch=bool(items)),
-        )
+        common_trace = self._build_common_trace(call, is_batch=bool(items))
 
         # The items of a batch mostly have the same inputs, so each distinct trace is packed once.
         traces = {
@@ -351,50 +357,77 @@ class DefaultKeyRun:
         }
         return [traces[inputs] for inputs in inputs_per_result]
 
+    def _build_common_trace(self, call: Call, *, is_batch: bool) -> Trace:
+        """List what all results of the run depend on, such as libraries and random generators.
+
+        Raises:
+            HasHiddenInputs: The run has an input that no hit could check.
+        """
+        used_network = self._has_used_network(call)
+        random_use = self._random_generators.describe(
+            call, used_by_hits=self._watch.generators, used_network=used_network, is_batch=is_batch
+        )
+        self._check_no_hidden_inputs(call, unrepeatable_random_draws=random_use.hidden_inputs)
+
+        return Trace(
+            inputs=(
+                *random_use.inputs,
+                *self._find_inputs_outside_key(call),
+                *self._exclusions.used_patterns_as_inputs(),
+            ),
+            libraries=self._libraries.record(call),
+            generator_changes=tuple(random_use.changes),
+            used_network=used_network,
+            streams_read=self._scheme.arguments.find_streams_read(self._call, is_batch=is_batch),
+        )
+
     def _collect_inputs(
         self, call: Call, result: Any, batch_items: Sequence[Any]
     ) -> Procedure[list[tuple[Input, ...]]]:
         """Find the files and variables that a run has used, so that later hits can check them.
 
-        That includes those of *plugins*: modules that the run loaded by a computed name.
-
-        Args:
-            call: The call, after its run.
-            result: What the function returned.
-            batch_items: The list that a batched function was given; otherwise empty.
-
-        Returns:
-            The inputs of each item of a batch, or of the only result of a single call.
+        The watch has recorded what the run read directly. This adds the inputs that the watch
+        could not see, and then hashes them all. It returns the inputs of each item of a batch, or
+        of the only result of a single call.
         """
+        # 1. An API client that was created earlier has read its environment variables then.
         self._record_settings_of_reused_clients(call)
+
+        # 2. Modules that were imported by a computed name ("plugins") have inputs of their own.
         call_with_plugins = self._plugins.record(call, batch_items)
         self._watch.libraries.update(call_with_plugins.library_modules - call.library_modules)
 
-        # Native code opens files unseen, so any string that the function had may name an input.
+        # 3. Native code opens files unseen, so any string that the function had may name an input.
         extra_values = (*batch_items, *self._environment_values(call))
         strings = collect_call_strings(self._settings.function, call_with_plugins, extra_values)
-
         self._note_unobservable_uses(call, strings)
 
-        # A value that was loaded once and kept in memory still depends on the files behind it.
-        passed = [*batch_items, *(argument.value for argument in call.arguments)]
+        # 4. A value that was loaded once and kept in memory still depends on the files behind it.
+        passed_values = [*batch_items, *(argument.value for argument in call.arguments)]
         self._hidden_inputs += self._loaders.record(
-            call_with_plugins, passed, self._plugins.helpers_filled_before
+            call_with_plugins, passed_values, self._plugins.helpers_filled_before
         )
 
+        # Hash the inputs. That reads files, which an async client does in a thread.
         checker = self._scheme.input_checker_for(call)
         recording = Recording(self._watch, strings, checker, files_in_key=call.files)
-        read_input_states = partial(recording.collect_inputs, result, batch_items)
-        inputs_per_result: list[tuple[Input, ...]] = yield FileWork(read_input_states)
+        hash_inputs = partial(recording.collect_inputs, result, batch_items)
+        inputs_per_result: list[tuple[Input, ...]] = yield FileWork(hash_inputs)
 
-        # A helper under `functools.cache` may hold a value from before one of those inputs changed.
+        self._note_uncheckable_inputs(call, call_with_plugins, recording)
+        return inputs_per_result
+
+    def _note_uncheckable_inputs(
+        self, call: Call, call_with_plugins: Call, recording: Recording
+    ) -> None:
+        """Collect the reasons why a hit might differ from a run, although its inputs match."""
+        # A helper under `functools.cache` may hold a value from before an input changed.
         states = recording.states()
         self._hidden_inputs += check_memos(
             self._settings, call_with_plugins, guessed=states.guessed, seen=states.seen
         )
         self._hidden_inputs += [*self._plugins.hidden_inputs, *recording.hidden_inputs]
-        self._hidden_inputs += self._find_older_workers(call, [*states.seen, *states.guessed])
-        return inputs_per_result
+        self._hidden_inputs += self._find_uses_of_old_workers(call, [*states.seen, *states.guessed])
 
     def _note_unobservable_uses(self, call: Call, strings: CallStrings) -> None:
         """Infer from a call's values what the run has used without raising any event."""
@@ -406,11 +439,13 @@ class DefaultKeyRun:
         if "put" in strings.identifiers and any(type(each) in _UNWATCHED_QUEUES for each in values):
             self._watch.has_unwatched_thread = True
 
-    def _find_older_workers(self, call: Call, inputs: Iterable[InputId]) -> Iterator[HiddenInput]:
-        """Yield a hidden input for each use of a thread or process that predates the run.
+    def _find_uses_of_old_workers(
+        self, call: Call, inputs: Iterable[InputId]
+    ) -> Iterator[HiddenInput]:
+        """Report each way in which the run has sent work to a thread or process older than itself.
 
         We have not seen what such a worker has loaded, so it may have answered with outdated code
-        or data.
+        or data. Each report is a `HiddenInput`, which keeps the result from being stored.
         """
         if self._watch.has_unwatched_thread:
             yield HiddenInput(
@@ -427,27 +462,34 @@ class DefaultKeyRun:
                     name=f"workers:{argument.name}",
                 )
 
-        workers = self._watch.receiving_workers
-        if not workers:
-            return
-
-        functions = [
-            function for code in call.reachable_code for function in code.definitions.functions
-        ]
-        files_kept_in_memory = {function.__code__.co_filename for function in functions}
-        may_keep_loaded_data = any(code.memo_digests for code in call.reachable_code)
-        if may_keep_loaded_data:
-            files_kept_in_memory.update(call.files)
-            files_kept_in_memory.update(each.name for each in inputs if each.kind is Kind.FILE)
-
-        code_digests = [code.digest for code in call.reachable_code]
-        if self._workers.may_be_outdated(workers, code_digests, files_kept_in_memory):
+        if self._may_have_used_outdated_process(call, inputs):
             yield HiddenInput(
                 "it sends work to processes that were already running, and that may have older "
                 "code or variables",
                 "Create the pool inside the function, or restart it after each change",
                 name=OLDER_PROCESSES,
             )
+
+    def _may_have_used_outdated_process(self, call: Call, inputs: Iterable[InputId]) -> bool:
+        """Return whether the run has sent work to a process that may hold older code or data."""
+        workers = self._watch.receiving_workers
+        if not workers:
+            return False
+
+        # A worker keeps the code that it has imported, even if the source files change.
+        functions = [
+            function for code in call.reachable_code for function in code.definitions.functions
+        ]
+        files_kept_in_memory = {function.__code__.co_filename for function in functions}
+
+        # If the code has `functools.cache` helpers, the worker may also keep data from files.
+        may_keep_loaded_data = any(code.memo_digests for code in call.reachable_code)
+        if may_keep_loaded_data:
+            files_kept_in_memory.update(call.files)
+            files_kept_in_memory.update(used.name for used in inputs if used.kind is Kind.FILE)
+
+        code_digests = [code.digest for code in call.reachable_code]
+        return self._workers.may_be_outdated(workers, code_digests, files_kept_in_memory)
 
     def _record_settings_of_reused_clients(self, call: Call) -> None:
         """Record variables such as ``OPENAI_BASE_URL`` that the code read during an earlier run.
@@ -485,7 +527,7 @@ class DefaultKeyRun:
         if not callees or inheritance is None:
             return
 
-        if self._watch.has_workers or not call.library_packages.isdisjoint(REMOTE_EXECUTORS):
+        if self._may_have_used_other_processes(call):
             for source in filter(None, (callee._as_source() for callee in callees)):
                 yield from inheritance.add_calls_in_workers(source)
 
@@ -505,16 +547,24 @@ class DefaultKeyRun:
                 return True
         return False
 
-    def _check_no_hidden_inputs(self, call: Call, from_draws: Sequence[HiddenInput]) -> None:
-        """Raise `HasHiddenInputs` if the run has a hidden input that is not in ``untracked=``."""
-        hidden_inputs = [*self._hidden_inputs, *from_draws, *find_missing_dependencies(call)]
-        hidden_inputs += find_other_caches(call, list(self._watch.read))
+    def _check_no_hidden_inputs(
+        self, call: Call, unrepeatable_random_draws: Sequence[HiddenInput]
+    ) -> None:
+        """Raise `HasHiddenInputs` if the result may depend on something that no hit could check.
 
-        # It imports modules by computed names, and we could not see which ones.
-        if self._watch.has_workers or not self._call.is_watched:
+        Such a result must not be stored, unless the user has listed the input in ``untracked=``.
+        """
+        hidden_inputs = [*self._hidden_inputs, *unrepeatable_random_draws]
+        hidden_inputs += find_missing_dependencies(call)  # ``depends_on=`` may have a typo
+        hidden_inputs += find_other_caches(call, list(self._watch.read))  # such as joblib's
+
+        # For ``import_module(name)``, we learn the module only by watching the run. That is not
+        # possible in worker processes, or with ``watch=False``.
+        has_seen_all_imports = self._call.is_watched and not self._watch.has_workers
+        if not has_seen_all_imports:
             hidden_inputs += call.computed_imports
 
-        # It unpickled objects of classes whose code is not in the key.
+        # The run may have unpickled objects whose classes, and so their code, are not in the key.
         hidden_inputs += self._scheme.code.find_code_outside_key(call, self._watch.unpickled)
 
         undeclared = [
