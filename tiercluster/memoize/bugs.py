@@ -112,15 +112,14 @@ def with_bug_fallback(
 ) -> Procedure[T]:
     """Run a cached call. If it runs into a bug of this library, warn and finish with ``fallback``.
 
-    The user's function must never run twice, so this notes whether it has started, and what it has
-    returned.
+    A bug in the cache should not end the user's program. But the user's function must never run
+    twice, so this notes whether the function has started, and what it has returned.
 
     Args:
-        procedure: A generator that has the user's function called at most once, by yielding a
-            `Compute` step.
+        procedure: The cached call. It yields a `Compute` step to have the user's function called.
         caveats: Collects the warning about the bug.
-        fallback: Is called with the function's result (wrapped in `Just`, since it may be None), or
-            with None if the function has not run.
+        fallback: Finishes the call without the cache. It gets the function's result (wrapped in
+            `Just`, since that may be None), or None if the function has not run.
 
     Raises:
         FunctionFailed: The user's function has raised.

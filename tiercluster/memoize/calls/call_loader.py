@@ -59,14 +59,6 @@ class CallLoader:
 
     The result is stored only if the key still describes what the function has read. Otherwise later
     calls would get a result of other inputs.
-
-    Args:
-        decorated: The function and its shared objects.
-        call: The call that has missed.
-        ttl_s: The TTL of the result.
-        claim: The claim that the missed read has made on the key, if any.
-        mode: `switches.REFRESH` if the user has asked for a new result, or else `switches.ON`.
-        is_miss: False if the run replaces a result that may still be stored.
     """
 
     def __init__(
@@ -79,7 +71,16 @@ class CallLoader:
         *,
         is_miss: bool,
     ) -> None:
-        """Keep the call and the function's shared objects. Nothing is read or computed yet."""
+        """Prepare to compute and store the result of one call. Nothing happens yet.
+
+        Args:
+            decorated: The function, and the objects that all its calls share.
+            call: The arguments and the key.
+            ttl_s: The TTL of the result.
+            claim: The reservation of the key, if the read that missed has made one.
+            mode: `switches.REFRESH` if the user has asked for a new result, or else `switches.ON`.
+            is_miss: False if the run replaces a result that may still be stored.
+        """
         self.call = call
         self._decorated = decorated
         self._ttl_s = ttl_s
@@ -152,10 +153,10 @@ class CallLoader:
         return (yield from self.read())
 
     def _update_key(self) -> Procedure[bool]:
-        """Derive the key again after a wait for the lock, and return whether it has changed.
+        """Derive the key again after waiting for another caller, and return whether it has changed.
 
-        If the lock's holder has written an input file or imported a module, its result is under
-        another key.
+        That caller's run may have written an input file or imported a module. Both are part of the
+        key, so its result is then under another key than the one that we have missed.
         """
         old_call = self.call
         if not can_key_change(old_call):
@@ -168,8 +169,8 @@ class CallLoader:
         except (UncheckableInput, SerializationError):  # there is no new key, so keep the old one
             return False
 
-        # A key ends in a number that tells several results of one call apart. Give the new key the
-        # same number, so that the keys differ only if the inputs do.
+        # A call can keep several results ("variants"), whose keys end in different digits. Use the
+        # same digit as before, so that the two keys differ only if the inputs do.
         new_call = self._keys.scheme.in_variant(new_call, old_call.variant)
         if new_call.key == old_call.key:
             return False
@@ -179,9 +180,10 @@ class CallLoader:
     def _run_function(
         self, lock_state: LockState, metadata: Metadata | None
     ) -> Procedure[Storable | Outcome]:
-        """Run the function, and return its result as a `Storable` unless it must stay uncached.
+        """Run the function, and return its result with the metadata to store.
 
-        ``metadata`` is None if the key could not be claimed, or the tags could not be read.
+        If the result must not be stored, return an `Outcome` with the reason instead. ``metadata``
+        is None if the cluster has failed before the run.
         """
         are_inputs_unchanged = self._is_key_still_valid(lock_state)
         run = begin_run(self._keys, self._context.trust.libraries, self.call)
@@ -211,7 +213,8 @@ class CallLoader:
         call = self.call
         function = partial(self._decorated.function, *call.args, **call.kwargs)
 
-        # If the key was slow to derive, a precise run time is needed to tell whether caching pays.
+        # If hashing the inputs was slow, we need a precise run time to decide whether caching saves
+        # time. ``busy_s`` estimates the run time on an idle machine.
         was_key_slow = call.check_s > NOTICEABLE_CHECK_S
         stopwatch = Stopwatch(is_thorough=was_key_slow)
 

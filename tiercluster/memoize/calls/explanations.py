@@ -1,4 +1,4 @@
-"""Explains why a call hits or misses, by comparing it with the records of earlier results.
+"""Explains why a call hits or misses, from the stored descriptions (*records*) of earlier results.
 
 A *record* notes a result's key, code version and input hashes. The *catalog* keeps the records,
 even of results that are gone.
@@ -105,9 +105,11 @@ class Explainer:
     ) -> Record:
         """Build the record that describes a result in listings and explanations.
 
-        Call this before the result is written, so that it never seems to have expired too early.
+        Call this before the result is written. If the record's time were later than the result's, a
+        result that has expired normally would seem to have vanished early.
         """
-        # The tokens of the result's tags show later whether one of the tags was invalidated.
+        # Each tag has a token, which changes when the tag is invalidated. Keep the current tokens,
+        # encoded as the header of an empty value, so that we can tell later if that has happened.
         if metadata.tokens:
             tag_tokens = in_envelope(b"", RAW, Metadata(metadata.tokens))
         else:
@@ -184,9 +186,11 @@ class Explainer:
             if not is_usable:
                 continue
 
-            # A call can have several results, for different input files. Calls normally read only
-            # the first. If this is another, make them read all, so that they really do hit.
-            if encoded_key != self._api.space.encode_key(call.key):
+            # A call can have several results ("variants"), for different input files. Real calls
+            # normally read only the first. If we have found another, tell them to read all
+            # variants, or they would miss although we have promised a hit.
+            is_first_variant = encoded_key == self._api.space.encode_key(call.key)
+            if not is_first_variant:
                 self._keys.scheme.searches_all_variants = True
 
             is_from_network = _keeps_network_answer(entry.metadata)
@@ -222,9 +226,10 @@ class Explainer:
         return (yield from self._can_be_loaded(encoded_key, entry))
 
     def _can_be_loaded(self, encoded_key: bytes, entry: Envelope) -> Procedure[bool]:
-        """Return whether this process can decode a stored result, by trying if there is a doubt.
+        """Return whether this process can decode a stored result.
 
-        Only a pickle is likely to fail, for example because one of its classes is missing here.
+        Only a pickle is likely to fail, for example because one of its classes is missing here. The
+        only way to find out is to download and decode the result.
         """
         serializer_uses_pickle = isinstance(self._api.values, ResultCodec)
         if not serializer_uses_pickle:
@@ -265,6 +270,7 @@ class Explainer:
         """Explain why a call has no usable result, using the most direct evidence there is."""
         entries = yield from self._read_stored_results(call)
 
+        # This process may have seen the cause itself, when it tried to load or store the result.
         load_failure = self._take_load_failure(entries.keys())
         if load_failure:
             return self.explanation("unreadable", load_failure)
@@ -278,6 +284,7 @@ class Explainer:
         if changed:
             return self.explanation("changed", listed(changed), changed)
 
+        # The user may have shortened ``ttl=`` since the result was stored.
         traces = {encoded_key: entry.metadata.trace for encoded_key, entry in entries.items()}
         if (yield from self._trust.find_expired(traces)):
             return self.explanation("expired", "it is older than the function's present ttl")
@@ -288,7 +295,8 @@ class Explainer:
         if has_direct_evidence:
             return explanation
 
-        # The other reasons are inferred from finding nothing, which an outage would also explain.
+        # A reason such as "never computed" only means that we have found nothing. If a node is
+        # down, that is the more likely cause.
         return (yield from self._prefer_outage(explanation))
 
     def find_ever_changing_globals(self, call: Call) -> Procedure[list[Symbol]]:
@@ -353,7 +361,7 @@ class Explainer:
         """Explain a miss from the records of earlier results for the same arguments."""
         related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
 
-        # A batched function with default keys stores most of its results without records.
+        # A batched function stores most of its results without records, unless it has ``key=``.
         may_lack_records = self._is_batched and call.version != NO_VERSION
         if may_lack_records and not related.records:
             explanation = yield from self._explain_from_stored_rows(call)
@@ -363,6 +371,7 @@ class Explainer:
         if related.is_invalidated:
             return self.explanation("invalidated")
 
+        # A record with our own key shows that the result was stored once, but is now gone.
         for record in related.records:
             if record.key == encode_key(call.key):
                 return (yield from self._explain_vanished_result(record))
@@ -376,28 +385,30 @@ class Explainer:
         return (yield from self._explain_new_arguments(call))
 
     def _explain_from_stored_rows(self, call: Call) -> Procedure[Explanation | None]:
-        """Explain why one item of a batch misses, from the item's other results in the cache.
+        """Explain why one item of a batched function misses. Return None if it was never stored.
 
-        Most results of a batch have no records, so this looks at the stored results themselves.
-        Return None if the item has no results, with any code or inputs.
+        Explanations normally come from records, but most results of a batch have none. So this
+        looks at the keys of the item's stored results. If there is one under a different key, the
+        code or another input must have changed.
         """
-        # All results for the same arguments have keys that begin with ``call.group_prefix``.
-        row_keys = yield from scans.all_keys(self._api, call.group_prefix, MAX_COMPARED)
-        rows = yield from peek_stored_results(self._api, row_keys)
+        # A key begins with the hash of the arguments, so this finds all results of the item.
+        result_keys = yield from scans.all_keys(self._api, call.group_prefix, MAX_COMPARED)
+        results = yield from peek_stored_results(self._api, result_keys)
 
+        # The last digit of a key ("variant") only numbers results with the same code and inputs.
         current_key = without_variant(self._api.space.encode_key(call.key))
-        keys_for_other_inputs = []
-        for row in rows:
-            if without_variant(row.encoded_key) != current_key:
-                keys_for_other_inputs.append(row.encoded_key)
-            elif row.is_invalidated:
+        outdated_keys = []
+        for result in results:
+            if without_variant(result.encoded_key) != current_key:
+                outdated_keys.append(result.encoded_key)
+            elif result.is_invalidated:
                 return self.explanation("invalidated", _BY_TAG)
-        if not keys_for_other_inputs:
+        if not outdated_keys:
             return None
 
-        # Borrow the records of other items that were computed with that code and those inputs.
-        # Their arguments differ from ours, of course, so that difference is not reported.
-        compared_keys = keys_for_other_inputs[:MAX_COMPARED_VERSIONS]
+        # To name the change, find records of other items that were computed with the same old code
+        # and inputs. Their arguments differ from ours, of course, so that is not reported.
+        compared_keys = outdated_keys[:MAX_COMPARED_VERSIONS]
         records = yield from self.catalog.read_records_with_same_inputs(compared_keys)
         changed = yield from self._compare_with_most_similar(call, records)
         changed = _without_kind(SymbolKind.ARGUMENT, changed) or ["its code or inputs"]
@@ -426,7 +437,7 @@ class Explainer:
     def _explain_new_arguments(self, call: Call) -> Procedure[Explanation]:
         """Explain a call that was never computed, and say how the most similar call differs."""
         # Compare with the results that this process has stored, or else with some from the catalog.
-        has_default_key = bool(call.group_prefix)  # a key from ``key=`` has no group
+        has_default_key = bool(call.group_prefix)  # empty for a key from ``key=``
         if has_default_key and not self._recent_records:
             self._recent_records += yield from self.catalog.read_records(MAX_COMPARED)
             if not self._recent_records:
@@ -434,6 +445,7 @@ class Explainer:
 
         changed = yield from self._compare_with_most_similar(call, list(self._recent_records))
 
+        # If only a sample of a batch's results got records, a missing record proves nothing.
         details = []
         if any(record.is_sample for record in self._recent_records):
             details.append(
@@ -445,7 +457,11 @@ class Explainer:
         return self.explanation("never computed", "; ".join(details), changed)
 
     def _explain_first_call(self) -> Procedure[Explanation]:
-        """Explain a call of a function without results, which a colleague's script may have."""
+        """Explain a miss of a function that has no stored results at all.
+
+        The user may expect to get a colleague's results. But the keys of a script's functions
+        contain the script's location, so point it out if the function has run somewhere else.
+        """
         script = self._keys.home
         names = FormerNames(self._api, self._keys, self.catalog, script)
         has_run_elsewhere = yield from names.has_copy_under_other_name()
@@ -486,18 +502,20 @@ class Explainer:
     def _find_code_changes(
         self, call: Call, records: Sequence[Record]
     ) -> Procedure[dict[str, list[str]]]:
-        """For the code version of each record, name the code and globals that have changed since.
+        """Name the functions and globals that have changed since each record was stored.
 
-        Each version takes a request, so those beyond `MAX_COMPARED_VERSIONS` are left out.
+        The result has a list for each version of the code that occurs in the records. Comparing a
+        version takes a request, so those beyond `MAX_COMPARED_VERSIONS` are left out.
         """
         python = python_release_of(call.version)
         current_hashes = shorten_digests(self._keys.scheme.symbols(call))
 
-        changes_by_version: dict[str, list[str]] = {call.version: []}
+        changes_by_version: dict[str, list[str]] = {call.version: []}  # our own has no changes
         for record in records:
             if record.version in changes_by_version:
                 continue
 
+            # Under another Python, all hashes of code differ, so there is no use in comparing them.
             old_python = python_release_of(record.version)
             if python and old_python and old_python != python:
                 python_change = f"the version of Python (from {old_python} to {python})"

@@ -75,9 +75,10 @@ class StoredVariant(NamedTuple):
 def read_stored_variants(
     api: Api, encoded_keys: Sequence[bytes]
 ) -> Procedure[dict[bytes, StoredVariant]]:
-    """Return all stored variants of the calls with these keys, by their own keys.
+    """Read all stored results of the calls with these keys, and return them by their own keys.
 
-    This does not check whether their inputs have changed, and downloads no large values.
+    The variants of a call have keys that differ in the last digit. This does not check whether
+    their inputs have changed, and downloads no large values.
     """
     all_keys = [variant_key for key in encoded_keys for variant_key in variant_keys(key)]
     unread_keys = list(dict.fromkeys(all_keys))
@@ -93,6 +94,7 @@ def read_stored_variants(
             stored[unread_keys[position]] = StoredVariant(entry, read, position)
         unread_keys = list(read.left_out)  # those whose values did not fit into the reply
 
+    # A large result is stored in several parts, and is useless if one of them has been evicted.
     incomplete_keys = yield from _find_incomplete(api, stored)
     for key in incomplete_keys:
         del stored[key]
@@ -150,13 +152,15 @@ class Variants:
         return [self._scheme.in_variant(call, variant).key for variant in range(1, MAX_VARIANTS)]
 
     def detect_variants(self, missed_calls: Sequence[Call]) -> Procedure[None]:
-        """Check whether calls that missed their first variant have results in other variants.
+        """After a miss, find out whether this function has any calls with several variants.
 
-        If so, later misses search all variants. To keep misses cheap, only a sample of the calls is
-        checked, and only once per process.
+        A call normally reads only its first variant, since most functions have no others. If this
+        finds others, all later misses search them, too. To keep misses cheap, only a sample of the
+        calls is checked, and only once per process.
         """
         scheme = self._scheme
-        if not scheme.has_variants or scheme.searches_all_variants or self._has_tried_detection:
+        is_known = scheme.searches_all_variants or self._has_tried_detection
+        if is_known or not scheme.has_variants:  # keys from ``key=`` cannot have variants
             return
         self._has_tried_detection = True
 
@@ -233,6 +237,7 @@ class Variants:
         if decode_errors:
             self._warn_unreadable(decode_errors[0])
 
+        # Choose a variant for that result, which may mean overwriting an older one.
         oldest_first = {number: stored[number] for number in reversed(newest_first)}
         our_checkout = self._scheme.input_checker.location_hash()
         new_number = _variant_for_new_result(oldest_first, our_checkout)

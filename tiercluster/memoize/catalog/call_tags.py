@@ -9,7 +9,15 @@ were stored with it. A function has three kinds:
                       these arguments
     `CallTags.any`    all of these                many calls
 
-Their ids begin alike, so that a reader can group the tokens in a stored result by function.
+A caller that has made many calls replaces their tags by `CallTags.any`, in two steps:
+
+1. It reads the token of `CallTags.any`.
+2. It checks that the tags of its single calls are still valid.
+
+So an invalidation deletes `CallTags.any` last. If step 1 comes before that, the caller's token is
+deleted. If it comes after, step 2 sees that the tags of the single calls are gone.
+
+The ids of a function's tags begin alike, so that a reader can group a result's tokens by function.
 """
 
 from __future__ import annotations
@@ -71,29 +79,25 @@ class CallTags(NamedTuple):
         return result
 
     def invalidate(self, api: Api, calls: Sequence[Key] | None) -> Procedure[None]:
-        """Invalidate the results of the functions that have made these calls; with None, any call.
+        """Invalidate the cached results that were computed from these calls of this function.
 
-        A caller stores its result with a tag for each call that it made, and with that tag's
-        current random token. Invalidating a tag deletes the token, which makes such results
-        invalid.
+        If a cached ``report()`` calls ``price("a")``, the report is stored with an automatic tag
+        for that call. Invalidating the tag then invalidates the report. If ``calls`` is None, this
+        applies to all calls of ``price``.
 
-        Delete the calls' own results first. Otherwise a caller could read an old result, and store
-        its own with the new token of the tag, which would keep it valid.
+        Delete the prices first. Otherwise a new report could use an old price, and remain valid.
         """
         ids = self._ids_of(calls)
         try:
             for start in range(0, len(ids), _MAX_IDS_PER_DELETE):
                 yield from api.tags.invalidate_ids(ids[start : start + _MAX_IDS_PER_DELETE])
 
-            # The tag for any call must come last. A caller that has made many calls replaces their
-            # tags by that one tag, in two steps:
-            # 1. It reads the token of the tag for any call.
-            # 2. It checks that the tags of its single calls are still valid.
-            # If step 1 comes before the next line, the caller's token is invalidated here. If it
-            # comes after, step 2 sees the invalidations above.
+            # A report that has used many prices has just one tag, which stands for any call. That
+            # tag must come last: a running report may be switching to it right now, and then
+            # checks its tags for single calls once more. Either way, it sees an invalidation.
             yield from api.tags.invalidate_ids([self.any])
         except TierclusterError as error:
-            self._leave_pending(api, error, calls)
+            self._leave_pending(api, error, calls)  # to be retried later
             raise
 
     def _ids_of(self, calls: Sequence[Key] | None) -> list[bytes]:

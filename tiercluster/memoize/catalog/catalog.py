@@ -174,38 +174,38 @@ class Catalog:
     def add_version(
         self, record: Record, symbols: Mapping[str, bytes], flags: int
     ) -> Procedure[None]:
-        """Store the hashes of the code and globals behind a new result, to explain later misses.
+        """Store an entry that describes the version of the code which has just computed a result.
+
+        The entry holds a hash for each function and global. After an edit, `explain` compares
+        those hashes with the new ones, to tell the user what has changed.
 
         Args:
-            record: The metadata of a result that this version of the code has just computed.
-            symbols: The hashes of the code and globals, by name.
+            record: Describes the new result, and names the version.
+            symbols: The hashes of the functions and globals, by name.
             flags: The flags of the result's entry. This entry gets the same eviction priority.
         """
-        rows = None
+        write_class: type[StoreOp]
         if record.is_sample:
-            # A batched function stores records for only a sample of its results (rows). Listings
-            # find the other rows only through this entry. So always write it, and give it the
-            # highest eviction priority, so that it lasts as long as they do.
-            rows = UnrecordedRows(
-                function=record.function,
-                size_bytes=record.size_bytes,
-                stored_at=record.stored_at,
-                used_network_without_ttl=record.used_network_without_ttl,
-            )
+            # Most results of this batch have no record, and listings learn of them only through
+            # this entry. So update it, with the highest priority so that it lasts as long as they.
+            unrecorded_rows = _unrecorded_rows_like(record)
             flags |= COST
-        elif not symbols or not self._version_throttle.allows(record.version):
+            write_class = StoreOp
+            mode = Mode.SET
+        elif symbols and self._version_throttle.allows(record.version):
+            # The hashes of a version never change, so an existing entry need not be overwritten.
+            unrecorded_rows = None
+            write_class = OnceStoreOp
+            mode = Mode.ADD
+        else:
             return  # There is nothing to store, or this process has recently stored it.
 
-        # Further results may be stored for a whole interval before this entry is written again,
-        # and it must outlive their records too.
+        # The entry must also outlive the records that are stored until it is next written.
         extra_lifetime_s = record.retention_s + REWRITE_INTERVAL_S
-
-        # The hashes of a version never change, so only new rows are a reason to overwrite it.
-        write_class, mode = (OnceStoreOp, Mode.ADD) if rows is None else (StoreOp, Mode.SET)
         write = write_class(
             mode,
             keys=[self.keys.symbols(record.version)],
-            datas=[serialize_entry(CodeVersion(shorten_digests(symbols), rows))],
+            datas=[serialize_entry(CodeVersion(shorten_digests(symbols), unrecorded_rows))],
             flags=_raw_flags_with_priority_of(flags),
             ttl=extend_ttl(record.ttl_s, by_s=extra_lifetime_s),
         )
@@ -268,9 +268,10 @@ class Catalog:
     def clear(self, on_keys: OnKeys = ignore_keys) -> Procedure[None]:
         """Delete the metadata about all the function's results, and about its earlier runs.
 
-        Up to `MAX_TOMBSTONES` records are replaced by a tombstone: a marker that lets a later miss
-        be explained as an invalidation. That is skipped if listing the records takes too long.
+        Each record is replaced by a marker (tombstone), so that `explain` can later give
+        "invalidated" as the reason for a miss.
         """
+        # The markers are optional, so list only a limited number of records, for a limited time.
         records_prefix = self.keys.records_prefix
         record_keys: list[bytes] = []
         with suppress(TierclusterError):
@@ -331,11 +332,11 @@ class Catalog:
     def read_records_with_same_inputs(
         self, encoded_keys: Sequence[bytes]
     ) -> Procedure[list[Record]]:
-        """For each result key, read the record of one result with the same code and inputs.
+        """For each result key, read the record of some result with the same code and inputs.
 
-        That result may have any arguments. A key consists of three hashes: of the arguments, of the
-        code, and of the other inputs. Keys that have another form, or for which there is no such
-        record, are skipped.
+        A key has the form ``arguments:code version:other inputs``, and each part is a hash. This
+        finds a record whose key has the same last two parts, but any arguments. A key is skipped if
+        it has another form, or if there is no such record.
         """
         records_prefix = self.keys.records_prefix
         record_keys: list[bytes] = []
@@ -344,7 +345,8 @@ class Catalog:
             if key is None:
                 continue
 
-            pattern = b"*:%b:%b?" % (key.version, key.inputs)  # "*" matches any arguments
+            # "*" matches any arguments, and "?" the digit that ends each key.
+            pattern = b"*:%b:%b?" % (key.version, key.inputs)
             scan = scans.KeyScan(self.catalog_api, records_prefix, match=pattern, limit=1)
             while not scan.is_done:
                 record_keys += yield from scan.encoded_keys()
@@ -375,6 +377,16 @@ class Catalog:
         keys = [self.keys.entry(name) for name in names]
         counts = yield from read_entries(keys, parse_count)
         return [counts[key] for key in keys]
+
+
+def _unrecorded_rows_like(record: Record) -> UnrecordedRows:
+    """Describe the results of a batch that have no records, given the record of one that has."""
+    return UnrecordedRows(
+        function=record.function,
+        size_bytes=record.size_bytes,
+        stored_at=record.stored_at,
+        used_network_without_ttl=record.used_network_without_ttl,
+    )
 
 
 def add_hits(
@@ -416,7 +428,8 @@ def _read_costs(keys: CatalogKeys, result_keys: Sequence[Key]) -> Procedure[dict
     if costs_s or not result_keys:
         return costs_s
 
-    # A batched function stores most results without records. Those have their cost in the header.
+    # No record was found. The function may be batched, and then stores most results without
+    # records. Such a result has its cost in its own header, so read the headers.
     peek = PeekOp(Space(keys.namespace).encode_keys(result_keys), with_heads=True)
     yield peek
     for result_key, header in zip(result_keys, peek.heads, strict=True):

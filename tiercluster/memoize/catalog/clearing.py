@@ -47,8 +47,8 @@ def clear_results(catalog: Catalog, on_keys: OnKeys = ignore_keys) -> Procedure[
     # The cached functions that have called this one have results that depend on the deleted ones.
     yield from CallTags.of_function(catalog.result_prefix).invalidate(catalog.api, calls=None)
 
-    # If a script's project was renamed, results remain under the old name. They can only be
-    # found through tokens in the catalog, so deleting those makes them unreachable.
+    # If a script's project was renamed, results may remain under the old name. The script uses them
+    # only while it finds its token, which proves that they are its own. So delete the tokens.
     is_in_script = "@" in catalog.result_prefix  # as in "function@location:"
     if is_in_script:
         yield from scans.delete_selected(catalog.catalog_api, catalog.copy_tokens_prefix)
@@ -60,36 +60,36 @@ def clear_results(catalog: Catalog, on_keys: OnKeys = ignore_keys) -> Procedure[
 def _clear_custom_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
     """Delete a function's results that were stored with ``key=``, and return their number.
 
-    Unlike the default keys, which we derive from the arguments and a hash of the code (its
-    version), such keys have no common prefix. The function's code is not available here. So this
-    reads the records of its results, to find out which custom keys the function has used.
+    Such custom keys have no common prefix, and the function's code is not available here. But each
+    result has a record in the catalog, which tells its key. So this scans those records.
     """
     deleted_count = 0
-    default_key_versions = set[str]()
+    versions_with_default_keys = set[str]()
     key_patterns = set[KeyPattern | None]()
 
     scan = scans.KeyScan(catalog.catalog_api, catalog.keys.records_prefix, match=None, limit=None)
     while not scan.is_done:
         page = yield from scan.encoded_keys()
 
-        # A result has a code version only if it has a default key. So once a version has been
-        # seen, its other records cannot show any custom keys, and need not be read.
-        keys_to_read = [key for key in page if code_version_in(key) not in default_key_versions]
+        # Only a result with a default key has a code version. So once a record has shown a version,
+        # all further keys with that version are default keys, and their records can be skipped.
+        keys_to_read = [
+            key for key in page if code_version_in(key) not in versions_with_default_keys
+        ]
         records = yield from read_records(keys_to_read)
-        default_key_versions.update(record.version for record in records if record.version)
+        versions_with_default_keys.update(record.version for record in records if record.version)
 
-        # Keys from a template such as "user:{id}" are deleted below, by their pattern. Keys
-        # from a key function have no pattern, and are deleted one by one.
+        # Keys from a template such as "user:{id}" are deleted at the end, by their pattern. Keys
+        # from a key function have no pattern (None), and are deleted now, one by one.
         custom_records = [record for record in records if record.has_custom_key]
         key_patterns.update(record.pattern for record in custom_records)
         deleted_count += yield from _delete_results_without_pattern(
             catalog, custom_records, on_keys
         )
 
-    # During an outage, the scan may have missed records. That is an error unless the records
-    # that it did find show that the function uses only default keys.
-    may_have_custom_keys = key_patterns or not default_key_versions
-    if may_have_custom_keys:
+    # During an outage, the scan may have missed records, and their results would survive.
+    has_only_default_keys = bool(versions_with_default_keys) and not key_patterns
+    if not has_only_default_keys:
         yield from catalog.api.store.check_listable()  # raises during an outage
 
     for pattern in key_patterns:

@@ -95,11 +95,14 @@ def parse_record(encoded_key: bytes, data: bytes | None) -> Record | None:
 
 
 def parse_synthetic_record(encoded_key: bytes, data: bytes | None) -> Record | None:
-    """Make up a record that stands for the results of a batched function that have no records.
+    """Make up a record that stands for all unrecorded results of a batched function.
 
-    To save time, such a function stores most of its results (rows) without a record. Instead, the
-    catalog's entry for that version of the function's code describes them all, and ``data`` is that
-    entry. Return None if it describes no rows, is invalid, or does not belong under this key.
+    A record normally describes one result in listings. To save time, a batched function stores most
+    results (rows) without one. Their summary is in the entry for that version of its code instead.
+
+    Args:
+        encoded_key: The key of the entry for the code version.
+        data: That entry. The result is None if it is invalid, or has no such summary.
     """
     code_version = parse_entry(CodeVersion, data)
     namespace = scope_of(encoded_key)

@@ -42,7 +42,9 @@ class Hits:
         """Count a hit on each key, and the time that the call has spent in the cache."""
         with fork_lock():
             self._overheads_s[function, version] += overhead_s
-            is_first = not self.pending
+            is_first_unreported_hit = not self.pending
+
+            # The number of distinct keys is limited. Hits on further keys share one counter.
             counts = self.pending[function]
             for key in keys:
                 if len(counts) < MAX_COUNTED_KEYS or key in counts:
@@ -50,7 +52,7 @@ class Hits:
                 else:
                     counts[_OTHER_KEYS] += 1
 
-        if is_first:  # otherwise a report is already scheduled
+        if is_first_unreported_hit:  # otherwise a report is already scheduled
             self.report_soon()
 
     def report(self, timeout_s: float) -> Procedure[None]:
@@ -68,8 +70,8 @@ class Hits:
 
         deadline = monotonic() + timeout_s
 
-        # Report the code versions first, in case time runs out. That matters more than the counts,
-        # because pruning deletes the results of versions that seem unused.
+        # First store which versions of the code were used, in case time runs out. That matters more
+        # than the counts, because `prune` deletes the results of versions that seem unused.
         yield from self._report_versions_in_use(overheads_s.keys(), deadline)
 
         overhead_by_function = defaultdict["CatalogKeys", float](float)

@@ -65,8 +65,8 @@ class ListedFunction:
         self.api = api
         self.catalog_prefix = catalog_prefix
 
-        # The catalog has a record for each result, an entry for each version, and one entry that
-        # says why a call last ran without the cache.
+        # The catalog has a record for each result, an entry for each version of the function's
+        # code, and one entry that says why a call last ran without the cache.
         self._records_prefix = catalog_prefix + b"r"
         self._versions_prefix = catalog_prefix + b"v"
         self._uncached_key = catalog_prefix + UNCACHED_REASON.encode()
@@ -74,10 +74,12 @@ class ListedFunction:
         # What the entries that were read so far have shown.
         self._has_records = False
         self._last_uncached_call: Uncached | None = None
+
+        # What they have shown about the versions of the code.
         self._newest_records: dict[str, Record] = {}  # by version
         self._seen_versions: set[str] = set()  # including those whose entries are invalid
-        self._default_key_versions: set[str] = set()
-        self._batched_versions: set[str] = set()
+        self._default_key_versions: set[str] = set()  # those without ``key=``
+        self._batched_versions: set[str] = set()  # those that were also decorated with `batched`
 
         # The totals of the stored results.
         self._result_count = 0
@@ -130,10 +132,10 @@ class ListedFunction:
         return self._seen_versions - {self.newest_version}
 
     def identify(self, catalog_keys: Sequence[bytes]) -> Procedure[dict[str, list[bytes]]]:
-        """Learn the function's name and code versions, reading as few entries as possible.
+        """Learn the function's name and the versions of its code, from some of its catalog keys.
 
-        Returns:
-            The keys of the records among ``catalog_keys``, by code version.
+        The keys do not contain the readable name, so some entries have to be read, but as few as
+        possible. Return the keys of the records, grouped by code version.
         """
         # A function that has only ever run without the cache has no records, only this entry.
         if self._uncached_key in catalog_keys:
@@ -142,12 +144,13 @@ class ListedFunction:
         keys_by_version = self._group_record_keys_by_version(catalog_keys)
         self._seen_versions.update(keys_by_version)
 
-        # Read one record of each version. It tells the function's name, and whether the version
-        # uses default keys. Versions that are known to use those need not be read again.
+        # Read one record of each version. It tells the function's name, and whether that version
+        # has used ``key=``. Skip the versions for which an earlier call has ruled that out.
         unread_versions = keys_by_version.keys() - self._default_key_versions
         one_key_per_version = [keys_by_version[version][0] for version in unread_versions]
         yield from self._read_records(one_key_per_version)
 
+        # A batched function may have results, but no records.
         yield from self._find_versions_without_records(catalog_keys)
 
         # The name is still unknown if those records were deleted or damaged. Then try the others.
@@ -169,21 +172,22 @@ class ListedFunction:
             self._remember_synthetic_record(synthetic_record)
 
     def count_results(self, catalog_keys: Sequence[bytes]) -> Procedure[None]:
-        """Add the stored results that these catalog keys describe to the function's totals.
+        """Add the number and size of the results behind these catalog keys to the totals.
 
-        Each version of the function's code is counted in the cheapest way that it allows. A batched
-        function's versions are left to `count_rows`, since most of their results have no record.
+        A record outlives its result, so this has to check which results still exist. The cheapest
+        way to do that depends on how each version of the function was decorated.
         """
         keys_by_version = yield from self.identify(catalog_keys)
 
         for version, record_keys in keys_by_version.items():
             for batch in in_batches(record_keys):
                 if version in self._batched_versions:
-                    break  # `count_rows` counts the results of this version
+                    break  # most of its results have no record, so `count_rows` counts them
                 if version in self._default_key_versions:
+                    # A result's key follows from its record's key, so the record is not read.
                     yield from self._count_default_key_results(version, batch)
                 else:
-                    # Only its record tells the custom key of a result.
+                    # With ``key=``, only the record's content tells the key of its result.
                     records = yield from self._read_records(batch)
                     stored_records = yield from filter_stored(self.api, records)
                     self._add_to_totals(stored_records)
@@ -225,7 +229,8 @@ class ListedFunction:
             newest_key = max(times, key=lambda key: times[key])
             records = yield from self._read_records([newest_key])
 
-            # If that record is invalid or belongs to another version, any other may be the newest.
+            # The times were not validated. If the chosen record turns out to be damaged or
+            # misplaced, fall back to reading all records that have a time.
             if not records or records[0].version != version:
                 keys_with_time = [key for key in record_keys if times[key] > 0]
                 yield from self._read_records(keys_with_time)  # this remembers the newest
@@ -302,12 +307,13 @@ class ListedFunction:
         if newest is None or record.stored_at >= newest.stored_at:
             self._newest_records[record.version] = record
 
-        # The first record of a version decides how its results are counted, so none counts twice.
-        # Results without a custom ``key=`` can be counted without reading their records, and those
-        # of a batched function (rows) must be, since most have none.
-        if record.version not in self._default_key_versions and self._has_default_key(record):
+        # Results are counted in one of three ways: for custom keys (``key=``), for default keys,
+        # and for batched functions. Classify each version only once, so that no result counts
+        # twice.
+        is_classified = record.version in self._default_key_versions
+        if not is_classified and self._has_default_key(record):
             self._default_key_versions.add(record.version)
-            if record.is_row:
+            if record.is_row:  # one item's result, from a batched function
                 self._batched_versions.add(record.version)
 
     def _has_default_key(self, record: Record) -> bool:
@@ -386,7 +392,8 @@ class Listing:
                 if not function.name:
                     yield from function.identify(catalog_keys)
 
-                # Once a function's name is known, its other entries are of no interest.
+                # Once a function's name is known, its other entries are of no interest. A scan can
+                # skip only a few prefixes, so save that for the functions with many entries.
                 key_counts[function.catalog_prefix] += len(catalog_keys)
                 if function.name and key_counts[function.catalog_prefix] >= MIN_SKIPPED_KEYS:
                     scan.skip(function.catalog_prefix)
@@ -444,11 +451,10 @@ class Listing:
         return _largest_first(all_stats)
 
     def limited_stats(self, max_keys: int) -> Procedure[tuple[list[FunctionStats], bool]]:
-        """Compute `stats` with bounded effort, from the first ``max_keys`` catalog entries.
+        """Compute the statistics of the largest functions, within limits on time and on keys.
 
-        Returns:
-            The statistics of those `MAX_LISTED_FUNCTIONS` functions that seem largest, as far as
-            they could be read in time, and whether anything was left out.
+        Only the first ``max_keys`` catalog entries are used, and at most `MAX_LISTED_FUNCTIONS`
+        functions are listed. Return their statistics, and whether anything was left out.
         """
         # Spend at most half of the time on estimating which functions are the largest.
         estimate_deadline = monotonic() + self._api.options.timeout / 2
@@ -530,19 +536,26 @@ def _compute_stats(
 ) -> Procedure[FunctionStats]:
     """Compute the statistics of one function from the given keys of its catalog entries."""
     yield from function.count_results(keys)
-    yield from function.count_rows(max_rows)
-
-    # Find out which version has stored the newest result. So far, we have read only one record of
-    # each. The version that seems newest usually has the most records, so read the others first.
-    seemingly_older = function.other_versions
-    if seemingly_older:
-        yield from function.find_newest_records(keys, seemingly_older)
-
-        # If one of them has now taken the lead, the former leader has to be read as well.
-        former_leader = function.other_versions - seemingly_older
-        yield from function.find_newest_records(keys, former_leader)
-
+    yield from function.count_rows(max_rows)  # the results of batched calls
+    yield from _find_current_version(function, keys)
     return (yield from function.read_stats())
+
+
+def _find_current_version(function: ListedFunction, keys: Sequence[bytes]) -> Procedure[None]:
+    """Update ``function.newest_version`` to the code version that has stored the newest result.
+
+    So far, that is a guess from one record of each version. The guessed version usually has the
+    most records, so it is cheaper to test the guess by reading the records of the other versions.
+    """
+    other_versions = function.other_versions
+    if not other_versions:
+        return
+    yield from function.find_newest_records(keys, other_versions)
+
+    # If one of them had a newer result, the guessed version is now among the `other_versions`.
+    # Its records have to be read after all, since it may have a still newer result.
+    still_unread = function.other_versions - other_versions
+    yield from function.find_newest_records(keys, still_unread)
 
 
 def matches_name(full_name: str, name: str) -> bool:

@@ -110,12 +110,14 @@ class Pruning:
 
 
 def _superseded_versions(last_uses: Mapping[str, float], current: str | None) -> list[str]:
-    """Return the code versions that another version for the same Python release has replaced.
+    """Return the versions of a function's code that a newer version has replaced.
+
+    Each release of Python has its own versions, so one for 3.12 does not replace one for 3.11.
 
     Args:
         last_uses: The time at which each version was last used.
-        current: If given, this replaces the other versions of its Python release, and versions of
-            other releases are kept. If None, each release keeps its most recently used version.
+        current: The version that the caller runs. If given, only its Python release is considered.
+            If None, the most recently used version of each release counts as current.
     """
     if current is None:
         oldest_first = sorted(last_uses, key=lambda version: last_uses[version])

@@ -37,7 +37,8 @@ def list_results(
     records_prefix = catalog.catalog_api.space.starting_with(catalog.keys.records_prefix)
     record_keys = [key for key in catalog_keys if key.startswith(records_prefix)]
 
-    # Start with a stand-in record for each version of the code whose rows have no records.
+    # A batched function may have results (rows) without records. Start with one made-up record for
+    # each version of the code that has such results.
     all_records = yield from read_synthetic_records(catalog_keys)
 
     # Add the real records. A record outlives its result, so check which results still exist.
@@ -77,27 +78,29 @@ def _describe_unlisted_rows(
     stored_records: Sequence[StoredRecord],
     on_keys: OnKeys,
 ) -> Procedure[list[StoredRecord]]:
-    """Make up records for the results (rows) of a batched function that were stored without.
+    """Make up records for the results (rows) of a batched function that have none.
 
-    Each is a copy of the newest record of its code version, with the row's own key and size.
+    Each is a copy of the newest record of the same code version, with the row's own key and size.
 
     Args:
         catalog: The function's catalog.
         all_records: All records of the function.
-        stored_records: Those of them that describe a stored result.
+        stored_records: The records whose results still exist.
         on_keys: Called with the number of keys in each step, to show progress.
     """
     oldest_first = sorted(all_records, key=lambda record: record.stored_at)
     newest_by_version = {record.version: record for record in oldest_first}
 
     recorded_keys = {catalog.api.space.encode_key(record.key) for record, _ in stored_records}
-    all_keys = yield from scans.all_keys(catalog.api, catalog.result_prefix + "{")
+    default_key_prefix = catalog.result_prefix + "{"  # the hash of the arguments follows
+    all_keys = yield from scans.all_keys(catalog.api, default_key_prefix)
     unrecorded_keys = [key for key in all_keys if key not in recorded_keys]
 
     descriptions = []
     for batch in in_batches(unrecorded_keys):
         for row in (yield from peek_stored_results(catalog.api, batch)):
-            newest = newest_by_version.get(code_version_in(row.encoded_key) or NO_VERSION)
+            version = code_version_in(row.encoded_key) or NO_VERSION
+            newest = newest_by_version.get(version)
             if newest is None or row.is_invalidated:
                 continue
 

@@ -68,6 +68,8 @@ def filter_stored(api: Api, records: Sequence[Record]) -> Procedure[list[StoredR
     """Return the records whose results still exist and have valid tags. No value is read."""
     if not records:
         return []
+
+    # Read only the header and the size of each result.
     result_keys = [api.space.encode_key(record.key) for record in records]
     peek, has_result = yield from peek_results(api, result_keys)
     entries = zip(records, peek.heads, peek.sizes, strict=True)
@@ -87,7 +89,10 @@ def peek_stored_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[li
     if not encoded_keys:
         return []
     peek, has_result = yield from peek_results(api, encoded_keys)
-    invalidated = yield from find_invalidated(api, compress(peek.heads, has_result))
+
+    # A header lists the result's tags, and so shows whether the result has been invalidated.
+    headers = compress(peek.heads, has_result)
+    invalidated = yield from find_invalidated(api, headers)
 
     results = []
     entries = zip(encoded_keys, peek.heads, peek.sizes, strict=True)

@@ -1,4 +1,6 @@
-"""The code version in a default key: four digits for Python, then a hash of code and globals.
+"""The *code version* in a cache key: the Python release, and a hash of the function's code.
+
+The release takes four digits, and the hash also covers the globals that the function reads.
 
 Each minor version of Python compiles the same source differently, so it has results of its own.
 Those of another Python are therefore not from earlier code, and must outlast a `prune`.
@@ -30,16 +32,18 @@ def python_release_of(version: str) -> str | None:
 
 
 def current_versions(records: Iterable[Record], known_current: str | None = None) -> frozenset[str]:
-    """Return a function's current code version for each release of Python.
+    """Return the versions of a function's code that are current, judging by its stored results.
 
-    That is ``known_current`` for its own release, and otherwise the version of the newest record.
+    Colleagues may run different releases of Python, so each release has its own current version:
+    that of its newest result. ``known_current``, which the caller is running, counts as newest.
     """
     oldest_first = sorted(records, key=lambda record: record.stored_at)
     versions = [record.version for record in oldest_first]
     if known_current is not None:
         versions.append(known_current)
 
-    # If the function now has a custom key, no result under a default key is current.
+    # A function with ``key=`` has no version. If the newest result is of that kind, the user has
+    # added ``key=``, and all results with a version are outdated.
     if versions and versions[-1] == NO_VERSION:
         return frozenset([NO_VERSION])
 

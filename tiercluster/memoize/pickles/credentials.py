@@ -249,8 +249,8 @@ def _find_credential_attribute(
             if name in suspicious_names and _is_credential_attribute(suspicious_names[name], value):
                 credential_ids[name].add(id(value))
 
-    # A class may leave its credential out of the pickle. So report it only if the very same object
-    # is also in one of the dicts that were pickled.
+    # A class may leave its credential out of the pickle, as by ``__getstate__``. A pickled object's
+    # state is a dict, so report the credential only if one of the pickled dicts holds it.
     for name, value in _find_entries(objects, set(credential_ids)):
         if id(value) in credential_ids[name]:
             return str(name)
