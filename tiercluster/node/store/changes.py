@@ -38,17 +38,19 @@ _PER_KEY_FLAG = PER_KEY_RETRY_FLAG << _REQUEST_ID_BITS
 
 
 def idempotency_key_of(origin: Origin, now: float) -> bytes:
-    """Encode the client's id, the request's id, and how long a replica must remember them.
+    """Return the bytes by which a replica can later recognize a retry of this write.
 
-    A write of one key is recognized as a whole. A SET of several keys may be split among the owners
-    differently in each attempt, so it is recognized key by key, under the id of its first attempt.
-    Other writes of several keys get NO_IDEMPOTENCY_KEY.
+    A client may retry a write after a replica has become the key's owner. To avoid applying it
+    twice, the replica remembers the client's id and the request's id for some time. The result
+    encodes these three things, or is NO_IDEMPOTENCY_KEY if retries are not recognized.
     """
     if not origin.client:
         return NO_IDEMPOTENCY_KEY
 
-    # Flags in the high bits of the request id tell the replica which kind of write it is.
-    if origin.first_attempt_rid:  # a retry of a SET
+    # The high bits of the request id tell the replica which kind of write it is. A SET of several
+    # keys may be split among the owners differently in each attempt, so it is remembered per key.
+    is_retried_set = origin.first_attempt_rid
+    if is_retried_set:
         flagged_id = origin.first_attempt_rid | _PER_KEY_FLAG
     elif len(origin.keys) == 1:
         flagged_id = origin.rid | _INCR_FLAG if origin.kind is _INCR else origin.rid
@@ -78,7 +80,8 @@ def sets_in(message: Replicate) -> Iterator[SetKeys]:
     The replica remembers these keys and versions. If it becomes the owner and the client retries
     the SET, it then stores only the keys that are still missing.
     """
-    # Consecutive operations with the same idempotency key belong to one request.
+    # The message has one idempotency key for each operation. Consecutive operations with the same
+    # idempotency key belong to one request, and are at the indexes from `start` to `end`.
     idempotency_keys = iter_unpack(f"{IDEMPOTENCY_KEY_BYTES}s", message.idempotency_keys)
     end = 0
     for (idempotency_key,), operations in groupby(idempotency_keys):

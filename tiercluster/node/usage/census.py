@@ -676,7 +676,7 @@ class _Count:
         reading = Reading(
             locations=locations,
             fetched=records,
-            then=finished_at.append,
+            on_done=finished_at.append,
             until=self._now + DEFAULT_READ_TIMEOUT_S,
             metadata_only=metadata_only,
         )

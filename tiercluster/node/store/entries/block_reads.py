@@ -45,7 +45,7 @@ class Reading:
     Attributes:
         locations: The entries to read.
         fetched: Receives the results, by address.
-        then: Called with the time when the reads have ended.
+        on_done: Called with the time when the reads have ended.
         until: No further portion starts after this time.
         metadata_only: Keep only the metadata of each value; see `head_of`.
         max_bytes: No further portion starts once the results are this large.
@@ -54,13 +54,13 @@ class Reading:
 
     locations: Sequence[NeedsFetch]
     fetched: Fetched
-    then: Callable[[float], None]
+    on_done: Callable[[float], None]
     until: float
     metadata_only: bool = False
     max_bytes: int = MAX_DISK_READ_BYTES
     is_urgent: bool = False
     started_count: int = 0  # how many of the wanted entries have been requested
-    waiting: int = 0  # how many of those still wait for the disk
+    pending_count: int = 0  # how many of those still wait for the disk
     held_bytes: int = 0
     is_failed: bool = False
 
@@ -89,7 +89,7 @@ class BlockReads(Job):
         self.shed = 0
 
     def start(self, reading: Reading, now: float) -> None:
-        """Begin to read the wanted entries. ``reading.then`` may be called before this returns."""
+        """Begin to read the entries. ``reading.on_done`` may be called before this returns."""
         self._waiting += len(reading.locations)
         if self._waiting > MAX_WAITING:
             self._finish(reading, now)
@@ -133,7 +133,7 @@ class BlockReads(Job):
         portion_bytes = BYTES_PER_TURN if may_read_full_portion else SMALL_PORTION_BYTES
 
         # Count the loop itself as a pending read, so that the request cannot finish during it.
-        reading.waiting += 1
+        reading.pending_count += 1
         start = reading.started_count
         for location in reading.locations[start : start + ENTRIES_PER_TURN]:
             reading.started_count += 1
@@ -151,7 +151,7 @@ class BlockReads(Job):
                 )
                 self._store_result(reading, location, record)
             elif location.address in reads_in_flight:  # share the result of another request's read
-                reading.waiting += 1
+                reading.pending_count += 1
                 reads_in_flight[location.address].append((reading, location))
             else:
                 batch[location] = disk_serial
@@ -169,8 +169,11 @@ class BlockReads(Job):
         self._count_finished(reading, 1, now, may_continue=False)
 
     def _read_from_disk(self, reading: Reading, batch: _Batch, size_bytes: int, now: float) -> None:
-        """Queue a batch of entries for the disk, and let other requests share the result."""
-        reading.waiting += len(batch)
+        """Queue a batch of one request's entries for the disk, and let other requests share them.
+
+        ``batch`` maps each entry's location to the serial number of its block on the disk.
+        """
+        reading.pending_count += len(batch)
 
         # Requests that need the same entries meanwhile add themselves to this shared list.
         other_readers: _Readers = []
@@ -179,8 +182,8 @@ class BlockReads(Job):
 
         deliver = partial(self._handle_disk_result, reading, batch, other_readers)
         is_queued = self._queue.read(
-            numbers=[*batch.values()],
-            ordinals=[address % MAX_ENTRIES for address in addresses],
+            serials=[*batch.values()],
+            ordinals=[address % MAX_ENTRIES for address in addresses],  # positions in the blocks
             deliver=deliver,
             now=now,
             until=reading.until,
@@ -240,23 +243,19 @@ class BlockReads(Job):
     def _count_finished(
         self, reading: Reading, count: int, now: float, may_continue: bool = True
     ) -> None:
-        """Record that ``count`` of a request's reads have ended, and go on if none is pending.
+        """Record the end of ``count`` reads of a request, and go on if no others are pending.
 
-        The request then finishes if it has all its entries, has failed, or has run out of time or
-        memory. Otherwise its next portion is read: at once if ``may_continue`` is set, and else in
-        a later turn of the event loop.
+        A request reads its entries in portions. The next portion starts at once if ``may_continue``
+        is set, and otherwise in a later turn of the event loop.
         """
-        reading.waiting -= count
-        if reading.waiting:
+        reading.pending_count -= count
+        if reading.pending_count:
             return
 
-        has_room = reading.held_bytes < reading.max_bytes and self._has_memory
-        has_ended = (
-            reading.started_count == len(reading.locations)
-            or reading.is_failed
-            or now >= reading.until
-        )
-        may_read_more = has_room or reading.metadata_only
+        has_started_all = reading.started_count == len(reading.locations)
+        has_ended = has_started_all or reading.is_failed or now >= reading.until
+        has_room_for_values = reading.held_bytes < reading.max_bytes and self._has_memory
+        may_read_more = has_room_for_values or reading.metadata_only
         if has_ended or not may_read_more:
             self._finish(reading, now)
         elif may_continue:
@@ -265,16 +264,20 @@ class BlockReads(Job):
             self.ready.append(reading)
 
     def _finish(self, reading: Reading, now: float) -> None:
-        """Finish a request: note why each unread entry was not read, and call the callback."""
+        """End a request's reads, and call its callback.
+
+        If the request has ended early, each entry that was not read gets a result that says why.
+        """
         unread_addresses = [
             location.address for location in reading.locations[reading.started_count :]
         ]
         unread_result = READ_FAILED if reading.is_failed else TRY_LATER
         reading.fetched.update(dict.fromkeys(unread_addresses, unread_result))
+        # Count those entries as shed (skipped under load), unless the request itself was full.
         has_reached_own_limit = reading.held_bytes >= reading.max_bytes
         if unread_addresses and not has_reached_own_limit:
             self.shed += len(unread_addresses)
 
         self._waiting -= len(reading.locations)
         self._held_bytes -= reading.held_bytes
-        reading.then(now)
+        reading.on_done(now)

@@ -72,21 +72,21 @@ class BlockWriter(Job):
     def write(self, excess_bytes: int, now: float) -> None:
         """Start writing a batch of blocks from memory to the disk, if the disk is ready for one.
 
-        ``excess_bytes`` is how far the warm tier is above its capacity. The batch has the blocks
-        that bypass the warm tier, followed by about that many bytes of the warm tier's oldest
-        blocks.
+        ``excess_bytes`` is how far the warm tier is above its capacity. A write to a full disk
+        evicts the oldest blocks, so it may have to wait until a scan has rescued their live
+        entries.
         """
-        is_disk_writable = self._store.is_disk_writable
         self._budget.grow_to_fit()  # use temporary extra capacity, if any has been granted
         is_writing_or_paused = self.blocks_under_way or now < self._pause_until
-        if is_writing_or_paused or not is_disk_writable or self._log.waits_for_rescue_scan:
+        if is_writing_or_paused or not self._store.is_disk_writable:
+            return
+        if self._log.waits_for_rescue_scan:
             return
 
         batch = self._choose_batch(excess_bytes)
         size_bytes = sum([len(block.data) for block in batch])
         self._budget.note_write(size_bytes)
-        # Check again, now that the budget knows the size of this write: it must not evict blocks
-        # that the rescue scan has yet to scan.
+        # Check again, because a large write evicts more blocks, so the scan must be further ahead.
         if not batch or self._log.waits_for_rescue_scan:
             return
 
@@ -94,9 +94,8 @@ class BlockWriter(Job):
         first_serial = self._log.reserve(len(batch))
         data_with_serials = tuple(enumerate([block.data for block in batch], first_serial))
 
-        # Always allow the log at least the size of this write, and let the disk decide whether it
-        # fits. The log's limit may have been lowered below that when the disk was full, and only a
-        # successful write lets the limit rise again.
+        # A full disk may have lowered the log's limit below the size of this write. Try the write
+        # anyway, because only a successful write lets the limit rise again.
         capacity = max(self._budget.log_limit_bytes, size_bytes + HEADER_BYTES * len(batch))
         on_answer = partial(self._finish_write, batch, first_serial, capacity)
         self._queue.write(data_with_serials, capacity, on_answer, now)
@@ -167,8 +166,8 @@ class BlockWriter(Job):
     def _oldest_warm_blocks(self, excess_bytes: int) -> Iterator[_BlockToWrite]:
         """Yield the warm tier's oldest compressed blocks, until they add up to ``excess_bytes``."""
         warm = self._packed.warm.blocks
-        # The block that is still being filled has no data yet. It is the oldest one if only large
-        # values, which get blocks of their own, have arrived since it was opened.
+        # A block gets its compressed `data` when it is full. If even the oldest block is not full,
+        # as happens when only large values have followed it, compress that block now.
         if excess_bytes > 0 and warm.by_number and not warm.by_number[warm.first].data:
             warm.seal()
 
@@ -187,9 +186,12 @@ class BlockWriter(Job):
         answer: ColdResult,
         now: float,
     ) -> None:
-        """Handle the disk's answer to a write. If the write failed, the blocks stay in memory."""
+        """Handle the disk's answer to a write of blocks. If it has failed, they stay in memory.
+
+        The blocks were written under consecutive serial numbers, beginning with ``first_serial``.
+        """
         self.blocks_under_way = 0
-        self._budget.note_write(0)
+        self._budget.note_write(0)  # no write is under way any more
         if not isinstance(answer, ColdWritten):
             self._pause_until = now + RETRY_PAUSE_S
         if first_serial < self._log.oldest_serial:
@@ -240,9 +242,9 @@ def trim(
 ) -> None:
     """Tell the disk process to delete the log's oldest blocks until ``max_bytes`` remain.
 
-    Log files that hold only blocks with serials below ``before`` are deleted too. When the process
-    answers, the evictions are recorded in memory, and the optional callback ``then`` gets the
-    answer. This works even while the disk is out of service.
+    Blocks have rising serial numbers. Any file whose blocks all have serials below ``before`` is
+    deleted too. The optional callback ``then`` gets the disk's answer. This works even while the
+    disk is out of service.
     """
     log = store.log
     budget = store.budget
@@ -250,12 +252,13 @@ def trim(
 
     def finish(answer: ColdResult, now: float) -> None:
         if isinstance(answer, ColdWritten) and budget.log_bytes:
+            # Forget the blocks that the disk has deleted, and count their entries as evicted.
             oldest_kept_serial = answer.oldest or end_serial  # 0 means that no block is left
             evicted_count = log.evict(oldest_kept_serial)
             budget.note_log(answer.size_bytes)
             store.note_evicted(evicted_count, now)
         elif isinstance(answer, ColdWritten):
-            # The log is empty in memory, so any blocks that the disk still has are garbage.
+            # This node has already discarded the whole log. Note whether the disk still has blocks.
             log.note_discarded_blocks(are_left=bool(answer.oldest))
         if then is not None:
             then(answer, now)

@@ -127,14 +127,15 @@ class SlotLog:
         if baseline.version < self.since:
             return None  # the log does not reach back far enough
 
-        # The node's disk must have the last commit that it reported before it left. If it has not,
-        # it is an older copy, such as a restored backup.
+        # Each departure records the last commit that a node had reported when it left. A disk that
+        # lacks that commit is an older copy, such as a restored backup, and has missed more.
         for departure in self.departures:
             if departure.node == node and departure.left_version > baseline.version:
                 if baseline.commit < departure.commit:
                     return None
                 break
 
+        # The log groups the changes by the tier map version at which each group began.
         missed = ChangedKeys()
         for first_map_version, changes in self.intervals.items():
             if first_map_version > baseline.version:

@@ -105,7 +105,7 @@ class _SentCommand:
 class _QueuedRead:
     """A caller's request for some entries; the arguments of `ColdQueue.read` explain the fields."""
 
-    numbers: Sequence[int]
+    serials: Sequence[int]
     ordinals: Sequence[int]
     deliver: Deliver | None  # None once it has been called
     asked_at: float
@@ -155,7 +155,7 @@ class ColdQueue(Job):
 
     def read(
         self,
-        numbers: Sequence[int],
+        serials: Sequence[int],
         ordinals: Sequence[int],
         deliver: Deliver,
         now: float,
@@ -164,31 +164,30 @@ class ColdQueue(Job):
         metadata_only: bool = False,
         is_urgent: bool = False,
     ) -> bool:
-        """Queue a read of one entry from each of some blocks.
+        """Queue a read of some entries from the compressed blocks on the disk.
 
         Args:
-            numbers: The blocks' serial numbers in the disk's log.
-            ordinals: The position of the entry in each block.
+            serials: For each entry, the serial number of its block in the disk's log.
+            ordinals: For each entry, its position in that block.
             deliver: Called with the entries or a Failure, and the time.
             now: The monotonic time.
-            until: The caller's deadline. The time left until then is the read's patience, which is
-                at least MAX_DISK_SILENCE_S. Earlier silence counts only up to that limit.
+            until: The caller's deadline, which says how long to wait for an unresponsive disk.
             size_bytes: The total size of the blocks.
             metadata_only: Only the entries' metadata is needed.
-            is_urgent: Put it at the head of the queue.
+            is_urgent: Put the read at the head of the queue.
 
         Returns:
             False if the queue is full. Then ``deliver`` is never called.
         """
-        if self.waiting + len(numbers) > MAX_WAITING:
-            self.shed_count += len(numbers)
+        if self.waiting + len(serials) > MAX_WAITING:
+            self.shed_count += len(serials)
             return False
 
-        self.waiting += len(numbers)
+        self.waiting += len(serials)
         patience_s = max(until - now, MAX_DISK_SILENCE_S)
         # Hot path: this runs for every read from the disk, and positional arguments are faster.
         queued_read = _QueuedRead(
-            numbers, ordinals, deliver, now, patience_s, size_bytes, metadata_only
+            serials, ordinals, deliver, now, patience_s, size_bytes, metadata_only
         )
         if is_urgent:
             self._queued_reads.appendleft(queued_read)
@@ -250,10 +249,10 @@ class ColdQueue(Job):
     def _register_command(
         self, finish: Finish, now: float, patience_s: float, kind: _CommandKind, size_bytes: int = 0
     ) -> int:
-        """Record a command that is about to be sent as in flight, and return its request id.
+        """Remember a command that is about to be sent to the disk, and return its request id.
 
-        The record includes the present state of the tier's circuit breaker and of its recovery. A
-        late answer can then be recognized as belonging to an earlier state.
+        ``finish`` is called with the answer, or with a timeout once the disk has shown no activity
+        for ``patience_s``.
         """
         if not self._in_flight:
             self.disk.note_first_command(now)
@@ -264,6 +263,8 @@ class ColdQueue(Job):
             sent_at=now,
             patience_s=patience_s,
             kind=kind,
+            # How often the tier has changed its health, and has been shrunk. These two counters
+            # show whether a late answer is about an earlier state of the tier.
             breaker_epoch=self.tier_health.tiers[COLD].breaker.epoch,
             shrinks=self.recovery.begun(COLD),
             size_bytes=size_bytes,
@@ -309,21 +310,21 @@ class ColdQueue(Job):
         queue = self._queued_reads
         first_read = queue.popleft()
         batch = [first_read]
-        numbers = [*first_read.numbers]
+        serials = [*first_read.serials]
         ordinals = [*first_read.ordinals]
         size_bytes = first_read.size_bytes
 
         while queue and size_bytes < BATCH_BYTES:
             next_read = queue[0]
             is_same_kind = next_read.metadata_only == first_read.metadata_only
-            if not is_same_kind or len(numbers) + len(next_read.numbers) > MAX_BATCH_ENTRIES:
+            if not is_same_kind or len(serials) + len(next_read.serials) > MAX_BATCH_ENTRIES:
                 break
             batch.append(queue.popleft())
-            numbers += next_read.numbers
+            serials += next_read.serials
             ordinals += next_read.ordinals
             size_bytes += next_read.size_bytes
 
-        self.waiting -= len(numbers)
+        self.waiting -= len(serials)
         request_id = self._register_command(
             finish=partial(_deliver_batch, batch),
             now=now,
@@ -333,7 +334,7 @@ class ColdQueue(Job):
         )
         self._in_flight[request_id].reads = batch
         self.outbox.cold(
-            ColdRead(request_id, tuple(numbers), tuple(ordinals), first_read.metadata_only)
+            ColdRead(request_id, tuple(serials), tuple(ordinals), first_read.metadata_only)
         )
 
     # --- how the disk is doing --------------------------------------------------------------------
@@ -396,7 +397,7 @@ class ColdQueue(Job):
     # --- answers ----------------------------------------------------------------------------------
 
     def receive(self, answer: ColdAnswer, now: float) -> None:
-        """Handle a message from the cold process. An answer to an abandoned command is ignored."""
+        """Handle a message from the disk process. An answer to an abandoned command is ignored."""
         match answer:
             case ColdDied(reason):
                 failure = Failure(FailureKind.DEAD, reason)
@@ -412,19 +413,22 @@ class ColdQueue(Job):
                 self.disk.note_report(answer, now)
             case ColdStarted() | ColdOpening() | ColdSpace() | ColdDelayed():
                 pass  # these do not answer a command
-            case _:
+            case _:  # a command has succeeded
                 sent = self._in_flight.pop(answer.request_id, None)
                 if sent is not None and sent.finish is not None:
                     self._record_result(sent, answer, now)
                     sent.finish(answer, now)
 
     def _record_result(self, sent: _SentCommand, answer: ColdAnswer, now: float) -> None:
-        """Report an answered read or write to the tier's health. Other commands are not counted."""
+        """Count the disk's answer to a read or write as a success or a failure of the cold tier.
+
+        Other commands, such as probes, are not counted.
+        """
         if not isinstance(answer, ColdBlocks | ColdWritten) or sent.kind is _CommandKind.SERVICE:
             return
 
         is_write = sent.kind is _CommandKind.WRITE
-        if isinstance(answer, ColdBlocks) and answer.damaged is not None:
+        if isinstance(answer, ColdBlocks) and answer.damaged is not None:  # the data was corrupt
             operation = FailedOperation(is_write, sent.breaker_epoch, sent.shrinks)
             self.recovery.failed(COLD, answer.damaged, now, operation)
             return
@@ -460,13 +464,13 @@ class ColdQueue(Job):
             sent.sent_at += seconds
 
     def tick(self, now: float) -> None:
-        """Take a hung disk out of service, and give up the work that has waited long enough."""
+        """Take a hung disk out of service, and time out the commands that have waited too long."""
         tier = self.tier_health.tiers[COLD]
         if tier.is_readable:
             self._check_for_hung_disk(now)
         is_out_of_service = not tier.is_readable
         if is_out_of_service:
-            self.disk.forget()
+            self.disk.forget()  # its recorded activity no longer matters
 
         if self.tier_health.is_emergency:
             # All tiers have failed, so fail the pending reads and writes at once.
@@ -481,7 +485,7 @@ class ColdQueue(Job):
         self._give_up_commands(now, is_out_of_service)
         if is_out_of_service or not self._should_reads_wait(now):
             self._give_up_reads(self.silent_s(now), now, is_out_of_service)
-        self.flush(now)
+        self.flush(now)  # send the reads that are still queued
 
     def _check_for_hung_disk(self, now: float) -> None:
         """If the disk counts as hung, take the tier out of service and fail all commands."""
@@ -497,9 +501,8 @@ class ColdQueue(Job):
     def _give_up_commands(self, now: float, is_out_of_service: bool) -> None:
         """Time out the commands that were sent to the disk and have waited too long.
 
-        A command's callback gets TIMED_OUT once the disk has been silent for the command's
-        patience. While the tier is in service, the command still stays in ``_in_flight``, because
-        its age decides whether the disk counts as hung.
+        A slow disk may still be working. So a command times out only if the disk has shown no
+        activity for the command's ``patience_s``, or if the command has exceeded the maximum wait.
         """
         for request_id, sent in list(self._in_flight.items()):
             age_s = now - sent.sent_at
@@ -510,7 +513,6 @@ class ColdQueue(Job):
             if age_s < patience_s:
                 continue
 
-            # An overdue command may go on waiting while the disk is active, but not forever.
             has_exceeded_max_wait = age_s >= self.disk.longest_s
             has_disk_been_silent = now >= self.disk.heard_at + patience_s
             should_give_up = has_exceeded_max_wait or has_disk_been_silent
@@ -519,15 +521,17 @@ class ColdQueue(Job):
 
             finish = sent.finish
             sent.finish = None  # so that a late answer is ignored
+            # Otherwise the command stays in flight, because its age shows whether the disk is hung.
             if is_out_of_service or has_exceeded_max_wait:
                 self._in_flight.pop(request_id, None)
             if finish is not None:
                 finish(TIMED_OUT, now)
 
     def _give_up_reads(self, silent_s: float, now: float, is_out_of_service: bool) -> None:
-        """Fail the reads whose callers will not wait for a disk that has been silent this long.
+        """Fail the reads whose callers will not wait any longer for the disk.
 
-        If the tier is out of service, all reads that are still queued fail.
+        The disk has shown no activity for ``silent_s``. If it is out of service, all reads that are
+        still queued fail.
         """
         sent_reads = [read for command in self._in_flight.values() for read in command.reads]
 
@@ -543,8 +547,8 @@ class ColdQueue(Job):
 
         failure = _OUT_OF_SERVICE if is_out_of_service else TIMED_OUT
         for read in abandoned_reads:
-            self.waiting -= len(read.numbers)
-            self.shed_count += len(read.numbers)
+            self.waiting -= len(read.serials)
+            self.shed_count += len(read.serials)
             read.finish(failure, now)
 
         for read in sent_reads:
@@ -562,6 +566,6 @@ def _deliver_batch(batch: list[_QueuedRead], answer: ColdResult, now: float) -> 
     assert isinstance(answer, ColdBlocks)
     start = 0
     for read in batch:
-        end = start + len(read.numbers)
+        end = start + len(read.serials)
         read.finish(answer.blocks[start:end], now)
         start = end

@@ -47,29 +47,36 @@ class Completeness:
     """
 
     def __init__(self) -> None:
-        """Start with all slots complete."""
-        # The slots whose persistent entries this node can list, even if it has lost some.
-        self.slots_with_known_rows: set[int] = set()
-        # The slots for which it cannot, and which no other node could supply either.
-        self.unaccounted: set[int] = set()
+        """Start with all slots complete.
 
-        # For each tier, the number of each slot's newest loss.
+        Each time that entries are lost, the loss gets the next *loss number*. A backfill notes that
+        number when it begins, and so can tell which losses it has not repaired.
+        """
+        self.loss_number = 0
+
+        # The slots that need a backfill. Each is also in `backfillable` or in `postponed`.
+        self.incomplete: set[int] = set()
+        self.backfillable: dict[int, int] = {}  # may be backfilled now; with the loss number
+        self.postponed: dict[int, float] = {}  # no tier had room; with the time of the next attempt
+        self._unrecoverable: set[int] = set()  # no other node has their entries
+
+        # By slot, the number of the newest loss. `_losses` has those that are not repaired yet,
+        # under the tier whose outage hides the entries, or under GONE if they are lost for good.
         self._losses: dict[TierIndex, dict[int, int]] = {GONE: {}}
-        # The number of each slot's last loss, whether or not it has been repaired.
         self._newest_losses: dict[int, int] = {}
 
-        # The slots that are missing entries, here or on other nodes.
-        self.incomplete: set[int] = set()
-        self.postponed: dict[int, float] = {}  # the time until which a backfill is delayed
-        self.backfillable: dict[int, int] = {}  # the number of the loss that a backfill can repair
-        self.partly_stored: dict[int, int] = {}  # the number of the loss caused by a small disk
-        self.slots_with_unshared_entries: set[int] = (
-            set()
-        )  # have entries that no peer was ever sent
-        self.kept_by_larger_disk: set[int] = set()  # a peer keeps what this node evicts from them
+        # The slots that get no backfill, although other nodes may have more of their entries.
+        self.partly_stored: dict[int, int] = {}  # this disk is too small; with the loss number
+        self.kept_by_larger_disk: set[int] = set()  # a peer keeps what this node evicts
         self.guest_slots: set[int] = set()  # stored only until the peers have fetched their values
-        self._unrecoverable: set[int] = set()  # incomplete slots already counted as lost
-        self.loss_number = 0
+
+        # The slots in which this node has entries that the other nodes were never sent.
+        self.slots_with_unshared_entries: set[int] = set()
+
+        # For reporting lost persistent entries: the slots in which this node can name them, and
+        # the slots in which it cannot, and which no other node could supply either.
+        self.slots_with_known_rows: set[int] = set()
+        self.unaccounted: set[int] = set()
 
     def mark_incomplete(self, slots: Iterable[int], tier_index: TierIndex = GONE) -> None:
         """Mark slots as incomplete, so that they are backfilled.
@@ -179,8 +186,8 @@ class Completeness:
     def _forget_losses(self, slots: set[int], loss_number: int | None) -> None:
         """Mark these slots as complete again, unless they have lost more entries meanwhile.
 
-        The losses up to and including ``loss_number`` have been repaired. None stands for all
-        losses.
+        Each loss of entries has a number, and later losses have higher ones. The caller has
+        repaired the losses up to and including ``loss_number``, or all of them if that is None.
         """
         repaired_up_to = inf if loss_number is None else loss_number
 
@@ -202,7 +209,7 @@ class Completeness:
                 for losses in self._losses.values():
                     losses.pop(slot, None)
 
-            # Another backfill is useful only if the loss that called for one is still unrepaired.
+            # Cancel the slot's request for a backfill, if the loss that caused it is repaired.
             loss_to_backfill = min(newest_loss, self.backfillable.get(slot, 0))
             if loss_to_backfill <= repaired_up_to:
                 self.backfillable.pop(slot, None)

@@ -26,15 +26,17 @@ KEYS_PER_STEP = 16  # between two yields
 
 
 def defragment(store: EntryStore) -> Iterator[None]:
-    """Defragment memory by reallocating the objects of the memory tiers and of the index.
+    """Defragment memory, by replacing the entries and indexes with fresh copies.
 
-    The generator yields after each step, which takes well under a millisecond.
+    The copies lie close together, so Python can give the old pages back to the system. The
+    generator yields after each step, which takes well under a millisecond.
     """
     copier = _Copier()
     positions_by_slot = store.hot_index.positions
     packed = store.packed
 
     for slot in range(SLOTS):
+        # Copy the slot's entries in the hot tier.
         keys = list(positions_by_slot[slot])
         while keys:
             for key in keys[-KEYS_PER_STEP:]:
@@ -46,7 +48,7 @@ def defragment(store: EntryStore) -> Iterator[None]:
         # items are removed one by one. A very large dict would take too long to copy.
         if len(positions_by_slot[slot]) <= LARGE_SLOT_KEYS:
             positions_by_slot[slot] = dict(positions_by_slot[slot])
-        for leaf in packed.index.leaves.get(slot, [])[:]:
+        for leaf in packed.index.leaves.get(slot, [])[:]:  # each leaf is a set of small arrays
             leaf.shrink()
             yield
 
@@ -86,7 +88,7 @@ class _Copier:
 
         # Keep the original alive for a while. The C library reuses the most recently freed memory
         # first, so the next copy would otherwise land where this original was.
-        if size_bytes > MAX_POOLED_BYTES:
+        if size_bytes > MAX_POOLED_BYTES:  # Python allocates smaller objects itself
             if self._original_bytes > MAX_RETAINED_BYTES:
                 self._originals = []
                 self._original_bytes = 0

@@ -124,14 +124,13 @@ class Lookup(Job):
         for query, (ask_replicas_at, keys) in list(self._waiting_for_disk.items()):
             if now >= ask_replicas_at and query in self._waiting_for_disk:
                 del self._waiting_for_disk[query]
-                self._bypass_disk(query, keys, now)
+                self._ask_replicas_instead_of_disk(query, keys, now)
 
     def run(self, query: Query, now: float) -> Answer | None:
-        """Look up the query's keys, and call its ``on_outcomes`` once their entries are in memory.
+        """Look up the query's keys, and pass the results to its callback ``on_outcomes``.
 
-        Returns:
-            The result of ``on_outcomes``, or None if the query must wait. Its answer is then sent
-            later.
+        If some entries must first be fetched from the disk or from a replica, return None. This
+        method is then called again when they have arrived. Otherwise return the callback's answer.
         """
         store = self.store
         # Hot path: answer a batch at once if all its keys are in the hot tier, or all are absent.
@@ -145,16 +144,17 @@ class Lookup(Job):
         fetched = query.fetched
         find = store.find
 
-        # Blocks in memory are unpacked at once, but only up to MAX_UNPACKED_BYTES.
+        # Look up each key. Decompress blocks in memory right away, up to MAX_UNPACKED_BYTES.
         unpack_limit = store.unpacked_bytes + MAX_UNPACKED_BYTES
         results = [
             find(key, slot, now, fetched, store.unpacked_bytes < unpack_limit)
             for key, slot in query.keys
         ]
         if query.asks_replicas_if_absent:
-            # Treat absent keys (None) as unresolved, so that the replicas are asked for them.
+            # Pretend that this node may be missing the absent keys, so that the replicas are asked.
             results = [SLOT_INCOMPLETE if result is None else result for result in results]
 
+        # A key is resolved if it was found, or is certainly absent (None).
         unresolved_indexes = [
             index for index, result in enumerate(results) if result and type(result) is not Found
         ]
@@ -174,10 +174,10 @@ class Lookup(Job):
     def _start_fetch(
         self, query: Query, results: list[LookupResult], unresolved_indexes: list[int], now: float
     ) -> bool:
-        """Start fetching unresolved keys from blocks, or else from the replicas.
+        """Start fetching the entries that a query still lacks. Return whether a fetch has begun.
 
-        Returns:
-            Whether a fetch has begun. If so, the query runs again when the fetch ends.
+        ``results`` has the result of looking up each key on this node, and ``unresolved_indexes``
+        selects the keys that were neither found nor certainly absent.
         """
         query.attempts_left -= 1
         replica_answers = query.from_replicas
@@ -216,13 +216,14 @@ class Lookup(Job):
         asked only if the disk misses its deadline.
         """
         origin = query.origin  # None for background work, which simply waits for the disk
-        may_ask_replicas = origin and query.attempts_left and not query.from_replicas
+        have_replicas_answered = query.from_replicas
+        may_ask_replicas = origin and query.attempts_left and not have_replicas_answered
         if may_ask_replicas:
             replicated_keys = [
                 (key, slot) for key, slot in keys_in_blocks.values() if self.replicas.exist(slot)
             ]
             if replicated_keys and self.cold_queue.is_late(now):
-                self._bypass_disk(query, replicated_keys, now)
+                self._ask_replicas_instead_of_disk(query, replicated_keys, now)
                 return
             if replicated_keys:
                 # Try the disk first, and the replicas if it has not answered by this time.
@@ -231,7 +232,7 @@ class Lookup(Job):
         reading = Reading(
             locations=[*keys_in_blocks],
             fetched=query.fetched,
-            then=self._begin_wait(query),
+            on_done=self._begin_wait(query),
             until=query.until,
             metadata_only=query.metadata_only,
             max_bytes=query.max_bytes,
@@ -240,7 +241,7 @@ class Lookup(Job):
         )
         self.block_reads.start(reading, now)
 
-    def _bypass_disk(self, query: Query, keys: Keys, now: float) -> None:
+    def _ask_replicas_instead_of_disk(self, query: Query, keys: Keys, now: float) -> None:
         """Ask the replicas instead of a slow disk. If there are none, run the query again now."""
         resume = self._begin_wait(query)
         if not self.replicas.get(keys, query, resume, now):
@@ -275,7 +276,10 @@ class Lookup(Job):
             self.outbox.answer(origin, answer)
 
     def _refusal_after_wait(self, query: Query, origin: Origin, now: float) -> Answer | None:
-        """Return the refusal for a request that is no longer safe to run, or None if it is safe."""
+        """Return the refusal for a request that is no longer safe to run, or None if it is safe.
+
+        The request was admitted earlier, but has since waited for the disk or for a replica.
+        """
         # Check the ownership again. Otherwise:
         # 1. A slot moves to another node during the wait.
         # 2. A CAS is applied here, which now changes only a replica.
@@ -289,8 +293,8 @@ class Lookup(Job):
         if _is_write(origin) and 0 < origin.deadline < now:
             return RETRY_LATER_ANSWER
 
-        # This is a retry of a write such as INCR, which the previous owner may have applied. The
-        # entry fetched from a replica could already include it, and a new owner cannot tell.
+        # A retried write such as INCR is in doubt if the previous owner may have applied it. A node
+        # that has only just received the slot cannot tell, so it must not apply the write again.
         if origin.is_in_doubt and self.replicas.has_changed_recently(
             [slot for _, slot in query.keys], now
         ):
@@ -300,11 +304,13 @@ class Lookup(Job):
     def _final_outcome(
         self, key: bytes, slot: int, result: LookupResult, query: Query, now: float
     ) -> Outcome:
-        """Decide the outcome for a key that this node could not read, using the replicas' answer.
+        """Decide the outcome for a key that this node could not read, once no more can be fetched.
 
-        ``result`` is what the lookup on this node returned. The outcome None means that the key is
-        absent, and TRY_LATER that the client should ask again.
+        ``result`` says why the lookup on this node has failed. A replica's entry is used if there
+        is one. The outcome None means that the key is absent, and TRY_LATER that the client should
+        ask again.
         """
+        # This node may have the entry, but has run out of time or memory to read it.
         was_left_unread = type(result) is NeedsFetch or result is TRY_LATER
         if was_left_unread and not isinstance(query.from_replicas.get(key), Found):
             return TRY_LATER

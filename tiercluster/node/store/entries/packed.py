@@ -43,7 +43,7 @@ class PackedEntries:
     def __init__(self, settings: NodeSettings, log: LogTable, hashes: KeyHashes) -> None:
         """Create the empty warm tier, the queue of blocks for the disk, and their shared index."""
         self.packer = Packer()
-        self.block_numbers = Numbers()  # gives out the block numbers
+        self.block_numbers = Numbers()  # gives each new block a unique number
 
         # A small tier gets smaller blocks, so that it still has room for many of them.
         warm_block_bytes = min(BLOCK_BYTES, settings.warm.capacity_bytes // MIN_WARM_BLOCKS)
@@ -55,9 +55,10 @@ class PackedEntries:
         self._log = log
 
         self.index = PackedIndex(self.block_numbers, hashes)
-        # Leaves that were cut out of the index, and whose entries have yet to be freed.
+        # Cleanup that is done in the background: marking the entries of removed index sections
+        # (leaves) as dead, and removing the index entries of blocks that were dropped from memory.
         self.leaves_to_release: deque[Leaf] = deque()
-        self.lowest_dropped_block = NO_BLOCK  # the lowest block number recently dropped from memory
+        self.lowest_dropped_block = NO_BLOCK
 
     def restore(self, last_block: int, dead: Iterable[Leaf]) -> None:
         """Continue an earlier process's block numbers, and queue its dead entries for release."""
@@ -66,7 +67,10 @@ class PackedEntries:
         self.leaves_to_release += dead
 
     def locate(self, address: int) -> tuple[TierIndex, int, int]:
-        """Find the block of the entry at an address.
+        """Find out where the entry with this address is now.
+
+        An address combines a block's number with the entry's position in that block. Each block has
+        a bit mask that says which of its entries are still alive.
 
         Returns:
             The entry's tier (WARM, COLD or GONE), the block's serial on the disk (0 if it is in
@@ -136,14 +140,17 @@ class PackedEntries:
         return self._log.release(position, entry_bit) > 0
 
     def mark_as_read(self, address: int) -> bool:
-        """Record a read of the entry at this address, and return whether it was read before."""
+        """Record a read of the entry at this address, and return whether it was read before.
+
+        Each block has a bit mask, with one bit for each of its entries that has been read.
+        """
         block_number = address // MAX_ENTRIES
         entry_bit = 1 << (address % MAX_ENTRIES)
 
         block = self.warm.blocks.by_number.get(block_number)
         if not block:
             block = self.queued_for_disk.by_number.get(block_number)
-        if block:
+        if block:  # the block is in memory
             earlier_reads = block.mark_as_read(entry_bit)
         else:
             position = self._log.position_of(block_number)

@@ -72,7 +72,11 @@ class ReadCounts(Job):
             self._count_buffered_reads()
 
     def _count_buffered_reads(self) -> None:
-        """Count the reads that `note` has buffered, and take samples of their keys."""
+        """Count the buffered reads, and take two samples of their keys.
+
+        One sample tells eviction which keys were read recently. The other finds the keys that are
+        read most often, for the statistics.
+        """
         keys, self._keys = self._keys, []
         sizes, self._sizes = self._sizes, []
         if not keys:
@@ -84,7 +88,6 @@ class ReadCounts(Job):
             # Hot path: this selects the keys that were not misses, without a loop in Python.
             self.recent.sample([*compress(keys, map(MISS.__ne__, sizes))])
 
-        # The most frequently read keys are found by sampling a key whenever a countdown runs out.
         hot_keys = self._hot
         hot_keys.reads_until_sample -= len(keys)
         if hot_keys.reads_until_sample < 0:
@@ -159,7 +162,7 @@ class ReadCounts(Job):
         # The rates come in descending order, so the first one for a namespace is its highest.
         top_rates: dict[bytes | None, float] = {}
         for key, rate in self._hot.rates(now):
-            prefix = key[: 1 + key[0]]
+            prefix = key[: 1 + key[0]]  # a key begins with its namespace's length and name
             namespace = namespace_of(key) if prefix in self._counts else None
             top_rates.setdefault(namespace, rate)
 
@@ -190,39 +193,43 @@ class HotKeys:
         self._gap = 1
         self._random_state = 1
         self._reads = 0  # in this window
-        self._window = Counter[bytes]()
-        self._previous_window = Counter[bytes]()
+        self._counts = Counter[bytes]()
+        self._previous_counts = Counter[bytes]()
         self._window_starts: tuple[float, ...] = ()  # the window before, if any, and this one
 
     def sample(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
-        """Sample keys from a batch of reads, to estimate how often each is read.
+        """Pick some keys from a batch of reads at random gaps, to estimate how often each is read.
 
-        ``reads_until_sample`` counts down to the next read to sample, and the caller has already
-        subtracted the batch's length from it. So a value of -3 means that the third key from the
-        end of the batch is due.
+        ``reads_until_sample`` is a countdown, from which the caller has subtracted the batch's
+        length. While it is negative, it is also the index of the key to pick: -3 is the third key
+        from the end.
         """
         while self.reads_until_sample < 0:
             key = keys[self.reads_until_sample]
-            if sizes[self.reads_until_sample] != LEFT_OUT and not is_internal(key):
-                self._window[key] += self._gap  # a sample stands for all reads since the last one
+            was_answered = sizes[self.reads_until_sample] != LEFT_OUT
+            if was_answered and not is_internal(key):
+                self._counts[key] += self._gap  # a sample stands for all reads since the last one
 
             # Limit the memory by forgetting the less frequently read half of the keys.
-            if len(self._window) > MAX_SAMPLED:
-                most_read_half = self._window.most_common()[: MAX_SAMPLED // 2]
-                self._window = Counter(dict(most_read_half))
+            if len(self._counts) > MAX_SAMPLED:
+                most_read_half = self._counts.most_common()[: MAX_SAMPLED // 2]
+                self._counts = Counter(dict(most_read_half))
 
-            # Choose a random gap to the next sample. Gaps grow with the number of reads.
-            self._reads += self._gap
-            self._random_state = (self._random_state * _RANDOM_MULTIPLIER) % _RANDOM_MODULUS
-            mean_gap = min(1 + self._reads // READS_PER_GAP_INCREASE, MAX_GAP)
-            self._gap = 1 + self._random_state % (2 * mean_gap - 1)
-            self.reads_until_sample += self._gap
+            self._choose_next_gap()
+
+    def _choose_next_gap(self) -> None:
+        """Set the countdown to the next sample at random. Gaps grow with the number of reads."""
+        self._reads += self._gap
+        self._random_state = (self._random_state * _RANDOM_MULTIPLIER) % _RANDOM_MODULUS
+        mean_gap = min(1 + self._reads // READS_PER_GAP_INCREASE, MAX_GAP)
+        self._gap = 1 + self._random_state % (2 * mean_gap - 1)
+        self.reads_until_sample += self._gap
 
     def tick(self, now: float) -> None:
         """Start a new sampling window every WINDOW_S, and keep the previous one."""
         if not self._window_starts or now >= self._window_starts[-1] + WINDOW_S:
             self._window_starts = *self._window_starts[-1:], now
-            self._previous_window, self._window = self._window, Counter()
+            self._previous_counts, self._counts = self._counts, Counter()
             self.reads_until_sample = 0
             self._gap = 1
             self._reads = 0
@@ -232,7 +239,7 @@ class HotKeys:
         seconds = max(now - min(self._window_starts, default=now), 1.0)
         return [
             (key, reads / seconds)
-            for key, reads in (self._previous_window + self._window).most_common()
+            for key, reads in (self._previous_counts + self._counts).most_common()
         ]
 
 
@@ -266,10 +273,10 @@ class RecentReads:
         return (has_reads and now >= self._next_pop_at) or len(self._slow) >= SAMPLED_READS
 
     def pop(self, now: float, is_wanted: bool) -> Counter[bytes]:
-        """Return how often each sampled key was read, and begin a new sample.
+        """Return how often each recently read key was read, and begin a new sample.
 
-        The keys of slow reads (from a disk or a replica) are included. Unless ``is_wanted``, the
-        sample is thrown away and the result is empty.
+        The keys come from a sample of all reads, and from the list of slow reads (from a disk or a
+        replica). Unless ``is_wanted``, they are thrown away and the result is empty.
         """
         sampled = self._sampled
         slow_keys = self._slow[:SAMPLED_READS]
@@ -280,6 +287,6 @@ class RecentReads:
         counts = Counter[bytes]()
         if is_wanted:
             counts = Counter(sampled) | Counter(slow_keys)  # the higher count of each key
-        # The more keys this sample has, the longer the next one must wait.
+        # The caller sends these keys to other nodes, so limit their number per second.
         self._next_pop_at = now + max(SHARE_INTERVAL_S, len(counts) / MAX_SHARED_KEYS_PER_S)
         return counts

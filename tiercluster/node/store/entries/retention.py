@@ -45,7 +45,7 @@ RESIZE_FACTOR = 2  # admission restarts when the entry count is off by this fact
 CELLS_PER_ENTRY = 2  # miss history cells per entry that the tiers hold
 PAGE_CELLS = 2**11  # allocated lazily: allocating all at once would stall a large node
 DUEL_KEYS = 1024  # in each miniature
-# The lead is capped at keys / MAX_LEAD_DIVISOR hits, so that it can reverse quickly.
+# The advantage is capped at keys / MAX_LEAD_DIVISOR hits, so that it can reverse quickly.
 MAX_LEAD_DIVISOR = 8
 _MISSED_AGAIN_BIT = 1
 _FINGERPRINT_MASK = 0xFFFE
@@ -96,9 +96,8 @@ class Retention:
             self.admission = None
             return
 
-        is_full_of_live_entries = log.must_evict_live_entries and log.is_full
-        if not is_full_of_live_entries:
-            return
+        if not (log.is_full and log.must_evict_live_entries):
+            return  # between the two thresholds, the filter stays on or off as it is
 
         # Estimate how many entries fit below the hot tier, from the mean size of those on disk.
         room_bytes = budget.log_limit_bytes + self._store.warm.capacity
@@ -130,25 +129,23 @@ class Retention:
         return 2 * PINNED_LIMIT_DIVISOR * hot.policy.pinned_bytes(pin_queue) < hot.capacity
 
     def note_hit(self, key: bytes, found: Found) -> bool:
-        """Count a hit outside the hot tier, and return whether to promote the entry to that tier.
+        """Count a read of an entry outside the hot tier, and return whether to move it there.
 
-        Usually an entry is promoted on its second read. The first is enough if only a replica had
-        it, if it is metadata on which other values depend, or if the disk is about to evict it.
-
-        A full disk demands a third read soon after the second, because each promotion leaves a dead
-        copy behind that wastes its space.
+        Usually an entry is moved (promoted) on its second read. A full disk demands a third read
+        soon after the second, because each promotion leaves a dead copy behind on the disk.
         """
-        if found.tier_index == REMOTE:
+        if found.tier_index == REMOTE:  # only a replica had the entry
             return True
 
         was_read_before = self._store.mark_as_read(found.address)
-        if self.belongs_in_hot(key, found):
+        if self.belongs_in_hot(key, found):  # it is metadata on which other values depend
             return True
-        if self.admission is None:  # the filter exists only while the disk is full
+        if self.admission is None:  # the admission filter exists only while the disk is full
             return was_read_before
 
         self.admission.note_read(key, is_miss=False)
         _, disk_serial, _ = self._store.locate(found.address)
+        # The scan that rescues entries from the disk's oldest blocks may have passed this one.
         is_about_to_be_evicted = 0 < disk_serial < self._store.log.rescue_scan_serial
         if is_about_to_be_evicted:
             return True
@@ -211,36 +208,35 @@ class Duel:
     Each cache holds ``keys`` keys. The selective one admits a key only on its second miss.
 
     Attributes:
-        lead: The selective cache's recent hits minus those of the plain cache.
+        selective_advantage: The selective cache's recent hits minus those of the plain cache.
     """
 
-    __slots__ = ("_history", "_max_keys", "_plain", "_selective", "lead")
+    __slots__ = ("_history", "_max_keys", "_plain", "_selective", "selective_advantage")
 
     def __init__(self, keys: int) -> None:
         self._max_keys = keys
         self._plain: OrderedDict[int, None] = OrderedDict()
         self._selective: OrderedDict[int, None] = OrderedDict()
         self._history = MissHistory(keys)
-        self.lead = 0
+        self.selective_advantage = 0
 
     def read(self, digest: int) -> None:
-        """Replay a read of the key with this hash in both simulated caches, and update ``lead``.
+        """Replay a read in two small simulated caches, to see which of them gets more hits.
 
-        The simulation measures whether filtering pays off. The plain cache admits every key, while
-        the selective one filters them. ``lead`` is how many more recent hits the selective cache
-        has had.
+        The plain cache admits every key, and the selective one only keys that were missed twice.
+        ``selective_advantage`` is how many more hits the selective cache has had recently.
+        ``digest`` is the hash of the key.
         """
         plain = self._plain
         selective = self._selective
 
-        max_lead = self._max_keys // MAX_LEAD_DIVISOR + 1
+        max_advantage = self._max_keys // MAX_LEAD_DIVISOR + 1
         if digest in selective and digest not in plain:
-            self.lead = min(self.lead + 1, max_lead)
+            self.selective_advantage = min(self.selective_advantage + 1, max_advantage)
         elif digest in plain and digest not in selective:
-            self.lead = max(self.lead - 1, -max_lead)
+            self.selective_advantage = max(self.selective_advantage - 1, -max_advantage)
 
         self._touch(plain, digest)
-        # The selective cache takes a new key only on its second miss, or while it has room.
         if digest in selective:
             self._touch(selective, digest)
             return
@@ -282,4 +278,6 @@ class AdmissionFilter:
 
     def admits(self, key: bytes) -> bool:
         """Return whether to keep an unread entry in a lower tier when the hot tier evicts it."""
-        return self._duel.lead <= 0 or not self.history.is_missed_once(xxh3_64_intdigest(key))
+        return self._duel.selective_advantage <= 0 or not self.history.is_missed_once(
+            xxh3_64_intdigest(key)
+        )

@@ -1,8 +1,8 @@
 """Rewrites the entries that should stay, before a full disk evicts the log's oldest blocks.
 
-The *rescue scan* marks the next block to scan, and a block's *serial* is its sequence number in the
-log. The log is *crowded* if most of it is alive. Only entries that have been read are rewritten
-then, and each rewrite costs one *credit*, which is earned by writing new entries.
+The *rescue scan* goes through the oldest blocks, and a block's *serial* is its sequence number in
+the log. While enough of the log is dead, all live entries are rewritten. Otherwise only those that
+have been read are, and each rewrite costs one *credit*, which is earned by writing new entries.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from .tiering import Tiering
 # A step of `SecondChance` ends at either of these limits, or at BATCH_BYTES.
 STEP_ENTRIES = 256
 STEP_BLOCKS = 4096
-# The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
-# whose entries were all read would be rewritten completely to make room for one more.
+# The share of the writes to a disk full of live entries that may be rewrites. Without a limit, a
+# disk whose entries were all read would be rewritten completely to make room for one more.
 CREDIT_PER_WRITTEN_ENTRY = 0.8
 COMPACTED_BYTES = 64 * 2**20  # that the rescue scan may pass in one step of a compaction
 MAX_CREDIT = 100_000  # entries
@@ -35,19 +35,24 @@ MAX_CREDIT = 100_000  # entries
 _Locations = list[tuple[int, int]]  # for each entry, its block's serial and its index in the block
 
 
+def _set_bits_of(mask: int) -> list[int]:
+    """Return the positions of the bits that are set: [0, 2] for 0b101."""
+    return [position for position in range(mask.bit_length()) if (mask >> position) & 1]
+
+
 class SecondChance(Job):
     """Saves entries from eviction by rewriting them before a full disk drops their old blocks.
 
-        oldest block ... hand ... due ......................... newest block <-- warm <--.
+        oldest block ... scan ... due ......................... newest block <-- warm <--.
                            '-- still the key's entry, and read since it was packed -----'
 
-    This turns the disk's FIFO order into CLOCK. As long as the disk is not crowded, all live
-    entries are repacked, and writes wait for that: dead bytes leave before live ones.
+    This turns the disk's FIFO order into CLOCK. As long as the disk has room for all live entries,
+    all of them are repacked, and writes wait for that: dead bytes leave before live ones.
 
     One step is under way at a time.
 
     Attributes:
-        kept: Counts the entries repacked while the disk was crowded with live entries.
+        kept: Counts the entries repacked while the disk had to evict other live entries.
         compacted: Counts the other repacked entries.
         is_stopped: A shutdown needs the disk for the entries in memory.
     """
@@ -64,14 +69,15 @@ class SecondChance(Job):
 
         self.is_reading = False  # whether the disk is reading entries that are to be rewritten
         self.is_stopped = False  # set during a shutdown
-        self._compacts_until = 0  # the block serial at which a compaction ends; 0 without one
+        self._compacts_until = 0  # a compaction rewrites all blocks below this serial; 0 for none
 
-        # A crowded log earns credit for rewrites by its writes.
-        self._credit = 0.0  # how many more entries it may rewrite
-        self._written_when_credited = 0  # the writer's entry count when credit was last added
+        # If not all live entries fit on the disk, rewrites are limited to a share of its writes.
+        self._allowed_rewrites = 0.0
+        self._counted_writes = 0  # the written entries that have been added to that allowance
 
-        self.kept = 0  # the number of entries rewritten while the disk was crowded
-        self.compacted = 0  # the number of entries rewritten at other times
+        # The number of entries rewritten while others had to be evicted, and at other times.
+        self.kept = 0
+        self.compacted = 0
 
     @property
     def is_busy(self) -> bool:
@@ -100,7 +106,7 @@ class SecondChance(Job):
         )
 
     @property
-    def _due_bytes(self) -> int:
+    def _bytes_to_scan(self) -> int:
         """The bytes of the disk log that should now be scanned for entries to save from eviction.
 
         A compaction continues only when its last step is on the disk, so that data does not pile up
@@ -110,20 +116,22 @@ class SecondChance(Job):
         return max(self._log.bytes_due_for_scan, COMPACTED_BYTES if is_ready else 0)
 
     def tick(self, now: float) -> None:
-        """Start reading the next entries that should be rewritten before the disk evicts them."""
+        """Start reading the next entries that should be rewritten before the disk evicts them.
+
+        A full disk evicts its oldest blocks. A scan runs ahead of that, and saves their entries by
+        writing them again.
+        """
         self._adjust_disk_space(now)
-        if self._due_bytes <= 0 or self.is_reading or not self._store.is_disk_writable:
+        if self._bytes_to_scan <= 0 or self.is_reading or not self._store.is_disk_writable:
             return
 
-        # Rewrites are rationed: every entry that is written earns credit for a part of one.
-        newly_written = self._writer.written - self._written_when_credited
-        self._written_when_credited = self._writer.written
-        self._credit = min(self._credit + CREDIT_PER_WRITTEN_ENTRY * newly_written, MAX_CREDIT)
-
-        # A crowded log rescues entries only while it has credit, and memory to put them in.
-        if self._log.must_evict_live_entries and (
-            self._credit <= 0 or self.is_stopped or self._tiering.is_full
-        ):
+        # If not all live entries fit on the disk, rewrites must not crowd out new writes. So each
+        # entry that is written allows a fraction of one rewrite.
+        newly_written = self._writer.written - self._counted_writes
+        self._counted_writes = self._writer.written
+        earned_rewrites = CREDIT_PER_WRITTEN_ENTRY * newly_written
+        self._allowed_rewrites = min(self._allowed_rewrites + earned_rewrites, MAX_CREDIT)
+        if self._log.must_evict_live_entries and not self._may_rewrite_on_full_disk:
             return
 
         locations_to_save, end_serial, size_bytes = self._choose_entries()
@@ -142,14 +150,19 @@ class SecondChance(Job):
             size_bytes=size_bytes,
         )
 
+    @property
+    def _may_rewrite_on_full_disk(self) -> bool:
+        """Whether more rewrites are allowed, and memory has room for their entries."""
+        return self._allowed_rewrites > 0 and not self.is_stopped and not self._tiering.is_full
+
     def _adjust_disk_space(self, now: float) -> None:
-        """Keep the block log within the disk space that it may use now."""
+        """Shrink the disk's log of compressed blocks, if it has more space than it may use now."""
         budget = self._budget
         has_entries_to_free = bool(self._store.packed.leaves_to_release)
         is_idle = not (self._writer.is_busy or self.is_reading or has_entries_to_free)
 
-        # The tier may be allowed to exceed its configured size for a while. When that ends, it
-        # shrinks back in steps, each time that the log is idle and the rescue scan has caught up.
+        # The tier may be allowed to exceed its configured size for a while. Afterwards it shrinks
+        # in small steps, each only when the live entries of the oldest blocks have been rewritten.
         budget.grow_to_fit()
         if budget.is_over_allowed_size and is_idle and self._log.bytes_due_for_scan <= 0:
             budget.shrink_toward_configured_size()
@@ -162,18 +175,18 @@ class SecondChance(Job):
             self._writer.shrink_log_for_other_data(now)
 
     def _choose_entries(self) -> tuple[_Locations, int, int]:
-        """Choose the entries to save from eviction in the next blocks of the disk log.
+        """Scan the next old blocks on the disk, and choose the entries to save from eviction.
 
         Returns:
-            The entries' locations, the serial of the block at which to continue, and the unpacked
-            size of the blocks that must be read.
+            The block serial and the position in the block of each chosen entry; the serial of the
+            block at which to continue; and the unpacked size of the blocks that must be read.
         """
         log = self._log
         locations = _Locations()
         size_bytes = 0
         serial = log.rescue_scan_serial
-        unscanned_bytes = self._due_bytes
-        must_evict_live_entries = log.must_evict_live_entries
+        unscanned_bytes = self._bytes_to_scan
+        saves_only_read_entries = log.must_evict_live_entries
         end_serial = min(log.end - self._writer.blocks_under_way, serial + STEP_BLOCKS)
 
         while (
@@ -185,15 +198,10 @@ class SecondChance(Job):
             position = serial - log.first_serial
             # The masks have one bit for each entry of the block.
             entry_bits = log.live_masks[position]
-            if must_evict_live_entries:  # then only the entries that have been read are saved
+            if saves_only_read_entries:
                 entry_bits &= log.read_masks[position]
             if entry_bits:
-                ordinals = [
-                    ordinal
-                    for ordinal in range(entry_bits.bit_length())
-                    if (entry_bits >> ordinal) & 1
-                ]
-                locations += [(serial, ordinal) for ordinal in ordinals]
+                locations += [(serial, ordinal) for ordinal in _set_bits_of(entry_bits)]
                 size_bytes += log.unpacked_kib[position] * 1024
             serial += 1
             unscanned_bytes -= log.disk_bytes[position]
@@ -202,7 +210,11 @@ class SecondChance(Job):
     def _repack_read_entries(
         self, locations: _Locations, end_serial: int, answer: Excerpts | Failure, now: float
     ) -> None:
-        """Rewrite the entries that the disk has returned, and advance the rescue scan past them."""
+        """Rewrite the old entries that the disk has just read, so that they escape eviction.
+
+        ``locations`` has each entry's block (by serial number) and its position in that block.
+        Afterwards the scan continues at the block ``end_serial``.
+        """
         store = self._store
         log = self._log
         self.is_reading = False
@@ -211,8 +223,8 @@ class SecondChance(Job):
 
         must_evict_live_entries = log.must_evict_live_entries
         for (serial, ordinal), record in zip(locations, map(record_of, answer), strict=True):
-            # Skip an entry that was deleted or overwritten while the disk was reading it, which has
-            # cleared its live bit. Rewriting the entry would bring the old value back.
+            # Skip an entry that was deleted or overwritten while the disk was reading it. Rewriting
+            # it would bring the old value back.
             entry_bit = 1 << ordinal
             is_alive = (
                 serial >= log.oldest_serial
@@ -221,11 +233,11 @@ class SecondChance(Job):
             if not is_alive:
                 continue
 
-            if record is None:
+            if record is None:  # the entry is corrupt
                 store.record_loss(None, "unreadable")
             else:
                 self._repack(record, serial, ordinal, must_evict_live_entries, now)
-            log.release(serial - log.first_serial, entry_bit)
+            log.release(serial - log.first_serial, entry_bit)  # the old copy is dead now
 
         log.advance_rescue_scan(end_serial)
         self._tiering.make_room(now)
@@ -235,9 +247,8 @@ class SecondChance(Job):
     ) -> None:
         """Store an entry from an old disk block again, if it is still the key's current entry.
 
-        The entry was read from position ``ordinal`` of the block ``serial``. If the log is crowded
-        with live entries, it goes back to the warm tier and uses up credit. Otherwise it goes
-        straight to the end of the log.
+        The entry was read from position ``ordinal`` of the block ``serial``. If the disk has room
+        for all live entries, it goes straight back to the disk. Otherwise it goes to the warm tier.
         """
         store = self._store
         slot = slot_of(record.key)
@@ -255,7 +266,7 @@ class SecondChance(Job):
         if must_evict_live_entries:
             self._tiering.move(record, slot, expires, now)
             self.kept += 1
-            self._credit -= 1
+            self._allowed_rewrites -= 1
         else:
             self._tiering.move(record, slot, expires, now, to=(COLD,))
             self.compacted += 1

@@ -64,19 +64,19 @@ class ExpirySweep(Job):
         self.swept = 0
 
     def tick(self, now: float) -> None:
-        """Remove expired entries from the next few slots of the hot tier, and from the index."""
+        """Do the cleanup that is due, in the hot tier and in the index of the lower tiers."""
         self._now = now
         if now >= self._tidy_at:
             self._tidy_at = now + TIDY_INTERVAL_S
             tidy_large_slots(self._store.hot_index.positions, self._store.hashes.hash_of, now)
 
-        # Each step delays the next in proportion to its work.
+        # Remove expired entries from the hot tier. Each step delays the next by its amount of work.
         self._next_sweep_at = max(self._next_sweep_at, now - MAX_CATCH_UP_S)
         while now >= self._next_sweep_at:
             checked_count = self.sweep_slot(now)
             self._next_sweep_at += max(MIN_PAUSE_S, checked_count * PAUSE_PER_ENTRY_S)
 
-        # Clean the index at its own pace. Freeing the entries of discarded slots comes first.
+        # Clean the index in the same way. First free the entries of slots that were discarded.
         self._next_prune_at = max(self._next_prune_at, now - MAX_CATCH_UP_S)
         while now >= self._next_prune_at:
             cost = self._release_discarded_leaf()
@@ -88,12 +88,12 @@ class ExpirySweep(Job):
         return (("swept", self.swept),)
 
     def sweep_slot(self, now: float) -> int:
-        """Remove dead hot-tier entries in the next slot. Return the number of keys checked.
+        """Remove expired and outdated entries from the next slot of the hot tier.
 
-        A large slot takes several calls.
+        Return the number of keys checked. A large slot takes several calls.
         """
         store = self._store
-        if not self._unswept_keys:
+        if not self._unswept_keys:  # go on to the next slot
             self._slot = (self._slot + 1) % SLOTS
             self._unswept_keys = list(store.hot_index.positions[self._slot])
             if not self._unswept_keys:
@@ -129,19 +129,18 @@ class ExpirySweep(Job):
         return LEAF_COST + 2 * len(leaf.key_hashes)
 
     def _prune_index_forever(self) -> Iterator[int]:
-        """Remove expired and dead entries from the index in an endless loop, a leaf at a time.
+        """Go through the index endlessly, and remove the entries that are expired or gone.
 
-        An index entry is dead if its block has been evicted or dropped. If that has happened since
-        the last round, all leaves are pruned, and otherwise only those with an expired entry. The
-        generator yields the cost of each step, so that the caller can pace it.
+        The index consists of small sorted arrays, called leaves. After each leaf, the generator
+        yields the cost of that work, so that the caller can pace it.
         """
         index = self._store.packed.index
         last_oldest_serial = 0
         while True:
+            # If whole blocks were evicted from the disk or dropped from memory since the last
+            # round, any leaf may point to entries that are gone.
             log = self._store.log
-            lowest_dropped_block = (
-                self._store.packed.take_lowest_dropped_block()
-            )  # the lowest dropped block
+            lowest_dropped_block = self._store.packed.take_lowest_dropped_block()
             has_disk_evicted = log.oldest_serial != last_oldest_serial
             were_blocks_dropped = lowest_dropped_block != NO_BLOCK or has_disk_evicted
             last_oldest_serial = log.oldest_serial
@@ -150,29 +149,30 @@ class ExpirySweep(Job):
             for slot in list(index.leaves):
                 for leaf in list(index.leaves.get(slot, ())):
                     expired_before = self._store.expired_before(slot, self._now)
-                    has_expired_entry = leaf.earliest + index.shift_s <= expired_before
+                    earliest_expiry = leaf.earliest + index.shift_s
+                    has_expired_entry = earliest_expiry <= expired_before
                     needs_pruning = were_blocks_dropped or has_expired_entry
                     cost = LEAF_COST
                     if needs_pruning and leaf in index.leaves.get(slot, ()):
                         cost += self._prune_leaf(slot, leaf, expired_before, lowest_dropped_block)
                     yield cost
 
-            # Pause for a second. Do so in steps, so that the caller can release discarded entries
-            # in between: the disk's log cannot shrink until it has.
+            # Pause for a second, in steps, so that the caller can do more urgent work in between:
+            # the disk's log cannot shrink until the entries of discarded slots are released.
             for _ in range(STEPS_BETWEEN_ROUNDS):
                 yield ENTRIES_PER_S // STEPS_BETWEEN_ROUNDS
 
     def _prune_leaf(
         self, slot: int, leaf: Leaf, expired_before: float, lowest_dropped_block: int
     ) -> int:
-        """Remove the expired and dead entries of one leaf of the index, and return the cost.
+        """Remove what is expired or gone from one leaf (a small section) of the index.
 
-        ``lowest_dropped_block`` is the number of the lowest block that was recently dropped from
-        memory.
+        Return the cost of that work.
         """
         packed = self._store.packed
 
-        # The blocks in this range are known to exist, so only their entries' expiries are checked.
+        # To save time, work out which blocks certainly still exist: those from the oldest that is
+        # stored, up to the first that was recently dropped from memory.
         first_block = self._store.log.lowest or packed.warm.blocks.first
         existing_blocks = range(
             first_block, min(lowest_dropped_block, packed.block_numbers.last + 1)
@@ -184,7 +184,7 @@ class ExpirySweep(Job):
             expired_before,
             existing_blocks,
             is_dead=packed.is_dead,
-            keeps_unchecked=slot in self._store.unchecked,
+            keeps_unchecked=slot in self._store.unchecked,  # its hidden entries may yet be valid
         )
         for address in removed_addresses:
             was_alive = packed.release(address)
@@ -202,6 +202,14 @@ class _Scope(NamedTuple):
 
 def _scope_of(prefix: bytes) -> _Scope:
     return _Scope(stem_of(prefix) or namespace_of(prefix), slot_count=len(slots_with(prefix)))
+
+
+def _slots_covered_by(tombstones: list[Tombstone]) -> list[int]:
+    """Return the slots to which any of these tombstones applies."""
+    # A tombstone has one flag for each slot, and most tombstones have the same flags.
+    distinct_flags = {bytes(tombstone.slots) for tombstone in tombstones}
+    flags_by_slot = zip(*distinct_flags, strict=True)
+    return [slot for slot, flags in enumerate(flags_by_slot) if any(flags)]
 
 
 @dataclass(slots=True)
@@ -247,30 +255,29 @@ class Purge(Job):
     def clear(
         self, selector: bytes, slots: Sequence[int], version: int, now: float, by: int = TRUSTED
     ) -> Tombstone:
-        """Carry out a prefix delete in these slots, and return its tombstone.
+        """Delete all keys that ``selector`` matches in these slots, and return the tombstone.
 
-        ``selector`` describes the keys to delete, and entries newer than ``version`` are spared.
-        The tombstone hides the entries at once, and they are removed in the background. ``by`` is
-        the application that has asked for the delete.
+        A tombstone is a record of the delete. It hides the entries up to ``version`` at once, and
+        they are removed in the background. ``by`` is the application that has asked for the delete.
         """
         index = self._store.packed.index
         ledger = self._store.ledger_index
         prefix = prefix_of(selector)
         key_hashes = self._store.hashes.hash_range_of(prefix)
 
-        # The keys of a namespace have adjacent hashes. So when a whole namespace is deleted, its
-        # entries can be cut out of the indexes at once, without reading their keys.
+        # The indexes are sorted by hash, and the keys of a namespace have adjacent hashes. So a
+        # whole namespace can be cut out of the indexes at once, without reading its keys.
         is_whole_namespace = selector == namespace_of(prefix) and self._store.may_delete_by_hash
         covered_slots = bytearray(SLOTS)  # by slot, 1 if the delete applies to it
-        cut_leaves = []
+        detached_leaves = []
         for slot in slots:
             covered_slots[slot] = 1
             if is_whole_namespace and slot in index.leaves:
-                cut_leaves += index.cut(slot, key_hashes)
+                detached_leaves += index.cut(slot, key_hashes)
         detached_rows = ledger.clear(selector, slots, is_whole_namespace) if ledger.is_used else []
 
         tombstone = Tombstone(
-            selector, covered_slots, version, cut_leaves, detached_rows, application=by
+            selector, covered_slots, version, detached_leaves, detached_rows, application=by
         )
         self._store.tombstones.add(tombstone)
         # Earlier tombstones that hide nothing beyond the new one are no longer needed.
@@ -291,13 +298,13 @@ class Purge(Job):
         )
 
     def _start_due_tasks(self, now: float) -> None:
-        """Start the walks that remove the entries of the tombstones that are due.
+        """Start the scans that remove the entries of prefix deletes.
 
-        Tombstones whose keys lie in the same part of the index have the same *scope*, and share one
-        walk. Each scope has at most one walk at a time, so later tombstones wait for the next.
+        Each prefix delete has left a tombstone. Tombstones whose keys lie in the same part of the
+        index (their *scope*) share one scan. If a scope's scan is running, new tombstones wait.
         """
         due_by_scope: dict[_Scope, list[Tombstone]] = {}
-        are_all_due = self._should_discard_unreadable
+        are_all_due = self._should_discard_unreadable  # too many tombstones have piled up
         for tombstone in self._store.tombstones:
             if tombstone.due <= now or are_all_due:
                 scope = _scope_of(tombstone.prefix)
@@ -305,19 +312,17 @@ class Purge(Job):
                     due_by_scope.setdefault(scope, []).append(tombstone)
 
         for scope, tombstones in due_by_scope.items():
-            # A tombstone has a flag for each slot. The walk covers the slots that any of them
-            # flags.
-            slot_masks = {bytes(tombstone.slots) for tombstone in tombstones}
-            flags_by_slot = zip(*slot_masks, strict=True)
-            slots = [slot for slot, flags in enumerate(flags_by_slot) if any(flags)]
-            self._tasks[scope] = _PurgeTask(tombstones, slots)
+            self._tasks[scope] = _PurgeTask(tombstones, _slots_covered_by(tombstones))
 
     def tick(self, now: float) -> None:
-        """Do one step of removing the entries that the tombstones of prefix deletes have hidden."""
+        """Do one step of removing the entries that prefix deletes have hidden.
+
+        Each delete has left a tombstone, and each task scans the keys for a group of tombstones.
+        """
         if not self._tasks:
             self._start_due_tasks(now)
         if self._store.is_loading:
-            self._notify_waiters(now)
+            self._notify_waiters(now)  # do not keep clients waiting until the ledger has loaded
         if not self.is_busy:
             return
 
@@ -326,14 +331,14 @@ class Purge(Job):
         task = self._tasks.pop(scope)
         self._tasks[scope] = task
 
-        # Entries that were cut out of the indexes need no read, so they are freed first.
+        # Deleting a whole namespace has detached its entries from the indexes. Free those first.
         for tombstone in task.tombstones:
             if tombstone.detached_leaves or tombstone.detached_rows:
-                tombstone.note_released(self._release_cut_entries(tombstone, now))
+                tombstone.note_released(self._release_detached_entries(tombstone, now))
                 self._notify_waiters(now)
                 return
 
-        # Otherwise read the next page of keys. Several tombstones need their common prefix.
+        # Otherwise read the next page of keys. For several tombstones, use their common prefix.
         self._is_reading = True
         prefix = task.tombstones[0].prefix if len(task.tombstones) == 1 else scope.prefix
         # List the disk's copies of hot entries too, as an entry may leave the hot tier meanwhile.
@@ -346,14 +351,11 @@ class Purge(Job):
         )
         self._walk.read(listing, partial(self._purge_page, scope, listing), now)
 
-    def _release_cut_entries(self, tombstone: Tombstone, now: float) -> int:
-        """Free the space of a batch of entries from a deleted namespace.
+    def _release_detached_entries(self, tombstone: Tombstone, now: float) -> int:
+        """Free the space of the next batch of entries from a deleted namespace.
 
-        The delete itself has only cut these entries out of the indexes, which is quick, and left
-        them in its tombstone.
-
-        Returns:
-            How many of them were still alive.
+        To be quick, the delete has only detached whole sections (leaves) from the indexes, and left
+        them in its tombstone. Return how many of the freed entries were still alive.
         """
         packed = self._store.packed
         index = self._store.packed.index
@@ -362,10 +364,10 @@ class Purge(Job):
 
         # First the persistent entries, as far as the next disk commit has room for their deletes.
         while tombstone.detached_rows and released_count < STEP_ENTRIES:
-            cut = tombstone.detached_rows[-1]
-            released_count += len(cut.leaf.key_hashes)
-            live_count += self._store.ledger_index.release(cut, now, is_paced=True)
-            if not cut.is_released:
+            rows = tombstone.detached_rows[-1]
+            released_count += len(rows.leaf.key_hashes)
+            live_count += self._store.ledger_index.release(rows, now, is_paced=True)
+            if not rows.is_released:  # the commit is full
                 break
             tombstone.detached_rows.pop()
 
@@ -380,10 +382,9 @@ class Purge(Job):
         return live_count
 
     def _purge_page(self, scope: _Scope, listing: Listing, now: float) -> None:
-        """Remove the entries on a page that tombstones hide, and advance the walk past the page.
+        """Remove the entries on one page of a scan that prefix deletes have hidden.
 
-        Slots with entries that could not be read are noted in ``task.unreadable_slots``, to be
-        scanned again later.
+        If a slot's entries could not be read, the slot is noted, so that it is scanned again later.
         """
         store = self._store
         task = self._tasks[scope]
@@ -397,7 +398,8 @@ class Purge(Job):
             if isinstance(record, Record):
                 self._remove_if_hidden(record, slot, address)
             elif record is TIER_OUT_OF_SERVICE and self._should_discard_unreadable:
-                store.discard(slot, address)  # a dead disk must not stop prefix deletes
+                # Other nodes have this entry, and a dead disk must not block prefix deletes.
+                store.discard(slot, address)
             else:
                 task.unreadable_slots.add(slot)
 

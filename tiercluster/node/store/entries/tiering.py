@@ -105,7 +105,8 @@ class Tiering(Job):
         self.held_writers: list[_HeldWriter] = []  # writes whose answers wait for the disks
         self.retention = Retention(self.store)
 
-        # The index's memory: what is charged to each tier, and what fits in neither, in bytes.
+        # The indexes of the lower tiers take memory, which is deducted from the capacity of the hot
+        # and warm tiers. These are the bytes deducted from each, and those that fit in neither.
         self._index_in_hot = 0
         self._index_in_warm = 0
         self._index_excess_bytes = 0
@@ -114,7 +115,7 @@ class Tiering(Job):
         self.promoted = 0  # the number of entries moved up to the hot tier
         self.was_full = False  # the last result of `make_room`
         self.is_disk_silent = False  # if so, a writer gains nothing by waiting for the disk
-        self._demotions_left = MAX_DEMOTED
+        self._demotions_left = MAX_DEMOTED  # how many more entries may move down before a tick
 
     def counters(self) -> Counters:
         """Return the metrics of moves, evictions and the index, as pairs of a name and a value."""
@@ -217,7 +218,7 @@ class Tiering(Job):
     def place_client_write(
         self, record: Record, slot: int, expires: float, now: float
     ) -> TierIndex:
-        """Store a client's write, like `place`.
+        """Store a client's write in the fastest tier that takes it.
 
         Returns:
             The tier, GONE if none took the entry, or REMOTE if the disk is out of service and the
@@ -368,14 +369,16 @@ class Tiering(Job):
         return is_moved
 
     def _evict_or_demote(self, entry: Entry, slot: int, now: float) -> None:
-        """Evict a hot-tier entry that is not worth disk space, or demote it if it must be kept.
+        """Get rid of a hot-tier entry that is not worth any space on the full disk.
 
-        Only the owner sees reads, so only the owner evicts, and tells the replicas. An owner whose
-        disk is short of space demotes instead, so that healthy replicas do not lose the entry.
+        Normally the key's owner evicts the entry, and tells the replicas to do so too. If the entry
+        must be kept, it is moved to a lower tier (demoted) after all.
         """
         store = self.store
+        # If only this node's disk is short of space, the replicas should not lose the entry.
         is_disk_short = self.sender.has_replicas and store.budget.is_short_of_space
         must_keep = is_disk_short or entry.flags & PERSISTENT
+        # A replica does not see the reads, so it cannot judge the entry.
         may_evict = store.owned[slot] and not must_keep
         should_evict = may_evict and store.is_visible(entry.key, slot, now)
         if not should_evict:
@@ -410,14 +413,14 @@ class Tiering(Job):
         now: float,
         tier_indexes: Sequence[TierIndex],
     ) -> TierIndex:
-        """Store an absent key's entry in the first tier of ``tier_indexes`` that takes it.
+        """Store an entry in the first of these tiers that takes it. No tier may have its key yet.
 
         Returns:
             That tier, or GONE.
         """
         should_try_ledger = record.flags & PERSISTENT
         for tier_index in tier_indexes:
-            # A persistent entry that does not go to the hot tier is offered to the ledger, once.
+            # Below the hot tier, a persistent entry belongs in the ledger, a database on the disk.
             if should_try_ledger and tier_index != HOT:
                 if self.store.ledger_index.persist(record, slot, expires, is_in_hot=False):
                     return COLD
@@ -439,7 +442,8 @@ class Tiering(Job):
             failure = self._packed.add(record, slot, expires, is_for_disk=True)
             return failure is None
 
-        # Retry as long as recovery makes room. This ends because shrinks are rate-limited.
+        # If a memory tier fails for lack of memory, recovery shrinks it (REALLOCATE), and the write
+        # is tried again. The loop ends because a tier may shrink only so often.
         failure = self._try_memory_tier(tier_index, record, slot, expires)
         while failure is not None:
             strategy = self.recovery.failed(tier_index, failure, now, MEMORY_WRITE)
@@ -493,8 +497,8 @@ class Tiering(Job):
     def pressure(self) -> int:
         """The `Pressure` flags with which this node asks writers and peers to slow down.
 
-        BUSY means that entries are queuing up for a lower tier. BEHIND and FULL are later stages of
-        that. NO_ROOM means that the disk takes no writes, and memory cannot make up for it.
+        When writes come faster than the disk takes them, entries queue up in memory. The node is
+        then first BUSY, then BEHIND (answers are delayed), and finally FULL (writes are refused).
         """
         flags = 0
         if self.store.tombstones.weight >= 2 * MAX_TOMBSTONES:
@@ -508,35 +512,38 @@ class Tiering(Job):
         if backlog_bytes > 0 or is_ledger_lagging:
             flags |= Pressure.BUSY
 
-        # Two buffers lie before the disk: part of the warm tier, and a queue that bypasses it.
         if COLD in self._tier_health.writable:
             warm_excess_bytes = self._warm_excess_bytes(WARM_BUFFER_DIVISOR)
             queued_bytes = self._packed.queued_for_disk.size_bytes
-            if warm_excess_bytes > 0 or queued_bytes:
-                # The node is busy once either buffer is a quarter full.
-                warm_buffer_bytes = self._packed.warm.capacity // WARM_BUFFER_DIVISOR
-                is_warm_buffer_filling = 4 * warm_excess_bytes > warm_buffer_bytes
-                is_disk_queue_filling = 4 * queued_bytes > MAX_QUEUED_FOR_DISK_BYTES
-                if is_warm_buffer_filling or is_disk_queue_filling:
+            if warm_excess_bytes > 0 or queued_bytes:  # blocks are waiting for the disk
+                if self._is_disk_buffer_filling(warm_excess_bytes, queued_bytes):
                     flags |= Pressure.BUSY
                 backlog_bytes += max(0, self._warm_excess_bytes()) + queued_bytes
         elif not self._takes_backfills_without_disk:
-            flags |= Pressure.NO_ROOM
+            flags |= Pressure.NO_ROOM  # the disk takes no writes, and memory cannot replace it
 
-        # A growing backlog first delays writes (BEHIND), and then refuses them (FULL).
         if backlog_bytes > self._queue_bytes // 8 and not self.is_disk_silent:
             flags |= Pressure.BEHIND
         if backlog_bytes > self._queue_bytes // 2:
             flags |= Pressure.FULL
         return flags
 
+    def _is_disk_buffer_filling(self, warm_excess_bytes: int, queued_bytes: int) -> bool:
+        """Return whether either of the two buffers before the disk is over a quarter full.
+
+        One buffer is a share of the warm tier, and the other is the queue that bypasses that tier.
+        """
+        warm_buffer_bytes = self._packed.warm.capacity // WARM_BUFFER_DIVISOR
+        is_warm_buffer_filling = 4 * warm_excess_bytes > warm_buffer_bytes
+        return is_warm_buffer_filling or 4 * queued_bytes > MAX_QUEUED_FOR_DISK_BYTES
+
     @property
     def _takes_backfills_without_disk(self) -> bool:
-        """Whether to backfill (fetch missing entries from peers) while the disk takes no writes."""
+        """Whether to fetch missing entries from peers while the disk takes no writes."""
         store = self.store
         health = self._tier_health
-        # Wait until a failed disk with entries returns, or other nodes stand in for it. A backfill
-        # into memory would be wasted:
+        # If the disk has failed, wait until it returns or other nodes take over its entries.
+        # Fetching those entries into memory would be wasted:
         # 1. The fetched entries replace those on the disk.
         # 2. Memory is small, so most of them are evicted.
         # 3. They have to be fetched again when the disk returns.
@@ -544,9 +551,10 @@ class Tiering(Job):
         if health.are_copies_kept and has_entries_on_failed_disk:
             return False
 
-        # Once other nodes stand in for the disk, nobody depends on this node's copies. So if it has
-        # already had to drop entries for lack of memory, it does not fetch them again.
-        has_dropped_while_excluded = health.is_disk_excluded and store.completeness.postponed
+        # Once other nodes have taken over (the disk is excluded), nobody depends on this node. So
+        # it does not fetch entries again that it has already had to drop for lack of memory.
+        has_dropped_entries = store.completeness.postponed
+        has_dropped_while_excluded = health.is_disk_excluded and has_dropped_entries
         return self._has_memory_room() and not has_dropped_while_excluded
 
     def _has_memory_room(self, size_bytes: int = 0) -> bool:
@@ -582,13 +590,18 @@ class Tiering(Job):
             store.hot.policy.pin(position, WORK_PIN_QUEUE)
 
     def _move_up(self, key: bytes, slot: int, found: Found, now: float) -> None:
-        """Move an entry to the hot tier, unless it does not fit or a valid one is already there."""
+        """Move an entry to the hot tier, unless it does not fit or the key is already there."""
         store = self.store
         hot = self.store.hot
         writable = self._tier_health.writable
-        has_room_for_displaced = COLD in writable or self._has_memory_room(hot.largest)
-        if HOT not in writable or len(found.value) > hot.largest or not has_room_for_displaced:
+        if HOT not in writable or len(found.value) > hot.largest:
             return
+
+        # The entry will push others out of the hot tier, and those need somewhere to go.
+        has_room_for_displaced = COLD in writable or self._has_memory_room(hot.largest)
+        if not has_room_for_displaced:
+            return
+
         if key in store.hot_index.positions[slot]:
             was_invalid = store.remove_if_invalid(key, slot, now)
             if not was_invalid:

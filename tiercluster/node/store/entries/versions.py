@@ -72,18 +72,20 @@ class Versions(Job):
         then: Callable[[int, float], None],
         now: float,
     ) -> None:
-        """Learn the versions of one page of entries, with at most one message to the disk.
+        """Read the versions of the next page of entries on the disk, and remember them.
+
+        Entries are ordered by *position*: by slot, and then by the hash of the key.
 
         Args:
             slots: The slots to go through, in ascending order.
-            first: The scan position at which the page begins.
+            first: The position at which the page begins.
             until: The latest position at which it may end.
             then: Called with the page's end and the time, perhaps before this method returns.
             now: The monotonic time.
         """
         self._forget_at = now + REMEMBERED_S
         end, entry_counts, size_bytes = self._choose_blocks(slots, first, until)
-        if not entry_counts:
+        if not entry_counts:  # all versions on the page are known already
             then(end, now)
             return
 
@@ -190,12 +192,13 @@ class Versions(Job):
     def entries(self, slot: int, key_hashes: range) -> Iterator[tuple[int, int, float, int]]:
         """Yield (key hash, address, expiry, version) for the disk's entries in a range of hashes.
 
-        Entries whose versions have not been read yet are skipped. Expired and hidden entries are
-        included.
+        Entries whose versions have not been read yet (version 0) are skipped. Expired entries are
+        included, and so are those that are hidden because they may be outdated.
         """
         if not self._is_readable:
             return
 
+        # First the entries in compressed blocks, and then the persistent entries.
         for key_hash, address, expires in self._packed.index.entries(slot, key_hashes):
             version = self._version_at(address)
             if version:
@@ -220,7 +223,7 @@ class Versions(Job):
         }
         self._packed.index.confirm(slot, key_hashes, confirmed_expiries)
 
-        # The ledger's addresses are negative.
+        # Persistent entries have negative addresses, and an index of their own.
         ledger_expiries = {
             address: expires for address, expires in confirmed_expiries.items() if address < 0
         }

@@ -104,25 +104,18 @@ class Walk:
         self._replicas = replicas
 
     def read(self, listing: Listing, then: Callable[[float], None], now: float) -> None:
-        """Fill in the page from this node's tiers, and then call ``then`` with the time."""
+        """Fill in one page of a scan from this node's tiers, and then call ``then``."""
 
         def on_read(now: float) -> None:
-            """Call ``then``, unless an entry could not be read and another attempt is allowed."""
-            # An entry that could not be read may have moved, so the page is chosen again. A retry
-            # does not help an entry whose tier is out of service (TIER_OUT_OF_SERVICE).
-            retry_addresses = []
-            for _, address in listing.lower_tiers:
-                result = listing.fetched[address]
-                if not isinstance(result, Record) and result is not TIER_OUT_OF_SERVICE:
-                    retry_addresses.append(address)
-
+            # An entry that could not be read may have moved meanwhile, so choose the page again.
+            failed_addresses = _addresses_worth_retrying(listing)
             listing.attempts_left -= 1
-            if retry_addresses and listing.attempts_left:
-                for address in retry_addresses:
+            if failed_addresses and listing.attempts_left:
+                for address in failed_addresses:
                     del listing.fetched[address]
                 self.read(listing, then, now)
             else:
-                self._learn_stems(listing)
+                self._learn_stems(listing)  # lets later scans skip the entries with other prefixes
                 then(now)
 
         # Choose the page's entries. The hot ones are copied at once, and the others must be read.
@@ -136,19 +129,19 @@ class Walk:
         reading = Reading(
             locations=unread,
             fetched=listing.fetched,
-            then=on_read,
+            on_done=on_read,
             until=now + DEFAULT_READ_TIMEOUT_S,
             metadata_only=listing.metadata_only,
         )
         self._reads.start(reading, now)
 
     def _learn_stems(self, listing: Listing) -> None:
-        """Let later walks skip the entries that this page has read only to find them unwanted.
+        """Let later scans skip the entries that this page has read only to find them unwanted.
 
-        The indexes have only hashes of keys, so a walk must read an entry to check its prefix. To
-        avoid that, they can also remember a hash of each key's leading part, its *stem*.
+        The indexes have only hashes of keys, so a scan must read an entry to check its prefix. To
+        avoid that, an index can also remember each key's *stem*, such as "user:" for "user:7".
         """
-        if listing.stem_filter() is None:
+        if listing.stem_filter() is None:  # this scan does not select keys by their stems
             return
 
         store = self._store
@@ -157,16 +150,15 @@ class Walk:
             record = listing.fetched[address]
             if not isinstance(record, Record):
                 continue
-            is_wanted = record.key.startswith(stem) and not record.key.startswith(
-                listing.skipped_stems
-            )
+            key = record.key
+            is_wanted = key.startswith(stem) and not key.startswith(listing.skipped_stems)
             if is_wanted:
                 continue
 
             if address < 0:  # the addresses of persistent entries are negative
-                store.ledger_index.index.learn_stem(record.key, slot, row_id_at(address))
+                store.ledger_index.index.learn_stem(key, slot, row_id_at(address))
             else:
-                store.packed.index.learn_stem(record.key, slot, address)
+                store.packed.index.learn_stem(key, slot, address)
 
     def _choose_entries(self, listing: Listing, now: float) -> list[int]:
         """Choose the entries of a page from the indexes, and set the position at which it ends.
@@ -292,21 +284,22 @@ class Walk:
         return hot_positions
 
     def _slots_to_sort(self, listing: Listing) -> Container[int]:
-        """Return the slots whose keys must be sorted by hash to decide which are on the page.
+        """Return the slots whose keys must be sorted in order to choose a page of a scan.
 
-        Sorting is slow, so it is skipped for a slot that has only hot entries, and of which the
-        page takes every key with the prefix.
+        A scan goes in the order of the keys' hashes, but sorting is slow. It is not needed for a
+        slot whose entries are all in the hot tier, if the page can simply take all of them.
         """
         has_other_limits = listing.skips or listing.skipped_stems or listing.until != END_OF_SCAN
-        if has_other_limits or not listing.metadata_only:
+        if has_other_limits or not listing.metadata_only:  # the page may end within any slot
             return range(SLOTS)
 
         store = self._store
         ledger = store.ledger_index
 
-        # The page may begin in the middle of its first slot. The other slots here may have entries
-        # in compressed blocks or in the ledger, which must be merged with the hot ones.
+        # The page may begin in the middle of its first slot.
         first_slot = listing.first >> KEY_HASH_BITS
+
+        # Add the slots that may have entries in compressed blocks, or in the ledger.
         slots = {first_slot, *ledger.unloaded_slots, *ledger.restoring_slots}
         if store.packed.index.count:
             slots.update(store.packed.index.leaves)
@@ -317,12 +310,16 @@ class Walk:
     def _lower_tier_candidates(
         self, listing: Listing, slot: int, key_hashes: range, stems: StemFilter | None
     ) -> Iterator[_Candidate] | None:
-        """Return a slot's entries outside the hot tier, sorted by hash; None if there are none."""
+        """Return a slot's entries outside the hot tier, sorted by hash; None if there are none.
+
+        Only the entries in the range ``key_hashes`` that pass the filter ``stems`` are included.
+        """
         store = self._store
         sources: list[Iterator[_Candidate]] = []
         if slot in store.packed.index.leaves:
             sources.append(store.packed.index.entries(slot, key_hashes, stems))
         if slot in store.ledger_index.index.leaves:
+            # A persistent entry that is also in the hot tier is normally listed from there.
             include_hot_copies = listing.include_hot_copies or store.is_out_of_service(HOT)
             sources.append(store.ledger_index.rows(slot, key_hashes, include_hot_copies, stems))
 
@@ -360,7 +357,7 @@ class Walk:
         loss_number_at_start = completeness.loss_number
 
         def on_read(now: float) -> None:
-            """Collect this node's keys, and add those of the replicas if any may be missing."""
+            """Collect this node's keys, and add the replicas' keys if some may be missing here."""
             own_keys = self._own_keys(listing, now)
             incomplete_slots.update(completeness.lost_since(loss_number_at_start))
             slots_to_ask = self._slots_to_ask_replicas_for(listing, incomplete_slots)
@@ -372,20 +369,15 @@ class Walk:
                 finish((own_keys, listing.end), now)
 
         def finish(page: _Page | None, now: float) -> None:
-            """Pass the page to the caller, or list it again if it may have missed new keys."""
+            """Pass the page of keys to the caller, or list it again if it may have missed some."""
             is_for_peers_backfill = not listing.prefix  # clients always give a prefix
             if page is not None and is_for_peers_backfill:
-                # `listing.unreadable_slots` has the slots with entries in a failed tier, which the
-                # page has skipped. The peer will not get those, so remember to offer them later.
-                completeness.note_unshared_entries(
-                    slot
-                    for slot in listing.unreadable_slots
-                    if not self._replicas.has_complete_replica(slot)
-                )
+                self._note_skipped_by_backfill(listing.unreadable_slots)
 
-            # This node may be receiving keys itself. If that has just ended, list the page again.
-            # Otherwise keys that arrived after it made its own list could be missed: once this node
-            # is complete, a draining replica drops them, and so does not list them either.
+            # If this node has just finished copying its own missing keys, list the page again:
+            # 1. This node lists its own keys, and then receives another key from a replica.
+            # 2. That completes the copy, so a replica that is being drained drops the key.
+            # 3. The replica lists its keys. Now neither list has the key.
             has_become_complete = incomplete_slots and not completeness.incomplete
             if page is None or not has_become_complete:
                 then(page, now)
@@ -395,6 +387,12 @@ class Walk:
                 then(None, now)
 
         self.read(listing, on_read, now)
+
+    def _note_skipped_by_backfill(self, slots: set[int]) -> None:
+        """Remember to offer these slots to a peer later, as their entries are in a failed tier."""
+        self._store.completeness.note_unshared_entries(
+            slot for slot in slots if not self._replicas.has_complete_replica(slot)
+        )
 
     def _slots_to_ask_replicas_for(self, listing: Listing, incomplete_slots: set[int]) -> list[int]:
         """Return the page's slots in which a replica may have keys that were not listed here."""
@@ -406,6 +404,7 @@ class Walk:
         if not doubtful_slots:
             return []
 
+        # The page goes from the position `first` to `end`. A position's high bits are its slot.
         first_slot = listing.first >> KEY_HASH_BITS
         slots_to_ask = []
         for slot in listing.slots:
@@ -441,21 +440,17 @@ class Walk:
     def _own_keys(self, listing: Listing, now: float) -> list[bytes] | None:
         """Return this node's keys for a page of a scan, or None if they cannot be known now.
 
-        The entries in a tier that is out of service are left out, and their slots are added to
-        ``listing.unreadable_slots``. But if the listing may not skip such a tier, the result is
-        None.
+        If a tier is out of service and the scan may skip it, its entries are left out, and their
+        slots are added to ``listing.unreadable_slots``.
         """
         store = self._store
         may_skip_failed_tiers = listing.may_skip_failed_tiers
-        is_hot_out = bool(listing.hot_slots) and store.is_out_of_service(HOT)
-        if not may_skip_failed_tiers and (
-            is_hot_out or TIER_OUT_OF_SERVICE in listing.fetched.values()
-        ):
-            return None
+        if not may_skip_failed_tiers:
+            is_hot_tier_unreadable = bool(listing.hot_slots) and store.is_out_of_service(HOT)
+            if is_hot_tier_unreadable or TIER_OUT_OF_SERVICE in listing.fetched.values():
+                return None
 
-        # The persistent entries of the slots in `listing.unloaded_slots` cannot be listed until
-        # their index is loaded from the disk. Wait for that, unless the disk has failed and may be
-        # skipped.
+        # After a restart, the index of some slots' persistent entries may not be loaded yet.
         may_skip_unloaded = may_skip_failed_tiers and store.is_out_of_service(COLD)
         if listing.unloaded_slots and not may_skip_unloaded:
             store.ledger_index.request_loading(
@@ -469,7 +464,7 @@ class Walk:
             record = listing.fetched[address]
             if record is TIER_OUT_OF_SERVICE:
                 listing.unreadable_slots.add(slot)
-            elif record is None or isinstance(record, Unknown):
+            elif record is None or isinstance(record, Unknown):  # the read has failed
                 return None
             elif record.key.startswith(listing.prefix) and self._is_still_stored(record, slot, now):
                 keys.append(record.key)
@@ -482,17 +477,16 @@ class Walk:
     def _existing_hot_keys(self, listing: Listing, now: float) -> list[bytes]:
         """Return the keys that were in the hot tier when the page was chosen, and still exist.
 
-        If the hot tier is out of service, the slots of its entries are added to
-        ``listing.unreadable_slots``.
+        If the hot tier is out of service, its slots are added to ``listing.unreadable_slots``.
         """
         store = self._store
+        # A key's position is 0 if it can no longer be read from the hot tier.
         positions = store.visible_positions(listing.in_hot.keys, listing.hot_slots, now)
         keys = list(compress(listing.in_hot.keys, positions))
         if len(keys) == len(positions):
             return keys
 
-        # The other entries are no longer visible in the hot tier. They may have moved to a lower
-        # tier while the page was being read, so check where each one is now.
+        # The other entries may have moved to a lower tier while the page was being read.
         is_hot_out = store.is_out_of_service(HOT)
         for (slot, entry), position in zip(listing.hot, positions, strict=True):
             if position:
@@ -508,6 +502,16 @@ class Walk:
         """Return whether some tier still has the record's key, and no prefix delete hides it."""
         is_cleared = self._store.is_hidden_by_tombstone(record.key, slot, record.version)
         return not is_cleared and self._store.tier_of(record.key, slot, now) != GONE
+
+
+def _addresses_worth_retrying(listing: Listing) -> list[int]:
+    """Return the addresses of a page's entries that could not be read, but may be on a retry."""
+    addresses = []
+    for _, address in listing.lower_tiers:
+        result = listing.fetched[address]
+        if not isinstance(result, Record) and result is not TIER_OUT_OF_SERVICE:
+            addresses.append(address)
+    return addresses
 
 
 def _may_have_prefix(keys: Iterable[bytes], prefix: bytes) -> bool:

@@ -204,7 +204,7 @@ def test_a_read_gives_an_entry_one_more_round_on_the_disk() -> None:
 def test_a_disk_on_which_all_was_read_is_not_rewritten_for_one_entry() -> None:
     world = ShardUnderTest()
     fill(world, 2 * ROOM)
-    world.shard._second_chance._credit = 0  # noqa: SLF001 - as if it had been spent
+    world.shard._second_chance._allowed_rewrites = 0  # noqa: SLF001 - as if they were used up
     read_through(world, [n for n in range(2 * ROOM) if world.place(n) == "cold"][10:])
     write(world, range(1000, 1015))
     world.tick(times=200)
