@@ -118,10 +118,10 @@ def analyze(code: CodeType) -> CodeAnalysis:
         if type(instruction.argument) is CodeType:
             analysis = _include_nested_code(analysis, instruction.argument)
 
-    modified_variables = (
-        arguments_of(instructions, STORES + _DELETES) | analysis.assigned_closure_variables
-    )
-    unmodified_inputs = {*parameters_of(code), *code.co_freevars} - modified_variables
+    # We can predict which item ``rates[year]`` reads only if the code never assigns ``year``.
+    inputs = {*parameters_of(code), *code.co_freevars}
+    assigned_here = arguments_of(instructions, STORES + _DELETES)
+    unmodified_inputs = inputs - assigned_here - analysis.assigned_closure_variables
     uses = _drop_unreliable_lookups(analysis.uses, unmodified_inputs)
     return analysis._replace(uses=uses)
 
@@ -145,32 +145,32 @@ def _drop_unreliable_lookups(
 
 def _analyze_own_instructions(code: CodeType, instructions: Sequence[Instruction]) -> CodeAnalysis:
     """Find what a code object reads, assigns and imports, without its nested functions."""
+    # Each event is either a use of a variable or an import statement.
     events = tuple(_find_events(instructions, code.co_freevars))
     uses = tuple(event.action for event in events if isinstance(event.action, Use))
     imports = tuple(event.action for event in events if isinstance(event.action, Import))
+
     strings = frozenset(find_strings(code, instructions))
     attributes_read, attributes_incremented = _find_attribute_accesses(instructions)
+    globals_read = {use.name for use in uses if use.is_global}
 
-    names_read = attributes_read | {use.name for use in uses if use.is_global}
-    if _has_bare_except(instructions):  # it means the same as ``except BaseException:``
+    # Some syntax uses a built-in without naming it. Treat such code as if it had the name.
+    names_read = attributes_read | globals_read
+    if _has_bare_except(instructions):  # ``except:`` means ``except BaseException:``
         names_read.add("BaseException")
-    if _formats_implicitly(instructions, names_read, strings):
+    if _formats_implicitly(instructions, names_read, strings):  # ``f"{x}"`` means ``format(x)``
         names_read.add("format")
-
-    assigned_nonlocals = arguments_of(instructions, _NONLOCAL_STORES)  # also globals, attributes
-    assigned_closure_variables = arguments_of(instructions, ["STORE_DEREF"])
-    possible_attribute_names = strings | attributes_read  # a string may be passed to `getattr`
 
     return CodeAnalysis(
         digest=hash_code(code, instructions, hash_nested=_digest_of_nested_code),
         uses=uses,
         imports=imports,
-        assigned=assigned_nonlocals,
-        assigned_closure_variables=assigned_closure_variables,
+        assigned=arguments_of(instructions, _NONLOCAL_STORES),
+        assigned_closure_variables=arguments_of(instructions, ["STORE_DEREF"]),
         incremented=frozenset(attributes_incremented),
         names_read=frozenset(names_read),
         strings=strings,
-        possible_attribute_names=possible_attribute_names,
+        possible_attribute_names=strings | attributes_read,  # `getattr` takes a string
         events=events,
         size=len(instructions),
     )
@@ -195,17 +195,21 @@ def _find_attribute_accesses(instructions: Sequence[Instruction]) -> tuple[set[s
 def _formats_implicitly(
     instructions: Sequence[Instruction], names_read: Collection[str], strings: Collection[str]
 ) -> bool:
-    """Return whether code has an f-string, ``"%s" % value`` or ``print(value, file=file)``."""
+    """Return whether code turns a value into text without calling `str` or `format` by name."""
+    # Look for the fields "%s", "%r" and "%(name)s".
     has_percent_field = any("%s" in text or "%r" in text or ")s" in text for text in strings)
+    calls_print = "print" in names_read
+
     for instruction in instructions:
-        if instruction.name.startswith("FORMAT"):
+        if instruction.name.startswith("FORMAT"):  # ``f"{value}"``
             return True
-        if has_percent_field and instruction.matches("BINARY_OP", "%"):
+        if has_percent_field and instruction.matches("BINARY_OP", "%"):  # ``"%s" % value``
             return True
-        # The names of keyword arguments are a tuple.
-        is_tuple = type(instruction.argument) is tuple
-        if is_tuple and "print" in names_read and "file" in instruction.argument:
-            return True
+
+        # Python passes the names of a call's keyword arguments as a tuple.
+        may_be_keywords = type(instruction.argument) is tuple
+        if calls_print and may_be_keywords and "file" in instruction.argument:
+            return True  # ``print(value, file=file)``
     return False
 
 
@@ -221,10 +225,11 @@ def _include_nested_code(outer: CodeAnalysis, nested_code: CodeType) -> CodeAnal
     """Extend an analysis with that of an inner function, lambda, class or comprehension."""
     inner = analyze(nested_code)
 
-    # The arguments of the inner function cannot be predicted from those of the outer one. So in
-    # ``lambda year: rates[year]``, any item of ``rates`` may be read, and in an f-string, a field
-    # ``{year}`` may have any value.
+    # In ``lambda year: rates[year]``, we cannot predict ``year``, so any item may be read. Keep
+    # only the lookups whose keys come from the enclosing function.
     inner_uses = tuple(use.with_known_keys(nested_code.co_freevars) for use in inner.uses)
+
+    # Likewise, remove the mark which says that a field of an f-string holds a known argument.
     inner_strings = {text.replace(PARAMETER, "") for text in inner.strings}
 
     return outer._replace(
@@ -244,10 +249,10 @@ def _include_nested_code(outer: CodeAnalysis, nested_code: CodeType) -> CodeAnal
 def _find_events(
     instructions: Sequence[Instruction], closure_variables: Collection[str]
 ) -> Iterator[Event]:
-    """Yield the variable uses and imports in order, each with whether every run reaches it.
+    """Yield the variable uses and imports in order, each with whether the code always runs it.
 
-    Every run reaches an instruction that no earlier jump or return can skip. Exceptions are
-    ignored.
+    An instruction always runs unless an earlier ``return``, or an earlier jump such as that of an
+    ``if``, can skip it. Exceptions are ignored.
     """
     furthest_jump_target = 0
     may_have_returned = False
@@ -276,21 +281,27 @@ def _only_builds_closure(load: Instruction, closure_variables: Collection[str]) 
 
 
 def _parse_import(instructions: Sequence[Instruction], index: int) -> Iterator[Import]:
-    """Yield an `Import` for each variable that the IMPORT_NAME instruction at ``index`` assigns."""
-    # Python first pushes the number of leading dots, and the names that follow ``from x import``.
+    """Yield an `Import` for each variable that the import statement at ``index`` assigns.
+
+    For example, ``from ..shop import a, b as c`` compiles to:
+
+        load 2 (the number of dots), load ("a", "b"), IMPORT_NAME shop,
+        IMPORT_FROM a, store a, IMPORT_FROM b, store c
+
+    ``index`` is the position of the IMPORT_NAME.
+    """
     level = instructions[index - 2].argument
-    is_from = bool(instructions[index - 1].argument)
+    is_from = bool(instructions[index - 1].argument)  # a plain ``import`` loads None here
     module = instructions[index].argument
 
-    # ``from m import a, b as c`` continues with: IMPORT_FROM a, store a, IMPORT_FROM b, store c.
-    path: tuple[str, ...] = ()
+    attribute_path: tuple[str, ...] = ()
     for instruction in instructions[index + 1 :]:
         if instruction.name == "IMPORT_FROM":
-            path += (instruction.argument,)
+            attribute_path += (instruction.argument,)
         elif instruction.name in STORES:
-            yield Import(module, level, is_from, path, variable=instruction.argument)
-            path = ()
-        elif instruction.name not in ("SWAP", "POP_TOP"):
+            yield Import(module, level, is_from, attribute_path, variable=instruction.argument)
+            attribute_path = ()
+        elif instruction.name not in ("SWAP", "POP_TOP"):  # these two only tidy up the stack
             break  # the next statement begins
 
 

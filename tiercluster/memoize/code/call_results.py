@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Sequence
 from functools import lru_cache
 from types import CodeType
@@ -21,28 +20,38 @@ _CHANGING_METHOD = re.compile(
 
 @lru_cache(MAX_CODES)
 def changes_result_of(code: CodeType, function_name: str) -> bool:
-    """Return whether code changes what a function returns, at once or through a local variable."""
-    instructions = list(instructions_of(code))
-    assignments = Counter(each.argument for each in instructions if each.name == "STORE_FAST")
+    """Return whether code calls a function, and changes the returned value in place.
 
+    For the function "load", both ``load().append(x)`` and ``rows = load(); rows.append(x)`` do.
+    """
+    instructions = list(instructions_of(code))
     for index, instruction in enumerate(instructions):
-        is_load = instruction.name in (*GLOBAL_LOADS, "LOAD_ATTR")
-        if not is_load or instruction.argument != function_name:
+        loads_name = instruction.name in (*GLOBAL_LOADS, "LOAD_ATTR")
+        if not loads_name or instruction.argument != function_name:
             continue
+
         call_index = _find_call(instructions, index)
         if call_index is None:
-            continue
-
-        following = instructions[call_index + 1]
-        if following.name != "STORE_FAST":
-            uses = [trace_use(instructions, call_index)]
-        elif assignments[following.argument] == 1:  # unlike with ``rows = rows.copy()``
-            uses = [use for use in analyze(code).uses if use.name == following.argument]
-        else:
-            continue
-        if any(map(_is_change, uses)):
+            continue  # the function is only passed on, and not called
+        if any(_is_change(use) for use in _uses_of_result(code, instructions, call_index)):
             return True
     return False
+
+
+def _uses_of_result(
+    code: CodeType, instructions: Sequence[Instruction], call_index: int
+) -> list[Use]:
+    """Return what code does with the result of the call instruction at ``call_index``."""
+    after_call = instructions[call_index + 1]
+    if after_call.name != "STORE_FAST":  # the result is used at once, as in ``load().append(x)``
+        return [trace_use(instructions, call_index)]
+
+    # The result is assigned to a local variable, as in ``rows = load()``.
+    variable = after_call.argument
+    assignments = [each for each in instructions if each.matches("STORE_FAST", variable)]
+    if len(assignments) > 1:
+        return []  # after ``rows = rows.copy()``, the variable holds another object
+    return [use for use in analyze(code).uses if use.name == variable]
 
 
 def _find_call(instructions: Sequence[Instruction], load_index: int) -> int | None:

@@ -41,54 +41,55 @@ class _Statement(NamedTuple):
 
 @lru_cache(MAX_CODES)
 def bookkeeping_globals(code: CodeType) -> frozenset[str]:
-    """Return the globals that some code changes, and reads only for messages and pauses.
+    """Return the globals that some code changes, and reads only to print them or to sleep.
 
     An example is ``calls`` in ``calls += 1; print(calls)``. Such a global cannot affect a result.
     """
     analysis = analyze(code)
     global_uses = [use for use in analysis.uses if use.is_global]
-    mutated = {use.name for use in global_uses if use.access is Access.WRITE}
+    changed_in_place = {use.name for use in global_uses if use.access is Access.WRITE}
     read = {use.name for use in global_uses if use.access is not Access.WRITE}
-    candidates = (mutated | analysis.assigned) & read
+    changed_and_read = (changed_in_place | analysis.assigned) & read
 
-    # Nested functions are not examined, so any read in them may matter.
+    # We cannot follow a value into a nested function, so rule out the globals that those read.
     for constant in code.co_consts:
         if type(constant) is CodeType:
-            candidates -= analyze(constant).names_read
+            changed_and_read -= analyze(constant).names_read
 
     def is_bookkeeping(name: str) -> bool:
-        return only_pauses_or_prints(code, lambda use: use.name == name, own_variable=name)
+        return only_pauses_or_prints(code, lambda use: use.name == name, assignable_global=name)
 
-    return frozenset(filter(is_bookkeeping, candidates))
+    return frozenset(filter(is_bookkeeping, changed_and_read))
 
 
 def only_pauses_or_prints(
     code: CodeType,
-    is_source: Callable[[Use], bool],
+    is_traced_read: Callable[[Use], bool],
     *,
-    own_variable: str = "",
+    assignable_global: str = "",
     may_return: bool = False,
 ) -> bool:
-    """Return whether some values are only printed, logged, or used as the length of a pause.
+    """Return whether a value is only printed, logged, or used as the length of a pause.
 
-    That is so for ``random.random()`` in ``delay = random.random(); time.sleep(delay)``.
+    Such a value cannot affect the code's result. An example is the random number in
+    ``delay = random.random(); time.sleep(delay)``.
 
     Args:
-        code: The code, whose nested functions are not examined.
-        is_source: Selects the reads whose values to follow.
-        own_variable: A global that may be assigned such a value.
-        may_return: Whether the code may also return such a value.
+        code: The code to examine, without its nested functions.
+        is_traced_read: Tells whether a use of a variable yields the value in question.
+        assignable_global: A global that the value may be stored in, as in ``calls = calls + 1``.
+        may_return: Whether the code may also return the value.
     """
     statements = list(_split_into_statements(code))
 
-    for index in _find_tainted(statements, is_source):
+    for index in _find_dependent_statements(statements, is_traced_read):
         statement = statements[index]
         controls_loop = any(op.name in _LOOP_INSTRUCTIONS for op in statement.instructions)
         if controls_loop:
-            return False
+            return False  # the number of iterations may affect the result
 
         is_allowed_return = may_return and statement.last.name.startswith("RETURN")
-        is_allowed_assignment = statement.last.matches("STORE_GLOBAL", own_variable)
+        is_allowed_assignment = statement.last.matches("STORE_GLOBAL", assignable_global)
         if is_allowed_return or is_allowed_assignment:
             continue
         if not _is_harmless(statement, later_statements=statements[index + 1 :]):
@@ -111,10 +112,14 @@ def _is_branch(instruction: Instruction) -> bool:
     return instruction.is_jump and "_IF_" in instruction.name
 
 
-def _find_tainted(statements: Sequence[_Statement], is_source: Callable[[Use], bool]) -> set[int]:
-    """Return the indexes of the statements that depend on the reads which ``is_source`` selects.
+def _find_dependent_statements(
+    statements: Sequence[_Statement], is_traced_read: Callable[[Use], bool]
+) -> set[int]:
+    """Return the indexes of the statements that depend on a value, by a taint analysis.
 
-    The dependency spreads through local variables, and from a condition to its branches.
+    A statement is *tainted* if it reads the value, which ``is_traced_read`` tells. The taint
+    spreads to the local variable that the statement assigns, and so to all statements that read
+    that variable. It also spreads from the condition of an ``if`` to both branches.
     """
     tainted = set[int]()
     tainted_locals = set[str]()
@@ -122,13 +127,14 @@ def _find_tainted(statements: Sequence[_Statement], is_source: Callable[[Use], b
     def is_tainted(use: Use) -> bool:
         if not use.is_global and use.name in tainted_locals:
             return True
-        return use.access is not Access.WRITE and is_source(use)
+        return use.access is not Access.WRITE and is_traced_read(use)
 
     # In a loop, a statement can taint an earlier one. So repeat until nothing more is found.
     while True:
         count_before = len(tainted)
         for index, statement in enumerate(statements):
-            if index not in tainted and not any(map(is_tainted, statement.uses)):
+            depends_on_value = index in tainted or any(map(is_tainted, statement.uses))
+            if not depends_on_value:
                 continue
 
             tainted.add(index)
@@ -158,25 +164,27 @@ def _indexes_in_branches(statements: Sequence[_Statement], condition_index: int)
 def _is_harmless(statement: _Statement, later_statements: Sequence[_Statement]) -> bool:
     """Return whether a statement keeps the values that it uses out of the function's result.
 
-    That holds for printing, logging and sleeping. It also holds for an ``if`` and for assigning a
-    local variable, because the statements that depend on those are checked separately.
+    Printing, logging and sleeping are harmless. So are an ``if`` and an assignment to a local
+    variable, because the caller also checks every statement that depends on those. The last
+    instruction shows which kind of statement this is.
     """
     last = statement.last
-    if _is_branch(last):
-        return bool(last.argument > last.offset)  # only the condition of a loop jumps backward
+    if _is_branch(last):  # ``if value:`` jumps forward, and ``while value:`` jumps backward
+        jump_target: int = last.argument
+        return jump_target > last.offset
 
     if last.name == "STORE_FAST":  # ``a = value``
-        # With ``a = b = value`` or ``f(a := value)``, a copy remains on the stack.
-        values_left = sum(instruction.stack_effect or 0 for instruction in statement.instructions)
-        return values_left == 0
+        # ``f(a := value)`` also leaves the value on the stack, from where it may go anywhere.
+        left_on_stack = sum(instruction.stack_effect or 0 for instruction in statement.instructions)
+        return left_on_stack == 0
 
-    if last.name == "POP_TOP":  # a call whose result is discarded
+    if last.name == "POP_TOP":  # a call whose result is discarded, such as ``print(value)``
         return bool(statement.uses) and _is_message_or_pause(statement)
 
-    # If a function ends with an ``if``, Python repeats the implicit return in each branch.
-    return statement.is_return_of_none and all(
-        later.is_return_of_none for later in later_statements
-    )
+    # If a function ends with an ``if``, Python adds ``return None`` to each branch. That is
+    # harmless, as long as it skips nothing but another ``return None``.
+    skips_nothing = all(later.is_return_of_none for later in later_statements)
+    return statement.is_return_of_none and skips_nothing
 
 
 def _is_message_or_pause(call: _Statement) -> bool:

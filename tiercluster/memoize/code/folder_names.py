@@ -20,13 +20,13 @@ from .instructions import MAX_CODES, Instruction, instructions_of, operand_spans
 
 ANY_DEPTH: Final = 1000
 
-_SAME_PATH = frozenset(
+_KEEP_SAME_PATH = frozenset(
     (
         *("Path", "PurePath", "str", "fspath", "abspath", "realpath", "normpath", "expanduser"),
         *("resolve", "absolute", "as_posix", "lower", "rstrip"),
     )
 )
-_LAST_SEGMENT = frozenset(
+_READ_LAST_SEGMENT = frozenset(
     (
         *("name", "stem", "suffix", "suffixes", "basename", "split", "rsplit", "partition"),
         *("rpartition", "endswith", "find", "rfind", "index", "encode", "parts"),
@@ -50,7 +50,7 @@ class Variable(NamedTuple):
     is_container: bool = False
 
 
-class _Flow(NamedTuple):
+class _PathUse(NamedTuple):
     """Where the path in a variable goes. ``root = file.parent`` goes one level up, into ``root``.
 
     Attributes:
@@ -62,12 +62,12 @@ class _Flow(NamedTuple):
     target: Variable | None
 
 
-class _Argument(NamedTuple):
-    """An argument of a call: the function's name, and the index of the calling instruction."""
+class _Call(NamedTuple):
+    """A call that is given a path: the function's name, and the calling instruction's index."""
 
     function: str
     call_index: int
-    is_only_one: bool
+    has_one_argument: bool
 
 
 class _Conversion(NamedTuple):
@@ -82,33 +82,31 @@ class _Conversion(NamedTuple):
 
 
 def reads_folder_name(codes: Sequence[CodeType], depths: Mapping[Variable, int]) -> bool:
-    """Return whether code may read the name of a folder, or of one above it.
+    """Return whether code may read the name of a certain folder, or of a folder above it.
 
-    This follows each path from variable to variable, until the code reads its last segment.
+    Say that ``file`` is "app/a.csv", which has the *depth* 1 below the folder "app". After
+    ``root = file.parent``, the variable ``root`` has the depth 0. So ``root.name`` reads the
+    folder's name, while ``file.name`` does not. We follow each path from variable to variable in
+    this way.
 
     Args:
-        codes: The functions that a call may run.
-        depths: The variables that hold a path in the folder, each with the number of levels that
-            the path is below the folder.
+        codes: The functions to examine.
+        depths: The variables that are known to hold a path in the folder, each with its depth.
     """
     lowest_depths = dict(depths)
-    pending = list(lowest_depths)
-    while pending:
-        variable = pending.pop()
-        for flow in _flows_from(variable, codes):
-            # At depth 0, the path is the folder itself, or one above it.
-            depth = max(lowest_depths[variable] - flow.levels_up, 0)
+    variables_to_follow = list(lowest_depths)
+    while variables_to_follow:
+        variable = variables_to_follow.pop()
+        for use in _uses_of_path_in(variable, codes):
+            depth = max(lowest_depths[variable] - use.levels_up, 0)
 
-            if flow.target is None:  # the code reads the path's last segment, as with ``.name``
+            if use.target is None:  # the path is not stored, but its last segment is read
                 if depth == 0:
                     return True
-                continue
-
-            # The path goes into another variable. Follow it, unless we have already done so with
-            # a path that was at least as close to the folder.
-            if depth < lowest_depths.get(flow.target, ANY_DEPTH):
-                lowest_depths[flow.target] = depth
-                pending.append(flow.target)
+            elif depth < lowest_depths.get(use.target, ANY_DEPTH):
+                # The path is stored in a variable that is new, or now closer to the folder.
+                lowest_depths[use.target] = depth
+                variables_to_follow.append(use.target)
     return False
 
 
@@ -117,7 +115,7 @@ def name_in_calls(code: CodeType) -> str:
     return code.co_qualname.removesuffix(".__init__").rpartition(".")[2]
 
 
-def _flows_from(variable: Variable, codes: Sequence[CodeType]) -> Iterator[_Flow]:
+def _uses_of_path_in(variable: Variable, codes: Sequence[CodeType]) -> Iterator[_PathUse]:
     """Yield each place to which these functions pass the path in a variable."""
     for code in codes:
         # Most functions do not mention the variable, and need not be examined.
@@ -126,17 +124,17 @@ def _flows_from(variable: Variable, codes: Sequence[CodeType]) -> Iterator[_Flow
         else:
             is_mentioned = variable.function == name_in_calls(code)
         if is_mentioned:
-            yield from (flow for flow in _flows_in(code, code) if flow.source == variable)
+            yield from (use for use in _path_uses_in(code, code) if use.source == variable)
 
 
 @lru_cache(MAX_CODES)
-def _flows_in(code: CodeType, function: CodeType) -> tuple[_Flow, ...]:
+def _path_uses_in(code: CodeType, function: CodeType) -> tuple[_PathUse, ...]:
     """Return what happens to each value that is loaded by ``code``, a part of ``function``."""
-    flows = list(_PathTracer(code, function).trace())
+    path_uses = list(_PathTracer(code, function).trace())
     for constant in code.co_consts:
         if type(constant) is CodeType:
-            flows += _flows_in(constant, function)
-    return tuple(flows)
+            path_uses += _path_uses_in(constant, function)
+    return tuple(path_uses)
 
 
 class _PathTracer:
@@ -149,39 +147,52 @@ class _PathTracer:
         self._function = function
         self._function_name = name_in_calls(function)
         self._instructions = list(_with_plain_calls(instructions_of(code)))
-        self._arguments_by_index = dict(self._find_arguments())
+        self._calls_by_argument_index = dict(self._find_arguments())
 
-    def trace(self) -> Iterator[_Flow]:
-        """Yield all flows in the code, treating each variable as if it held a path."""
-        # We do not match arguments to parameters, so any argument may flow into any parameter.
+    def trace(self) -> Iterator[_PathUse]:
+        """Yield what the code does with each variable, assuming that the variable holds a path.
+
+        For ``root = file.parent``, the result says that ``file`` goes one level up, and into
+        ``root``.
+        """
+        # A path that a caller passes to this function may arrive in any of its parameters.
         any_argument = Variable(_PARAMETERS, self._function_name)
-        for parameter in self._function.co_varnames[: self._function.co_argcount]:
-            yield _Flow(any_argument, levels_up=0, target=Variable(parameter, self._function_name))
+        for name in self._function.co_varnames[: self._function.co_argcount]:
+            yield _PathUse(any_argument, levels_up=0, target=Variable(name, self._function_name))
 
         for index, instruction in enumerate(self._instructions):
             loads_name = instruction.name.startswith("LOAD_") and instruction.name != "LOAD_CONST"
-            if not loads_name:
-                continue
+            if loads_name:
+                yield from self._trace_variable(self._variable_of(instruction), load_index=index)
 
-            source = self._variable_of(instruction)
-            match self._instructions_after(index):
-                case [("CALL", 0), *_]:  # ``source()`` may return a path, as ``Path.cwd()`` does
-                    call_index = index + 1
-                    yield from self._follow(source, call_index)
-                case [("GET_ITER", _), ("FOR_ITER", _), *_] | [_, ("BINARY_OP", "[]"), *_]:
-                    # In ``for x in source`` or ``source[key]``, an item may be the path. In both,
-                    # the second of the following instructions produces that item.
-                    item_index = index + 2
-                    yield from self._follow(source._replace(is_container=True), item_index)
-                    yield from self._follow(source, index)
-                case _:
-                    yield from self._follow(source, index)
+    def _trace_variable(self, variable: Variable, load_index: int) -> Iterator[_PathUse]:
+        """Yield what the code does with a variable that the instruction at ``load_index`` loads.
 
-    def _follow(self, source: Variable, index: int) -> Iterator[_Flow]:
-        """Yield where the path that the instruction at ``index`` loads ends up, if anywhere.
-
-        For ``root = Path(source).parent``, it goes one level up, and then into ``root``.
+        The path may be the variable's value, the result of calling it, or one of its items.
         """
+        match self._instructions_after(load_index):
+            case [("CALL", 0), *_]:  # ``variable()`` may return a path, as ``Path.cwd()`` does
+                call_index = load_index + 1
+                yield from self._trace_path(variable, call_index)
+
+            case [("GET_ITER", _), ("FOR_ITER", _), *_] | [_, ("BINARY_OP", "[]"), *_]:
+                # ``for x in variable`` and ``variable[key]`` both take two instructions to get an
+                # item.
+                item_index = load_index + 2
+                yield from self._trace_path(variable._replace(is_container=True), item_index)
+                yield from self._trace_path(variable, load_index)
+
+            case _:
+                yield from self._trace_path(variable, load_index)
+
+    def _trace_path(self, source: Variable, index: int) -> Iterator[_PathUse]:
+        """Yield what becomes of the path in ``source``, which the instruction at ``index`` loads.
+
+        The code may first go up some folders, as with ``.parent``. It may then read a folder's
+        name, as with ``.name``, or store the path in another variable. Otherwise nothing is
+        yielded.
+        """
+        # Skip steps such as ``Path(source)`` and ``.parent``, and count how far up they go.
         levels_up = 0
         while (conversion := self._find_conversion(index)) is not None:
             index = conversion.end_index
@@ -189,26 +200,28 @@ class _PathTracer:
 
         segments_read = self._count_segments_read(index)
         if segments_read:
-            # Reading two segments reveals as much as going up once and reading one.
-            yield _Flow(source, levels_up + segments_read - 1, target=None)
+            # ``path.parts[-2]`` reads the same name as ``path.parent.name``, one level further up.
+            levels_up += segments_read - 1
+            yield _PathUse(source, levels_up, target=None)
             return
 
-        target = self._find_target(index)
-        if target is not None:
-            yield _Flow(source, levels_up, target)
+        receiving_variable = self._find_receiving_variable(index)
+        if receiving_variable is not None:
+            yield _PathUse(source, levels_up, target=receiving_variable)
 
     def _find_conversion(self, index: int) -> _Conversion | None:
-        """Recognize an expression like ``path.parent`` that converts the path at ``index``.
+        """Recognize an expression that turns a path into another path, such as ``path.parent``.
 
-        Return the index of the expression's last instruction, and how many directories it goes up.
-        Return None if the code does something else with the path.
+        The instruction at ``index`` loads the path. The result has the index of the expression's
+        last instruction, and the number of folders that it goes up. Return None if the code does
+        something else with the path.
         """
-        argument = self._arguments_by_index.get(index)
-        if argument is not None and argument.is_only_one:
-            if argument.function in _SAME_PATH:  # such as ``abspath(path)``
-                return _Conversion(argument.call_index, levels_up=0)
-            if argument.function == "dirname":
-                return _Conversion(argument.call_index, levels_up=1)
+        call = self._calls_by_argument_index.get(index)
+        if call is not None and call.has_one_argument:
+            if call.function in _KEEP_SAME_PATH:  # such as ``abspath(path)``
+                return _Conversion(call.call_index, levels_up=0)
+            if call.function == "dirname":
+                return _Conversion(call.call_index, levels_up=1)
 
         match self._instructions_after(index):
             case [("LOAD_ATTR", "parent"), *_]:
@@ -217,22 +230,24 @@ class _PathTracer:
                 return _Conversion(index + 3, levels_up=number + 1)  # path.parents[1]
             case [("LOAD_CONST", ".."), ("BINARY_OP", "/"), *_]:
                 return _Conversion(index + 2, levels_up=1)  # path / ".."
-            case [("LOAD_ATTR", name), ("CALL", 0), *_] if name in _SAME_PATH:
+            case [("LOAD_ATTR", name), ("CALL", 0), *_] if name in _KEEP_SAME_PATH:
                 return _Conversion(index + 2, levels_up=0)  # path.resolve()
             case [("LOAD_ATTR", "rstrip"), _, ("CALL", 1), *_]:
                 return _Conversion(index + 3, levels_up=0)  # path.rstrip("/")
         return None
 
     def _count_segments_read(self, index: int) -> int:
-        """Return how many segments at the end of the path at ``index`` the code may read as text.
+        """Return how many of a path's last segments the code may read as text.
 
-        A search in the path is taken to read two: the name of a file, and that of its folder.
+        The instruction at ``index`` loads the path. If that is "app/data/a.csv", then ``path.name``
+        reads one segment, and ``path.parts[-2]`` gets as far as two. We assume that a text search
+        reads two: the name of the file, and that of its folder.
         """
-        argument = self._arguments_by_index.get(index)
-        if argument is not None:
-            if argument.function in _SEARCHES:
+        call = self._calls_by_argument_index.get(index)
+        if call is not None:  # the path is passed to a function
+            if call.function in _SEARCHES:
                 return 2  # re.search(pattern, path)
-            if argument.is_only_one and argument.function in _LAST_SEGMENT:
+            if call.has_one_argument and call.function in _READ_LAST_SEGMENT:
                 return 1  # basename(path)
             return 0
 
@@ -240,10 +255,10 @@ class _PathTracer:
             case [("LOAD_ATTR", "parts"), ("LOAD_CONST", int(number)), *_] if number < 0:
                 return -number  # path.parts[-2]
             case [("LOAD_ATTR", "parts"), *_]:
-                return ANY_DEPTH
+                return ANY_DEPTH  # path.parts
             case [("LOAD_ATTR", "split"), ("LOAD_CONST", "/"), _, ("LOAD_CONST", int(number))]:
                 return -number if number < 0 else ANY_DEPTH  # path.split("/")[-2]
-            case [("LOAD_ATTR", name), *_] if name in _LAST_SEGMENT:
+            case [("LOAD_ATTR", name), *_] if name in _READ_LAST_SEGMENT:
                 return 1  # path.name
             case [("CONTAINS_OP", _), *_]:
                 return 2  # "test" in path
@@ -251,13 +266,16 @@ class _PathTracer:
                 return 1  # path[-4:]
         return 0
 
-    def _find_target(self, index: int) -> Variable | None:
-        """Return the variable that receives the path at ``index``, if any.
+    def _find_receiving_variable(self, index: int) -> Variable | None:
+        """Return the variable in which the code stores a path, if any.
 
-        A returned path is treated as a variable that has the name of the function.
+        The instruction at ``index`` loads the path. Passing the path to a function counts as
+        storing it in that function's parameters. Returning it counts as storing it under the
+        function's name.
         """
-        if index in self._arguments_by_index:  # load(path)
-            return Variable(_PARAMETERS, self._arguments_by_index[index].function)
+        if index in self._calls_by_argument_index:  # load(path)
+            call = self._calls_by_argument_index[index]
+            return Variable(_PARAMETERS, call.function)
 
         match self._instructions_after(index):
             case [("STORE_FAST" | "STORE_DEREF" | "STORE_GLOBAL", _), *_]:  # root = path
@@ -279,27 +297,29 @@ class _PathTracer:
         """Return the name and argument of the next four instructions, for a ``match``."""
         return [(op.name, op.argument) for op in self._instructions[index + 1 : index + 5]]
 
-    def _find_arguments(self) -> Iterator[tuple[int, _Argument]]:
-        """Yield each argument of each call, with the index of the argument's last instruction."""
-        for index, call in enumerate(self._instructions):
-            if call.name not in ("CALL", "CALL_KW") or not call.argument:
-                continue
+    def _find_arguments(self) -> Iterator[tuple[int, _Call]]:
+        """Yield the index of each argument's last instruction, with the call that gets it.
 
-            operand_count = call.argument
-            if call.name == "CALL_KW":
-                operand_count += 1  # for the tuple of the keywords
+        ``f(a, b.c)`` compiles to: load f, load a, load b, load c, CALL 2. The last instructions of
+        its arguments are "load a" and "load c".
+        """
+        for index, instruction in enumerate(self._instructions):
+            if instruction.name not in ("CALL", "CALL_KW") or not instruction.argument:
+                continue  # it is not a call, or the call has no arguments
 
-            # Each operand is a range of instructions, and they are listed from last to first.
-            spans = list(operand_spans(self._instructions, index, operand_count))
-            first_operand = spans[-1]
-            load_of_function = self._instructions[first_operand.start - 1]
-            argument = _Argument(
-                function=str(load_of_function.argument),
-                call_index=index,
-                is_only_one=operand_count == 1,
-            )
-            for span in spans:
-                yield span.end - 1, argument
+            argument_count = instruction.argument
+            if instruction.name == "CALL_KW":
+                argument_count += 1  # the names of the keywords are passed as a further argument
+
+            # Find the range of instructions for each argument. They are listed from last to first.
+            arguments = list(operand_spans(self._instructions, index, argument_count))
+            first_argument = arguments[-1]
+            load_of_function = self._instructions[first_argument.start - 1]
+
+            function_name = str(load_of_function.argument)
+            call = _Call(function_name, call_index=index, has_one_argument=argument_count == 1)
+            for argument in arguments:
+                yield argument.end - 1, call
 
 
 def _with_plain_calls(instructions: Iterator[Instruction]) -> Iterator[Instruction]:

@@ -9,7 +9,7 @@ from .instructions import LOADS, STORES, Instruction, arguments_of, instructions
 
 
 def shifts_arguments(
-    code: CodeType, args_name: str, leading_count: int, wrapped_names: Collection[str]
+    code: CodeType, args_name: str, leading_parameter_count: int, wrapped_names: Collection[str]
 ) -> bool:
     """Return whether a decorator's wrapper may change the positions of the arguments it forwards.
 
@@ -18,7 +18,7 @@ def shifts_arguments(
     Args:
         code: The wrapper's code.
         args_name: The name of its ``*args`` parameter.
-        leading_count: How many arguments precede ``*args``: 1 for ``def wrapper(self, *args)``.
+        leading_parameter_count: How many parameters precede ``*args``, such as ``self``.
         wrapped_names: The wrapper's names for the wrapped function.
     """
     instructions = list(instructions_of(code))
@@ -28,13 +28,15 @@ def shifts_arguments(
 
     for index, instruction in enumerate(instructions):
         loads_args = instruction.name in LOADS and instruction.argument == args_name
-        if loads_args and _is_shifting_load(instructions, index, leading_count, wrapped_names):
+        if loads_args and _is_shifting_load(
+            instructions, index, leading_parameter_count, wrapped_names
+        ):
             return True
 
     # The wrapper may leave the call to an inner function that has ``args`` in its closure.
     inner_functions = [op.argument for op in instructions if type(op.argument) is CodeType]
     return any(
-        shifts_arguments(inner, args_name, leading_count, wrapped_names)
+        shifts_arguments(inner, args_name, leading_parameter_count, wrapped_names)
         for inner in inner_functions
         if args_name in inner.co_freevars
     )
@@ -43,16 +45,22 @@ def shifts_arguments(
 def _is_shifting_load(
     instructions: Sequence[Instruction],
     index: int,
-    leading_count: int,
+    leading_parameter_count: int,
     wrapped_names: Collection[str],
 ) -> bool:
-    """Return whether the expression that loads ``args`` at ``index`` moves its items.
+    """Return whether one use of ``args`` in a decorator's wrapper moves the arguments.
 
-    ``(session,) + args`` always does. ``f(a, b, *args)`` does, except in a wrapper that itself
-    takes two arguments before ``*args``. ``leading_count`` is the number of such arguments.
+    In ``def wrapper(*args)``, the call ``f(session, *args)`` moves them one place to the right. In
+    ``def wrapper(self, *args)``, the call ``f(self, *args)`` leaves them where they are.
+
+    Args:
+        instructions: The wrapper's bytecode.
+        index: The position of the instruction that loads ``args``.
+        leading_parameter_count: How many parameters the wrapper has before ``*args``.
+        wrapped_names: The wrapper's names for the wrapped function.
     """
     following = instructions[index + 1]
-    if following.matches("BINARY_OP", "+"):
+    if following.matches("BINARY_OP", "+"):  # ``(session,) + args``
         return True
 
     # ``f(a, b, *args)`` compiles to: load a, load b, BUILD_LIST 2, load args, LIST_EXTEND.
@@ -60,10 +68,10 @@ def _is_shifting_load(
     if build_list.name != "BUILD_LIST" or following.name != "LIST_EXTEND":
         return False
 
-    # ``retry(function, *args)`` shifts nothing, since it will call ``function(*args)``.
+    # ``retry(function, *args)`` moves nothing, since it will call ``function(*args)``.
     before_args = instructions[index - 2]
     if before_args.name != "LOAD_CONST" and before_args.argument in wrapped_names:
         return False
 
-    passed_count: int = build_list.argument
-    return passed_count != leading_count
+    leading_argument_count: int = build_list.argument
+    return leading_argument_count != leading_parameter_count

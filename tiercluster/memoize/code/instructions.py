@@ -84,12 +84,15 @@ def _normalize_instruction(
 ) -> Iterator[Instruction]:
     """Convert an instruction from `dis` to one or two that are alike in all versions of Python.
 
-    ``extra_effect`` is added to its effect on the depth of the stack.
+    An instruction's *effect* is the change in the number of values on the stack. The caller drops
+    instructions such as PUSH_NULL, and passes their effect as ``extra_effect`` to keep the total
+    right.
     """
     name = _SYNONYMS.get(raw.opname, raw.opname)
     effect = dis.stack_effect(raw.opcode, raw.arg) + extra_effect
 
-    local_operations = _LOCAL_VARIABLE_OP.findall(name)  # two in "STORE_FAST_LOAD_FAST"
+    # Python 3.13 may merge two operations on local variables, as in "STORE_FAST_LOAD_FAST".
+    local_operations = _LOCAL_VARIABLE_OP.findall(name)
     if local_operations:
         yield from _split_local_operations(raw, local_operations, extra_effect)
     elif name == "LOAD_COMMON_CONSTANT" and loads_literal(raw):

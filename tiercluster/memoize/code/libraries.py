@@ -160,9 +160,13 @@ def locations_of(package: str) -> tuple[str, ...]:
 
 @lru_cache(MAX_MODULES)
 def _read_installed_version(package: str, distributions: str, cache_token: object) -> Version:
-    """Read a package's version from the disk. The result is reused until ``cache_token`` changes.
+    """Read a package's version from the metadata that pip has installed next to it.
 
-    ``distributions`` lists the names under which the package was last found to be installed.
+    Args:
+        package: A top-level package, such as "sklearn".
+        distributions: Its names for pip at the last lookup, such as "scikit_learn", separated by
+            spaces. If they are still installed, that saves a search.
+        cache_token: Not used here. This function is cached, and a new token forces a new read.
     """
     locations = locations_of(package)
     if not locations:

@@ -45,7 +45,8 @@ def is_memo_table(name: str, codes: Iterable[CodeType]) -> bool:
 def _uses_only_as_memo(name: str, code: CodeType) -> bool:
     """Return whether a function does not use the dict ``name``, or uses it only as a memo.
 
-    Such a function tests for a key once, then stores one item, and otherwise only reads items.
+    A memo is used like this: ``if key not in memo: memo[key] = compute(key)``. So there must be one
+    test for a key, followed by one store. Apart from those, the function may only read items.
     """
     if name not in (*code.co_names, *code.co_freevars):
         return True
@@ -78,7 +79,7 @@ def _classify_use(instructions: Sequence[Instruction], load_index: int) -> _Dict
     """Return what the code does with the dict that it loads at ``load_index``."""
     index = load_index + 1
     if instructions[index].name == "CONTAINS_OP":
-        return _DictUse(_Action.TEST, index)
+        return _DictUse(_Action.TEST, index)  # ``key in memo``
 
     # Skip the instructions that compute the key. They must leave one value on the stack.
     values_added = 0
@@ -87,9 +88,9 @@ def _classify_use(instructions: Sequence[Instruction], load_index: int) -> _Dict
         index += 1
 
     if values_added == 1 and instructions[index].matches("BINARY_OP", SUBSCRIPT):
-        return _DictUse(_Action.READ, index)
+        return _DictUse(_Action.READ, index)  # ``memo[key]``
     if values_added == 1 and instructions[index].name == "STORE_SUBSCR":
-        return _DictUse(_Action.STORE, index)
+        return _DictUse(_Action.STORE, index)  # ``memo[key] = value``
     return _DictUse(_Action.OTHER, index)
 
 
@@ -98,25 +99,39 @@ def _skips_only_the_store(
 ) -> bool:
     """Return whether finding a key in the dict ``name`` merely saves computing its value.
 
-    The indexes are those of the instructions for ``key in memo`` and for ``memo[key] = value``.
+    The code must have one of two forms:
+
+        if key not in memo:                 if key in memo:
+            memo[key] = compute(key)            return memo[key]
+                                            memo[key] = compute(key)
+
+    ``test_index`` and ``store_index`` are the positions of the ``in`` and of the assignment.
     """
-    # The test must be the whole condition of an ``if``, whose jump skips the body.
+    # The test must be the whole condition of an ``if``, so the jump over the body comes next.
     jump = instructions[test_index + 1]
     if not (jump.is_jump and jump.name.endswith("IF_FALSE")):
         return False
 
     is_not_in = bool(instructions[test_index].argument)  # 0 for ``in``, and 1 for ``not in``
     if is_not_in:
-        # ``if key not in memo:`` must end with the store, and must not return before that.
-        store, after_store = instructions[store_index : store_index + 2]
-        end_of_body = jump.argument
-        ends_with_store = store.offset < end_of_body <= after_store.offset
-        returns = any(op.name.startswith("RETURN") for op in instructions[test_index:store_index])
-        return ends_with_store and not returns
+        return _body_ends_with_store(instructions, test_index, store_index)
+    return _returns_item(instructions, name, start_index=test_index + 2)  # right after the jump
 
-    # ``if key in memo:`` must be followed by ``return memo[key]``.
-    body_index = test_index + 2  # after the test and the jump
-    if not _loads_variable(instructions[body_index], name):
+
+def _body_ends_with_store(
+    instructions: Sequence[Instruction], test_index: int, store_index: int
+) -> bool:
+    """Return whether the body of ``if key not in memo:`` ends with the store, without returning."""
+    end_of_body = instructions[test_index + 1].argument  # where the ``if`` jumps to
+    store, after_store = instructions[store_index : store_index + 2]
+    ends_with_store = store.offset < end_of_body <= after_store.offset
+    returns = any(op.name.startswith("RETURN") for op in instructions[test_index:store_index])
+    return ends_with_store and not returns
+
+
+def _returns_item(instructions: Sequence[Instruction], name: str, start_index: int) -> bool:
+    """Return whether the statement at ``start_index`` is ``return name[key]``."""
+    if not _loads_variable(instructions[start_index], name):
         return False
-    use = _classify_use(instructions, body_index)
+    use = _classify_use(instructions, start_index)
     return use.action is _Action.READ and instructions[use.position + 1].name == "RETURN_VALUE"

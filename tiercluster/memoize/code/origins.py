@@ -274,6 +274,9 @@ def _is_on_call_stack(namespace: Mapping[str, Any]) -> bool:
 _IN_CHECKOUT = "\0"
 _IN_HOME = "\0~"
 
+# Matches a path up to the end of its first run of "/..", such as "/a/b/../.." in "/a/b/../../c".
+_UP_TO_FIRST_PARENTS = r"[^\0]*?(/\.\.)+(?=/|$)"
+
 
 def script_of(function: Any) -> Mapping[str, Any]:
     """Return the globals of the script or notebook that defines a function; empty for a module."""
@@ -294,21 +297,23 @@ def file_of(script: Mapping[str, Any]) -> str | None:
 def home_of(function: Any) -> Home:
     """Return the location of the script or notebook that defines a function.
 
-    This tells apart programs that are all called ``__main__``. A notebook's location is its working
-    directory. For a function of an imported module, the location is empty.
+    Python calls every script ``__main__``, so cache keys need the location to tell scripts apart.
+    For a notebook, that is its working directory. An imported module has a unique name, so its
+    functions get an empty location.
     """
-    script = script_of(function)
-    if not script:
+    script_globals = script_of(function)
+    if not script_globals:
         return Home()
 
-    spec = script.get("__spec__")  # ``python -m`` sets this
+    # After ``python -m shop.train``, the name "shop.train" identifies the script.
+    spec = script_globals.get("__spec__")
     module = spec.name if isinstance(spec, ModuleSpec) else SCRIPT
-    is_called_main = module.rpartition(".")[2] in SCRIPTS
-    if is_called_main or not script.get("__file__"):
-        return _home_of_script(script)
+    has_own_name = module.rpartition(".")[2] not in SCRIPTS  # unlike "shop.__main__"
+    file = script_globals.get("__file__")
+    if has_own_name and file:
+        return Home(checkout=_find_project_root(module, file), module=module)
 
-    # After ``python -m shop.train``, the module's name identifies the script.
-    return Home(checkout=_find_project_root(module, script["__file__"]), module=module)
+    return _home_of_script(script_globals)
 
 
 def name_after_module(function: Any, home: Home) -> None:
@@ -405,7 +410,7 @@ def _resolve_leading_parents(path: str, checkout: str) -> str:
     If ``checkout`` is "/app/", then "/app/notebooks/../data" becomes "/app/data". Such paths arise
     from ``sys.path.append("..")``.
     """
-    match = re.match(r"[^\0]*?(/\.\.)+(?=/|$)", path)  # up to the end of the first run of "/.."
+    match = re.match(_UP_TO_FIRST_PARENTS, path)
     if match is None:
         return path
 
@@ -419,15 +424,19 @@ def _resolve_leading_parents(path: str, checkout: str) -> str:
     if os_path.realpath(destination) != os_path.realpath(detour):
         return path
 
-    direct_path = destination + path.removeprefix(detour)
-    return direct_path if f"{direct_path}/".startswith(checkout) else path
+    direct_path = destination + path.removeprefix(detour)  # "/app/data"
+    is_in_checkout = f"{direct_path}/".startswith(checkout)
+    return direct_path if is_in_checkout else path
 
 
 # --- the names of classes -------------------------------------------------------------------------
 
 
 def class_identity(cls: type, may_be_replaced: bool) -> list[str | None]:
-    """Return the names that identify a class in any process: its module, its name and its script.
+    """Return the names that identify a class in any process.
+
+    For a class in a module, that is like ``["shop.models:Order"]``. All scripts are called
+    ``__main__``, so a script's class also gets the file name: ``["__main__:Order", "train.py"]``.
 
     Args:
         cls: The class.
@@ -439,17 +448,18 @@ def class_identity(cls: type, may_be_replaced: bool) -> list[str | None]:
     if native_base(cls) is cls:  # implemented in C
         return [cls.__module__, cls.__qualname__]
 
-    # A worker process gets a pickled copy of a script's class, which carries the original's names.
-    original_names = register_if_copied(cls) if is_from_script(cls) else None
+    # A worker process gets pickled copies of a script's classes, which it cannot look up by name. A
+    # copy therefore carries the names of its original.
+    names_of_original = register_if_copied(cls) if is_from_script(cls) else None
 
-    # Outside the main script, the class's name with its module is unique.
-    if module_of(cls) != SCRIPT:
-        full_name = original_names[0] if original_names else _importable_name(cls, may_be_replaced)
-        return [full_name]
+    is_in_script = module_of(cls) == SCRIPT
+    if names_of_original:
+        full_name, script_name = names_of_original
+        return [full_name, script_name] if is_in_script else [full_name]
 
-    # All scripts are called ``__main__``, so the file name has to tell them apart.
-    if original_names:
-        return list(original_names)
+    if not is_in_script:
+        return [_importable_name(cls, may_be_replaced)]
+
     scope = current_scope.get()  # describes the cached function that is being called, if any
     script_name = _script_file_name(scope.script if scope else None)
     return [_importable_name(cls, may_be_replaced), script_name]

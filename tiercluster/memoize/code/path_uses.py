@@ -134,36 +134,45 @@ class _UseClassifier:
     """
 
     def __init__(
-        self, instructions: Sequence[Instruction], name_parameters: Collection[str]
+        self, instructions: Sequence[Instruction], file_name_parameters: Collection[str]
     ) -> None:
-        """Find in advance the instructions that load keys, file names, or parts of a joined path.
+        """Find in advance which of a function's instructions load file names, dict keys and paths.
 
-        ``name_parameters`` are those of the function's parameters that hold a file's name.
+        Args:
+            instructions: The function's bytecode.
+            file_name_parameters: Its parameters that hold the name of a file, like ``name`` in
+                ``DATA / name``.
         """
         self._instructions = instructions
 
-        # The operations that load such a parameter, as a local or as a closure variable.
-        self._name_parameter_loads = [
-            (opname, name) for opname in ("LOAD_FAST", "LOAD_DEREF") for name in name_parameters
+        # An instruction loads such a parameter either as a local or as a closure variable.
+        self._file_name_parameter_loads = [
+            (opname, name)
+            for opname in ("LOAD_FAST", "LOAD_DEREF")
+            for name in file_name_parameters
         ]
 
         # The literals that are only keys, like the "a" in ``{"a": x}``.
-        self._key_indexes = set(_indexes_of_literal_keys(instructions))
+        self._dict_key_indexes = set(_indexes_of_literal_keys(instructions))
 
-        # Where each file name, such as ``f"{day}.csv"``, ends, by the index at which it starts.
-        self._name_ends = dict(_spans_of_literal_names(instructions))
+        # The first and last instruction of each file name, such as ``f"{day}.csv"``.
+        self._file_name_end_by_start = dict(_spans_of_literal_names(instructions))
 
-        # The instructions inside ``Path(...)`` and ``os.path.join(...)``: first all of them, and
-        # then only those in arguments that contain no further call.
+        # The instructions that compute the arguments of ``Path(...)`` and ``os.path.join(...)``.
         joins = list(_arguments_of_joins(instructions))
         self._join_argument_indexes = {index for arguments in joins for index in arguments}
+
+        # The same without nested calls: in ``Path(ROOT, download(url))``, only ``ROOT``.
         self._direct_join_indexes = set(_indexes_of_plain_arguments(instructions, joins))
 
     def classify(self) -> Iterator[_Use]:
-        """Yield each literal, variable and attribute that the code loads, with how it is used.
+        """Yield each string, variable and attribute in the code, with its role in a path.
 
-        PARTIAL is a dict key or only the start of a path. JOINED is the end of a path that is built
-        with ``/`` or `Path`. WHOLE is any other use.
+        The role tells how much of a folder of that name the code may read:
+
+        - PARTIAL, as in ``reply["data"]`` or ``DATA / "a.csv"``: nothing, or only one file.
+        - JOINED, as in ``ROOT / "data"``: whatever the code then does with the joined path.
+        - WHOLE, as in ``load("data")``: possibly everything.
         """
         loads = [
             _Load(source, start=index, end=self._end_of_path(index))
@@ -173,25 +182,38 @@ class _UseClassifier:
         used_as_whole_path = {load.source for load in loads if self._may_be_whole_path(load.end)}
 
         for load in loads:
-            is_after_slash = _operation_of(self._instructions[load.start + 1]) == _DIVIDE
             if not self._may_end_up_as_whole_path(load, used_as_whole_path):
                 yield _Use(load.source, Role.PARTIAL)
-            elif is_after_slash or load.start in self._direct_join_indexes:
-                yield _Use(load.source, Role.JOINED)  # ``ROOT / x`` or ``Path(x)``
+            elif self._is_joined(load):
+                yield _Use(load.source, Role.JOINED)
             else:
                 yield _Use(load.source, Role.WHOLE)
 
+    def _is_joined(self, load: _Load) -> bool:
+        """Return whether a value is used like ``x`` in ``ROOT / x`` or ``Path(x)``."""
+        is_after_slash = _operation_of(self._instructions[load.start + 1]) == _DIVIDE
+        return is_after_slash or load.start in self._direct_join_indexes
+
     def _may_end_up_as_whole_path(self, load: _Load, used_as_whole_path: set[Source]) -> bool:
-        """Return whether a value may be used as a whole path, directly or through a variable."""
-        consumer = self._instructions[load.end + 1]
-        if consumer.name == "STORE_FAST":
+        """Return whether a value may be used as a complete path, directly or through a variable.
+
+        "data" is a complete path in ``load("data")``, but only the start of one in
+        ``Path("data", "a.csv")``.
+
+        Args:
+            load: The value, and the instructions that load it.
+            used_as_whole_path: The variables that the function uses directly as complete paths.
+        """
+        next_instruction = self._instructions[load.end + 1]
+        if next_instruction.name == "STORE_FAST":
             # After ``folder = "data"``, what matters is how the code uses ``folder``.
-            variable = consumer.argument
+            variable = next_instruction.argument
             return variable in used_as_whole_path
 
         # A dict key with a slash may be a path: ``{"models/a": 0.7, "models/b": 0.3}``.
         has_slash = isinstance(load.source, StringLiteral) and "/" in load.source.text
-        if consumer.name == "BUILD_CONST_KEY_MAP" and has_slash:
+        is_dict_key = next_instruction.name == "BUILD_CONST_KEY_MAP"
+        if is_dict_key and has_slash:
             return True
         return self._may_be_whole_path(load.end)
 
@@ -220,52 +242,54 @@ class _UseClassifier:
     def _is_key(self, index: int) -> bool:
         """Return whether a value is used like the string in ``x["data"]`` or ``x.get("data")``."""
         previous, current, following = (self._instructions[index + step] for step in (-1, 0, 1))
-        if following.name in _KEY_CONSUMERS or index in self._key_indexes:
+        if following.name in _KEY_CONSUMERS or index in self._dict_key_indexes:
             return True
         if _operation_of(following) == ("BINARY_OP", SUBSCRIPT):
             return True
         return _operation_of(previous) == ("LOAD_ATTR", "get") and current.name == "LOAD_CONST"
 
     def _is_followed_by_parameter(self, index: int) -> bool:
-        """Return whether the value at ``index`` is joined with a parameter that names a file.
+        """Return whether a folder is joined with a parameter that holds a file's name.
 
-        An example is ``DATA / name`` in ``def load(name)``. The parameter must be used unchanged.
+        In ``def load(name): read(DATA / name)``, the code reads only one file in ``DATA``. The
+        instruction at ``index`` loads the folder, and we match the instructions after it.
         """
         following = self._instructions[index + 1 : index + 6]  # the longest pattern below has five
+        is_inside_join_call = index in self._join_argument_indexes
+
         match [_operation_of(instruction) for instruction in following]:
-            case [load, ("BINARY_OP", "/"), *_]:  # ``x / name``
-                return load in self._name_parameter_loads
+            case [load_name, ("BINARY_OP", "/"), *_]:  # ``folder / name``
+                return load_name in self._file_name_parameter_loads
 
-            case [_, ("LOAD_CONST", "/"), load, _, ("BUILD_STRING", _)]:  # ``f"{x}/{name}"``
-                return load in self._name_parameter_loads
+            case [_, ("LOAD_CONST", "/"), load_name, _, ("BUILD_STRING", _)]:
+                return load_name in self._file_name_parameter_loads  # ``f"{folder}/{name}"``
 
-            case [load, *rest] if index in self._join_argument_indexes:  # ``join(x, name, ...)``
-                # The parameter is unchanged if only further plain arguments come between it and the
-                # call. In ``join(x, name.lower())``, another kind of instruction comes first.
-                plain_loads = ("LOAD_FAST", "LOAD_CONST")
-                other_opnames = [opname for opname, _ in rest if opname not in plain_loads]
-                is_passed_unchanged = bool(other_opnames) and other_opnames[0] in _CALLS
-                return load in self._name_parameter_loads and is_passed_unchanged
+            case [load_name, *rest] if is_inside_join_call:  # ``join(folder, name, ...)``
+                is_parameter = load_name in self._file_name_parameter_loads
+                return is_parameter and _is_passed_unchanged(following_operations=rest)
         return False
 
     def _is_followed_by_name(self, index: int) -> bool:
-        """Return whether a literal name is appended to the value at ``index``: ``x / "a.csv"``."""
-        if self._instructions[index + 1].name.startswith("FORMAT"):
+        """Return whether a literal file name is appended to a folder, as in ``folder / "a.csv"``.
+
+        The instruction at ``index`` loads the folder. Usually the next instructions load the file
+        name, and the one after those combines the two.
+        """
+        if self._instructions[index + 1].name.startswith("FORMAT"):  # ``f"{folder}/a.csv"``
             return self._is_folder_in_f_string(index)
 
-        name_end = self._name_ends.get(index + 1)
-        if name_end is None:
-            return False  # the next value is not a literal name
+        file_name_end = self._file_name_end_by_start.get(index + 1)
+        if file_name_end is None:
+            return False  # the next value is not a literal file name
 
-        # The instruction after the name shows how the two values are combined.
-        name = self._instructions[name_end].argument
-        combining_instruction = self._instructions[name_end + 1]
+        file_name = self._instructions[file_name_end].argument
+        combining_instruction = self._instructions[file_name_end + 1]
         match _operation_of(combining_instruction):
-            case "BINARY_OP", "+":  # ``x + "/a.csv"``
-                return bool(_FILE_NAME.fullmatch(str(name)))
-            case "BINARY_OP", operator:  # ``x / "a"``
+            case "BINARY_OP", "+":  # ``folder + "/a.csv"``
+                return bool(_FILE_NAME.fullmatch(str(file_name)))
+            case "BINARY_OP", operator:  # ``folder / "a.csv"``
                 return bool(operator == "/")
-            case _:  # ``os.path.join(x, "a")``
+            case _:  # ``os.path.join(folder, "a.csv")``
                 return index in self._join_argument_indexes
 
     def _is_folder_in_f_string(self, index: int) -> bool:
@@ -273,8 +297,19 @@ class _UseClassifier:
         start = index
         while self._instructions[start].name == "LOAD_ATTR":  # ``f"{settings.x}/a.csv"``
             start -= 1
-        starts_file_name = start in self._name_ends
+        starts_file_name = start in self._file_name_end_by_start
         return starts_file_name and str(self._instructions[index + 2].argument).startswith("/")
+
+
+def _is_passed_unchanged(following_operations: Sequence[tuple[str, Any]]) -> bool:
+    """Return whether only plain arguments come between an argument and its call.
+
+    That is so for ``name`` in ``join(x, name, "a")``, but not in ``join(x, name.lower())``.
+    """
+    for opname, _ in following_operations:
+        if opname not in ("LOAD_FAST", "LOAD_CONST"):
+            return opname in _CALLS
+    return False
 
 
 def _sources_loaded_by(instruction: Instruction) -> list[Source]:
@@ -306,16 +341,20 @@ def _spans_of_literal_names(instructions: Sequence[Instruction]) -> Iterator[tup
 
 
 def _indexes_of_literal_keys(instructions: Sequence[Instruction]) -> Iterator[int]:
-    """Yield the index of each instruction that loads the key in ``{"a": x}`` or ``"a" in x``."""
+    """Yield the index of each instruction that loads a string only to use it as a key.
+
+    The "data" in ``{"data": x}`` or in ``"data" in x`` is a key, and does not name a folder.
+    """
     for index, instruction in enumerate(instructions):
         if instruction.name == "CONTAINS_OP":
-            operand_count = 2
+            operand_count = 2  # the key and the container
         elif instruction.name == "BUILD_MAP":
             operand_count = 2 * instruction.argument  # a key and a value for each item
         else:
             continue
 
-        # Each operand is a range of instructions. They come backwards: value, key, value, key.
+        # Each operand is a range of instructions. They are listed from last to first, so every
+        # second one is a key: value, key, value, key.
         operands = list(operand_spans(instructions, index, operand_count))
         key_operands = operands[1::2]
         for start, end in key_operands:
@@ -332,21 +371,25 @@ def _loads_word(instruction: Instruction) -> bool:
 
 
 def _arguments_of_joins(instructions: Sequence[Instruction]) -> Iterator[range]:
-    """Yield the indexes of the instructions inside each ``Path(...)`` and ``os.path.join(...)``."""
+    """Yield the range of instructions between the parentheses of each call that joins paths.
+
+    These calls are ``Path(...)``, ``x.joinpath(...)`` and ``os.path.join(...)``.
+    """
     for start, instruction in enumerate(instructions):
         if instruction.name not in _NAME_LOADS:
             continue
-        is_path_join = instruction.argument == "join" and instructions[start - 1].argument == "path"
-        starts_join = is_path_join or instruction.argument in ("Path", "joinpath")
-        if not starts_join:
+        name = instruction.argument
+        is_os_path_join = name == "join" and instructions[start - 1].argument == "path"
+        if not is_os_path_join and name not in ("Path", "joinpath"):
             continue
 
-        # The arguments end when the stack is back at the depth that it had before them.
-        stack_depth = 0
+        # The arguments are pushed on the stack, and the call pops them again.
+        values_pushed = 0
         for end in range(start + 1, len(instructions)):
-            stack_depth += instructions[end].stack_effect or 0
-            is_closing_call = stack_depth == 0 and instructions[end].name == "CALL"
-            if is_closing_call or stack_depth < 0:
+            values_pushed += instructions[end].stack_effect or 0
+            is_closing_call = values_pushed == 0 and instructions[end].name == "CALL"
+            has_popped_function = values_pushed < 0
+            if is_closing_call or has_popped_function:
                 yield range(start + 1, end)
                 break
 

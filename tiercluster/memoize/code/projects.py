@@ -59,14 +59,16 @@ def home_at(path: str) -> Home:
 
 
 def possible_homes(path: str) -> Iterator[Home]:
-    """Yield the names that a script's location may have, the best first.
+    """Yield the names by which a script may be known in cache keys, the best first.
 
-    The first one is used for new results. The script may have had the others earlier, for example
-    before its project got a pyproject.toml or a Git remote.
+    A name consists of the script's project and its path there, such as "shop/jobs/train.py". New
+    results are stored under the first name. Older results may have one of the others, for example
+    if they date from before the project got a pyproject.toml or a Git remote.
     """
     ancestors = [folder for folder in (Path(path), *Path(path).parents) if folder.name]
     projects = [folder for folder in ancestors if is_project(folder, path)]
 
+    # The best names for a project are those that its pyproject.toml and its Git repository give.
     for folder in projects:
         for project_name in _project_names(folder, path):
             yield _home_in_project(path, folder, project_name)
@@ -159,21 +161,24 @@ def _name_in_pyproject(folder: Path) -> str | None:
 
 
 def _repository_names(checkout: Path) -> Iterator[str]:
-    """Yield possible names for a Git repository, starting with one that all its clones share."""
-    # A checkout may be a clone of another local checkout. Follow that chain to its end.
+    """Yield possible names for a Git repository, starting with one that all its clones share.
+
+    That first name comes from the remote's URL: "git@host:acme/shop.git" gives "shop".
+    """
+    # The remote may be another checkout on this disk. Then ask that checkout for its remote.
     for _ in range(MAX_CLONES):
         git_directory = _git_directory_of(checkout)
-        origin = _origin_url(git_directory)
-        if not origin:
+        origin_url = _origin_url(git_directory)
+        if not origin_url:
             break
 
-        checkout = checkout / origin  # in case the origin is a local path
-        is_local_checkout = os_path.exists(checkout / ".git")
-        if not is_local_checkout:
+        origin_as_path = checkout / origin_url
+        if not os_path.exists(origin_as_path / ".git"):
             # The last segment of the URL is the same for SSH, HTTPS and forks.
-            last_segment = re.split("[/:]", slashed(origin))[-1]
+            last_segment = re.split("[/:]", slashed(origin_url))[-1]
             yield last_segment.removesuffix(".git").lower()
             break
+        checkout = origin_as_path
 
     yield from _names_without_origin(git_directory)
 

@@ -14,14 +14,18 @@ _FILE_NAME_ENDING = re.compile(r"([._-][\w.-]+)?\.\w+")  # ``.csv``, ``_mask.png
 
 
 def find_strings(code: CodeType, instructions: Sequence[Instruction]) -> Iterator[str]:
-    """Yield the string literals in code, and a template such as "{}.csv" for each computed one."""
+    """Yield the string literals in code, and a template for each string that the code computes.
+
+    Both ``f"part_{day}.csv"`` and ``"part_" + day + ".csv"`` give a template like "part_{}.csv".
+    """
     parameters = unassigned_parameters(code, instructions)
+    # The literal pieces of an f-string are yielded only as part of its template.
     f_string_text_indexes = set(indexes_of_f_string_text(instructions))
 
     for index, instruction in enumerate(instructions):
         if instruction.name == "LOAD_CONST" and index not in f_string_text_indexes:
             yield from _strings_in_constant(instruction.argument)
-        elif instruction.name == "BUILD_STRING":
+        elif instruction.name == "BUILD_STRING":  # an f-string
             yield _f_string_template(instructions, index, parameters)
         elif instruction.matches("BINARY_OP", "+"):
             file_name = _concatenated_file_name(instructions, index, parameters)

@@ -79,11 +79,14 @@ class Use(NamedTuple):
     @property
     def full_attribute_path(self) -> tuple[str, ...]:
         """The whole path: ``("a", "b")`` for both ``x.a.b`` and ``x.a.b = 1``."""
-        return (
-            (*self.attribute_path, self.assigned_part)
-            if self.assigned_part
-            else self.attribute_path
-        )
+        if self.assigned_part:
+            return (*self.attribute_path, self.assigned_part)
+        return self.attribute_path
+
+    @property
+    def last_name(self) -> str:
+        """The last name that is read: "b" for ``x.a.b``, and "x" for ``x`` alone."""
+        return self.attribute_path[-1] if self.attribute_path else self.name
 
     def with_known_keys(self, variables: Collection[str]) -> Use:
         """Return a copy whose chain of lookups ends before the first key with an unknown value.
@@ -117,9 +120,10 @@ class Use(NamedTuple):
 
 
 def trace_use(instructions: Sequence[Instruction], load_index: int) -> Use:
-    """Work out what code does with the variable that it loads at ``load_index``.
+    """Work out what code does with the variable that the instruction at ``load_index`` loads.
 
-    For ``config.limit = 5``, the result says that the attribute "limit" of ``config`` is written.
+    We simulate the instructions that follow, until one of them consumes the value. For
+    ``config.limit = 5``, the result says that the attribute "limit" of ``config`` is written.
     """
     load = instructions[load_index]
     tracer = _ValueTracer(instructions, load_index)
@@ -148,33 +152,33 @@ class _ValueTracer:
     def __init__(self, instructions: Sequence[Instruction], load_index: int) -> None:
         self._instructions = instructions
         self._load_index = load_index
-        self._values_above = 0  # how many values lie above the traced one on the stack
+        self._values_above_on_stack = 0  # how many values were pushed after the traced one
         self.attribute_path: list[str] = []
         self.joined_segments: list[str] = []  # "a" and "b" for ``value / "a" / "b"``
         self.access = Access.READ
         self.assigned_part = ""
 
     def step(self, index: int) -> bool:
-        """Simulate one instruction, and return whether the value can be followed any further.
+        """Simulate one instruction, and return whether the traced value is still on the stack.
 
-        If the instruction consumes the value, record how in ``access``.
+        If the instruction consumes the value, ``access`` is set to say what it does with the value.
         """
         previous, current, following = self._instructions[index - 1 : index + 2]
-        was_lookup = self._follow_lookup(previous, current)
-        if was_lookup:
+        is_lookup = self._follow_lookup(previous, current)
+        if is_lookup:  # ``value.name`` or ``value[key]``: go on tracing the result
             return True
 
-        if self._is_opened_for_appending(previous, current, following):
+        if self._is_opened_for_appending(previous, current, following):  # ``open(value, "a")``
             self.access = Access.APPEND_TO_FILE
             return False
 
         assigned_part = self._find_assigned_part(current, following)
-        if assigned_part is not None:
+        if assigned_part is not None:  # ``value.name = 1``
             self.access = Access.WRITE
             self.assigned_part = assigned_part
             return False
 
-        if self._is_put_into_container(current):
+        if self._is_put_into_container(current):  # ``[value, other]``
             self.access = Access.PUT_IN_CONTAINER
             return False
 
@@ -186,23 +190,26 @@ class _ValueTracer:
             return False
         # The instruction pops the items, and pushes one container.
         item_count = 1 - (instruction.stack_effect or 0)
-        return self._values_above < item_count
+        return self._values_above_on_stack < item_count
 
     def _follow_lookup(self, previous: Instruction, current: Instruction) -> bool:
-        """Record a step such as ``value.name``, ``value[key]`` or ``value / "text"``.
+        """Record ``current`` if it computes ``value.name``, ``value[key]`` or ``value / "text"``.
 
-        Here ``value`` is the traced variable, or the result of the steps so far. Return whether
-        ``current`` is such a step.
+        Here ``value`` is the value that we are tracing on Python's stack. The instruction's result
+        takes the place of that value, and is traced from now on.
+
+        Returns:
+            Whether the instruction is one of those three.
         """
-        # ``_values_above`` counts what lies on top of the value on Python's stack.
-        is_on_top_of_stack = self._values_above == 0
+        is_on_top_of_stack = self._values_above_on_stack == 0
         if is_on_top_of_stack and current.name == "LOAD_ATTR":
-            # An attribute of ``(value / "a")`` is not one of the value.
+            # In ``(value / "a").name``, the attribute belongs to the new path, so skip it.
             if not self.joined_segments:
                 self.attribute_path.append(current.argument)
             return True
 
-        is_left_operand = self._values_above == 1 and current.name == "BINARY_OP"
+        # In ``value[key]`` and ``value / "text"``, the right operand lies above the value.
+        is_left_operand = self._values_above_on_stack == 1 and current.name == "BINARY_OP"
         if not is_left_operand:
             return False
 
@@ -215,14 +222,14 @@ class _ValueTracer:
         else:
             return False
 
-        self._values_above = 0  # the result has replaced both operands
+        self._values_above_on_stack = 0  # the result has replaced both operands
         return True
 
     def _is_opened_for_appending(
         self, previous: Instruction, current: Instruction, following: Instruction
     ) -> bool:
         """Return whether ``current`` is the mode in ``open(x, "a")`` or ``x.open("a")``."""
-        if self._values_above != 0 or current.name != "LOAD_CONST":
+        if self._values_above_on_stack != 0 or current.name != "LOAD_CONST":
             return False
         is_append_mode = type(current.argument) is str and current.argument in _APPEND_MODES
         before_value = self._instructions[self._load_index - 1]
@@ -236,8 +243,8 @@ class _ValueTracer:
         The result is "name" for ``value.name = 1``, `SUBSCRIPT` for ``value[key] = 1``, and "" for
         ``value += 1``.
         """
-        # 0 means that the value is on top of the stack, and 1 that a key or operand lies above it.
-        match self._values_above, current.name:
+        # The count is 0 if the value is on top of the stack, and 1 if a key or operand is above it.
+        match self._values_above_on_stack, current.name:
             case 0, "STORE_ATTR":  # value.name = ...
                 return str(current.argument)
             case 0, "COPY" if begins_augmented_assignment(current, following):  # value.name += ...
@@ -266,12 +273,12 @@ class _ValueTracer:
             return False  # after a jump or a rearrangement, the value's position is unknown
 
         only_pushes = instruction.name == "LOAD_CONST" or instruction.name in LOADS
-        if self._values_above == 0 and not only_pushes:
+        if self._values_above_on_stack == 0 and not only_pushes:
             return False  # the value is on top of the stack, so the instruction works on it
 
         # If no other value remains above it, the instruction's result has replaced the value.
-        self._values_above += instruction.stack_effect
-        return self._values_above >= 1
+        self._values_above_on_stack += instruction.stack_effect
+        return self._values_above_on_stack >= 1
 
 
 def _context_methods(instructions: Sequence[Instruction]) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import inspect
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from collections.abc import Set as AbstractSet
 from functools import lru_cache
 from types import CodeType
 from typing import Final, NamedTuple
@@ -41,62 +42,66 @@ class Write(NamedTuple):
 def checks_before_writing(code: CodeType, writer: CodeType) -> bool:
     """Return whether ``code`` reads a variable or attribute before ``writer`` writes to it.
 
-    ``writer`` is either the code itself, or a function that it calls. For example, this holds for
-    ``if self.model is None: self.load()`` and a method ``load`` that assigns ``self.model``.
+    That is the sign of lazy loading. For example, ``code`` may be
+    ``if self.model is None: self.load()``, and ``writer`` the method ``load`` that assigns
+    ``self.model``. One function may also do both, and is then passed twice.
     """
-    writer_is_other_function = code is not writer
-    if writer_is_other_function and writer.co_name not in analyze(code).names_read:
-        return False  # the code never calls it
+    is_writer_a_helper = code is not writer
+    if is_writer_a_helper and writer.co_name not in analyze(code).names_read:
+        return False  # the code never calls the writer
 
     # Go through the code in order, and look for a read of a name that is still to be written.
     not_yet_written: set[str | None] = {write.name for write in writes_in(writer)}
     for statement in statements_of(code):
         for use in statement.uses:
-            dotted_names = (use.name, *use.attribute_path)  # ("self", "model") for ``self.model``
-            if writer_is_other_function and dotted_names[-1] == writer.co_name:
-                return False  # the writer is called before any check
+            if is_writer_a_helper and use.last_name == writer.co_name:
+                return False  # we have come to the call of the writer without finding a read
 
-            # If this use is itself the write, then neither it nor a later read is a check.
-            not_yet_written.discard(_written_name(use))
-            if any(name in not_yet_written for name in dotted_names):
+            not_yet_written.discard(_written_name(use))  # in case this use is itself a write
+            if _may_read_any_of(use, not_yet_written):
                 return True
-            if use.name in _ATTRIBUTE_CHECKS and not_yet_written:
-                return True  # `hasattr` or `getattr` may check any attribute
 
-        not_yet_written.discard(statement.variable)  # the statement may end by assigning a variable
+        not_yet_written.discard(statement.variable)  # the variable that it assigns, if any
     return False
+
+
+def _may_read_any_of(use: Use, names: AbstractSet[str | None]) -> bool:
+    """Return whether a use such as ``self.model`` may read one of these variables or attributes."""
+    if use.name in _ATTRIBUTE_CHECKS:  # `hasattr` and `getattr` may read any attribute
+        return bool(names)
+    return any(name in names for name in (use.name, *use.attribute_path))
 
 
 def writes_in(code: CodeType) -> Iterator[Write]:
     """Yield a function's writes to globals, closure variables, attributes and containers.
 
-    Each `Write` says whether the value depends on the function's arguments. To know that, the flow
-    of the arguments through local variables is tracked along the way.
+    Each `Write` says whether the written value comes from the function's arguments. It may do so
+    indirectly, as in ``size = limit * 2; self.size = size``. So along the way we track which
+    parameters each local variable is computed from.
     """
     local_names = (*code.co_varnames, *code.co_cellvars)
-    origins = _ParameterOrigins(code)
+    tracker = _ParameterTracker(code)
 
     for statement in statements_of(code):
         uses = statement.uses
-        # An assignment to a variable: ``name = ...``
-        if statement.variable in local_names:
-            origins.record_flow(uses, into=statement.variable)
-        elif statement.variable is not None:
-            yield Write(statement.variable, is_from_arguments=bool(origins.parameters_behind(uses)))
+        if statement.variable in local_names:  # ``local = ...``
+            tracker.record_flow(uses, into=statement.variable)
+        elif statement.variable is not None:  # ``GLOBAL = ...``
+            is_from_arguments = bool(tracker.parameters_behind(uses))
+            yield Write(statement.variable, is_from_arguments)
 
-        # A write into an object: ``x.name = ...``, ``name[key] = ...`` or ``name.append(...)``
         for index, use in enumerate(uses):
-            name = _written_name(use)
+            name = _written_name(use)  # as in ``x.name = ...`` or ``name.append(...)``
             if name is None:
                 continue
+            yield Write(name, is_from_arguments=_stores_arguments(uses, index, tracker))
 
-            yield Write(name, is_from_arguments=_stores_arguments(uses, index, origins))
+            # After ``items.append(limit)``, the variable ``items`` depends on ``limit`` too.
+            if name == use.name:
+                tracker.record_flow(uses, into=name)
 
-            if name == use.name:  # a local container is filled, as in ``items.append(x)``
-                origins.record_flow(uses, into=name)
 
-
-def _stores_arguments(uses: Sequence[Use], write_index: int, origins: _ParameterOrigins) -> bool:
+def _stores_arguments(uses: Sequence[Use], write_index: int, tracker: _ParameterTracker) -> bool:
     """Return whether a statement stores a value that is computed from the function's arguments.
 
     An argument that also selects the destination is disregarded, as in ``memo[key] = load(key)``.
@@ -106,12 +111,12 @@ def _stores_arguments(uses: Sequence[Use], write_index: int, origins: _Parameter
     # An assignment evaluates its left side last, so all remaining uses belong to that side.
     destination = uses[write_index:] if write.access is Access.WRITE else [write]
 
-    in_statement = origins.parameters_behind(uses)
-    in_destination = origins.parameters_behind(destination)
+    in_statement = tracker.parameters_behind(uses)
+    in_destination = tracker.parameters_behind(destination)
     return bool(in_statement - in_destination)
 
 
-class _ParameterOrigins:
+class _ParameterTracker:
     """Tracks which of a function's parameters each of its local variables is computed from."""
 
     def __init__(self, code: CodeType) -> None:
