@@ -55,7 +55,7 @@ class ClassVersions:
         # The tags come first, so that they do not hide a change while the members are listed.
         tagged = [_with_tag(cls) for cls in classes]
         self._guards_by_class_id = {id(cls): _watch_members(cls) for cls in classes}
-        self._checks = self._choose_checks(tagged, member_guards=Guards())
+        self._checks = self._choose_checks(tagged, earlier_member_guards=Guards())
 
     def are_current(self) -> bool:
         checks = self._checks
@@ -64,27 +64,29 @@ class ClassVersions:
             checks = self._checks = self._choose_checks(checks.tagged, checks.member_guards)
         return checks.member_guards.all_pass()
 
-    def _choose_checks(self, classes: list[_TaggedClass], member_guards: Guards) -> _Checks:
-        """Decide how to check each class from now on: quickly by its tag, or member by member.
+    def _choose_checks(self, classes: list[_TaggedClass], earlier_member_guards: Guards) -> _Checks:
+        """Decide how to check each class for changes from now on.
 
-        A class whose tag has already changed needs the slow check. ``member_guards`` holds the slow
-        checks of the classes that changed earlier, and those are kept.
+        CPython gives a class a new *version tag* after any assignment to the class. So while the
+        tag is unchanged, comparing it is enough. Once it has changed, we have to compare the
+        class's members one by one, which is slower. ``earlier_member_guards`` does that for the
+        classes whose tags changed earlier.
         """
-        all_member_guards = Guards()
-        all_member_guards.extend(member_guards)
+        member_guards = Guards()
+        member_guards.extend(earlier_member_guards)
 
-        unchanged = []
+        unchanged_classes = []
         for tagged in classes:
             if tagged.is_unchanged:
-                unchanged.append(tagged)
+                unchanged_classes.append(tagged)
             else:
-                all_member_guards.extend(self._guards_by_class_id[id(tagged.cls)])
+                member_guards.extend(self._guards_by_class_id[id(tagged.cls)])
 
         return _Checks(
-            tagged=unchanged,
-            tags=[tagged.tag for tagged in unchanged],
-            original_tags=b"".join(tagged.original_tag for tagged in unchanged),
-            member_guards=all_member_guards,
+            tagged=unchanged_classes,
+            tags=[tagged.tag for tagged in unchanged_classes],
+            original_tags=b"".join(tagged.original_tag for tagged in unchanged_classes),
+            member_guards=member_guards,
         )
 
 

@@ -75,10 +75,15 @@ class _Declaration(UnguardedHasher):
         self._environment_variables = set[str]()
 
     def to_constant(self, value: object) -> Constant:
-        """Hash a value, and return the hash with the code, files and secrets that it refers to."""
+        """Hash a value that the user has declared constant, and return the record to keep for it.
+
+        Later calls use this record instead of reading the value again. So besides the hash, it
+        lists what they must still check: the user's code in the value, and the files that it names.
+        """
         digest = self.digest(value)
 
-        # Weak references, because a function's globals may lead back to the value.
+        # Refer to the code only weakly. A function's globals may lead back to the value, and would
+        # keep it in memory.
         definitions = [
             (symbol.without_number(), ref(definition))
             for symbol, definition in self.definitions.items()

@@ -54,18 +54,22 @@ def docstring_of(definition: Any) -> str | None:
 def find_exposed_definitions(findings: Findings) -> list[Any]:
     """Return the user's functions and classes that may be handed to a library.
 
-    For ``llm.chat(tools=[get_weather])``, that is ``get_weather``. A function that is only called
-    is left out.
+    In ``llm.chat(tools=[get_weather])``, the library sends the docstring of ``get_weather`` to a
+    language model, so that docstring affects the result. A function that is only called is left
+    out. ``findings`` has all the code and variables that a cached function refers to.
     """
     functions = findings.definitions.functions
     passed_names = {name for function in functions for name in _passed_names(function.__code__)}
     passed_ids = set(_ids_of_passed_values(findings, passed_names))
 
+    # If a function is an argument of the cached call, that call may hand it on to a library.
+    argument_of_cached_call = findings.origin.root if findings.origin.is_argument else None
+
     exposed_functions: list[Any] = []
     for function in functions:
         is_passed = function.__name__ in passed_names or id(function) in passed_ids
-        is_argument_of_call = findings.origin.is_argument and function is findings.origin.root
-        if is_passed or _decorator_may_read_docstring(function) or is_argument_of_call:
+        is_argument = function is argument_of_cached_call
+        if is_passed or _decorator_may_read_docstring(function) or is_argument:
             exposed_functions.append(function)
 
     exposed_classes = [
@@ -100,44 +104,51 @@ def _decorator_may_read_docstring(function: FunctionType) -> bool:
 
 
 def _with_field_types(classes: list[type], findings: Findings) -> list[type]:
-    """Return the classes together with those of their fields and bases, at any depth.
+    """Return the classes together with the classes of their fields and their bases, at any depth.
 
-    The JSON schema of ``class Order: item: Item`` has the docstring of ``Item``, too.
+    For ``class Order: item: Item``, a library that builds the JSON schema of ``Order`` also reads
+    the docstring of ``Item``.
     """
-    # The fields and bases of a class were hashed as values of the kind OTHER, with the id of that
-    # class as their owner. Collect the functions and classes that were found in those values.
-    definitions_by_owner: dict[object, list[Any]] = {}
-    for symbol, variable in findings.variables.items():
-        if symbol.kind is SymbolKind.OTHER:
-            owned = definitions_by_owner.setdefault(variable.id.owner, [])
-            owned.extend(variable.definitions.values())
+    definitions_by_class_id = _definitions_in_fields_and_bases(findings)
 
     all_classes = list(classes)
     for cls in all_classes:  # this loop also visits what it appends
-        for definition in definitions_by_owner.pop(id(cls), ()):
-            if issubclass(type(definition), type):
+        for definition in definitions_by_class_id.pop(id(cls), ()):
+            is_class = issubclass(type(definition), type)
+            if is_class:
                 all_classes.append(definition)
     return all_classes
 
 
+def _definitions_in_fields_and_bases(findings: Findings) -> dict[object, list[Any]]:
+    """Return the user's code that was found in each class's fields and bases, by the class's id."""
+    definitions: dict[object, list[Any]] = {}
+    for symbol, variable in findings.variables.items():
+        # The fields and bases were hashed like a variable of this kind, which the class owns.
+        if symbol.kind is SymbolKind.OTHER:
+            definitions.setdefault(variable.id.owner, []).extend(variable.definitions.values())
+    return definitions
+
+
 @lru_cache(MAX_CODES)
 def _passed_names(code: CodeType) -> frozenset[str]:
-    """Return the variables and attributes whose values some code uses other than by calling them.
+    """Return the names of the variables and attributes that code passes on, rather than calls.
 
-    For ``run(tools.search)``, that is only "search".
+    In ``run(tools.search)``, ``run`` is called, and ``tools`` only leads to an attribute. So the
+    result has only "search".
     """
-    # In the source, ``a``, ``a.b`` and ``a.b()`` all begin at the same position. So at each
-    # position keep only the last name, and drop even that if a call follows.
-    names_by_position: dict[object, str] = {}
+    # Each instruction records where its expression starts in the source. All the instructions for
+    # ``a.b()`` have the same start, so each one can overrule the one before it.
+    names_by_start: dict[object, str] = {}
     for instruction in dis.get_instructions(code):
         positions = instruction.positions
         start = positions and (positions.lineno, positions.col_offset)
         if instruction.opname in _NAME_LOADS:
-            names_by_position[start] = instruction.argval
+            names_by_start[start] = instruction.argval  # in ``a.b``, "b" replaces "a"
         elif instruction.opname.startswith("CALL"):
-            names_by_position.pop(start, None)
+            names_by_start.pop(start, None)  # the name is called, so it is not passed on
 
-    names = set(names_by_position.values())
+    names = set(names_by_start.values())
     for constant in code.co_consts:
         if type(constant) is CodeType:  # a nested function
             names |= _passed_names(constant)

@@ -66,10 +66,10 @@ class VariableRef(NamedTuple):
         return VariableId(id(self.owner), self.name)
 
     def select(
-        self, lookup_chains: frozenset[LookupChain], keys: Mapping[str, Any] | None
+        self, lookup_chains: frozenset[LookupChain], arguments: Mapping[str, Any] | None
     ) -> Selection:
         """Follow lookup chains in the variable's current value; see `Selection`."""
-        return Selection(self.getter, lookup_chains, self.context.tracking.hash_by, keys)
+        return Selection(self.getter, lookup_chains, self.context.tracking.hash_by, arguments)
 
 
 class HashedVariable(NamedTuple):
@@ -167,12 +167,12 @@ class ArgumentLookup(NamedTuple):
 
     Attributes:
         function_reach: The reach of the function that makes the lookup.
-        keys: The arguments that are used as keys, by parameter name.
+        arguments: The arguments that are used as keys, by parameter name.
     """
 
     function_reach: Findings
     variable: IndexedVariable
-    keys: Mapping[str, Any]
+    arguments: Mapping[str, Any]
 
 
 class Origin(NamedTuple):
@@ -359,28 +359,33 @@ class Findings:
     """
 
     def __init__(self, origin: Origin, labels: Labels) -> None:
-        """Create an empty record for a walk that starts at ``origin``."""
+        """Create an empty record, which the search from the function in ``origin`` will fill in.
+
+        ``labels`` gives each function, class and variable a unique name in the key, its `Symbol`.
+        """
         self.origin = origin
         self.labels = labels
 
-        # The hashes that go into the key, and details of the variables, by their names in the key.
+        # The hashes that go into the key.
         self.digests_by_symbol: dict[Symbol, bytes] = {}
+
+        # Further details of the variables.
         self.variables: dict[Symbol, HashedVariable] = {}
-        self.variable_values: dict[Symbol, VariableValues] = {}
+        self.variable_values: dict[Symbol, VariableValues] = {}  # how to read them again
         self.indexed_variables: dict[Symbol, IndexedVariable] = {}  # as in ``rates[country]``
         self.summarized_globals: set[Symbol] = set()  # of large packages, hashed only roughly
-        self.dependencies: list[DependsOn] = []
+        self.dependencies: list[DependsOn] = []  # the ``depends_on`` options
         self.secrets: dict[str, str] = {}  # the credentials that were left out of the hashes
-        self.has_tensors = False
-        self.has_client = False
+        self.has_tensors = False  # whether a variable holds a PyTorch tensor
+        self.has_client = False  # whether a variable holds an API client
 
         # What else the analysis of the code has shown.
         self.definitions = Definitions()
         self.names = Names()
         self.files = FileHints()
-        self.imports = PendingImports()
-        self.writes = Writes()
-        self.unhashed = Unhashed()
+        self.imports = PendingImports()  # the modules that it may import, and are not loaded yet
+        self.writes = Writes()  # the variables that it may change
+        self.unhashed = Unhashed()  # what it reads, but cannot be hashed
 
         # Quick checks that tell later calls whether any of this has changed.
         self.guards = Guards()

@@ -96,6 +96,8 @@ class Guards:
             if list(map(len, self._collections)) != self._expected_sizes:
                 return False
 
+            # All sizes are the same, so the items of all containers can be compared as one
+            # sequence.
             current_items = chain.from_iterable(self._collections)
             return all(map(is_, current_items, self._expected_items))
         except RuntimeError:  # another thread is changing a container
@@ -116,18 +118,23 @@ class WeakGuards:
         self._weak_guards: Callable[[], Guards | None] = lambda: None
 
     def all_pass(self) -> bool:
-        """Return whether the variable is unchanged, renewing the guards if they were collected."""
+        """Return whether the variable is unchanged.
+
+        The variable's guards refer to its large value. We hold them only weakly, so that the
+        program can free that value. The price is that any garbage collection may discard the
+        guards, and we then have to create them again.
+        """
         guards = self._weak_guards()
         if guards is not None:
             return guards.all_pass()
 
-        # The guards refer to a large value, so they are held only weakly, and the garbage collector
-        # has now freed them. Hash the variable again, which gives new guards if it is unchanged.
+        # The guards were discarded. Hash the variable again, and get new guards if it is unchanged.
         renewed = self._renew()
         if renewed is None:
-            return False
+            return False  # the hash has changed
 
-        # This reference cycle keeps the guards alive, but only until the next garbage collection.
+        # With only a weak reference, the new guards would be freed at once. So make them refer to
+        # themselves, which keeps them alive until the next garbage collection.
         renewed.expect(lambda: renewed, renewed)
         self._weak_guards = ref(renewed)
         return True

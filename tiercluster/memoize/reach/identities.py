@@ -1,8 +1,8 @@
-"""Finds the objects that a call gets in two ways, for code that can tell an object from its copy.
+"""Gives ``f(DEFAULT)`` another cache key than ``f(copy(DEFAULT))`` if ``f`` tests identity.
 
-Hashes describe contents, so ``f(DEFAULT)`` and ``f(copy(DEFAULT))`` look alike. They differ if the
-code asks ``options is DEFAULT``, or ``user == ADMIN`` for a class without ``__eq__``. Only then
-does the key say which objects are the same, so that other calls keep sharing their results.
+Hashes describe contents, so those two calls look alike. They differ if the code asks
+``options is DEFAULT``, or ``user == ADMIN`` for a class without ``__eq__``. Only then does the key
+say which objects are the same, so that other calls keep sharing their results.
 """
 
 from __future__ import annotations
@@ -46,34 +46,41 @@ class _Objects:
     def __init__(self, values: Sequence[Any], hash_by: HashBy) -> None:
         self._hash_by = hash_by
         self._kept_alive: list[Any] = []  # so that no other object can reuse one of the ids
-        self.numbers: dict[int, int] = {}  # by id
+        self.positions_by_id: dict[int, int] = {}
 
         level = values
         while level:
-            level = self._add_level(level)
+            level = self._add_objects(level)
 
-    def _add_level(self, values: Sequence[Any]) -> list[Any]:
-        """Give a number to each value that is new, and return their members."""
-        # Hot path: most members are numbers and strings, which this drops in C.
+    def _add_objects(self, values: Sequence[Any]) -> list[Any]:
+        """Give each new object a number, and return the values inside those objects.
+
+        This is one step of a breadth-first search. An object's number is its position in that
+        search. Unlike its id, the position is the same in every process.
+        """
+        # Hot path: most values are numbers and strings, whose identity does not matter. Deciding by
+        # class lets `compress` drop them in C.
         classes = list(map(type, values))
-        wanted = {cls for cls in set(classes) if not _is_identified_by_hash(cls)}
-        with_attributes = {cls for cls in wanted if self._is_hashed_by_attributes(cls)}
+        classes_with_identity = {cls for cls in set(classes) if not _is_identified_by_hash(cls)}
+        classes_with_attributes = {
+            cls for cls in classes_with_identity if self._is_hashed_by_attributes(cls)
+        }
 
-        members = []
-        for value in compress(values, map(wanted.__contains__, classes)):
-            if id(value) in self.numbers:
+        inner_values = []
+        for value in compress(values, map(classes_with_identity.__contains__, classes)):
+            if id(value) in self.positions_by_id:
                 continue
-            self.numbers[id(value)] = len(self.numbers)
+            self.positions_by_id[id(value)] = len(self.positions_by_id)
             self._kept_alive.append(value)
 
             cls = type(value)
             if id(value) in DECLARED_CONSTANTS:
-                continue
+                continue  # the user has declared that we need not look inside
             if cls in _CONTAINERS or issubclass(cls, tuple):
-                members += gc.get_referents(value)
-            elif cls in with_attributes:
-                members += attributes(value).values()
-        return members
+                inner_values += gc.get_referents(value)  # the container's keys and items
+            elif cls in classes_with_attributes:
+                inner_values += attributes(value).values()
+        return inner_values
 
     def _is_hashed_by_attributes(self, cls: type) -> bool:
         has_rule = hasattr(cls, "__cache_key__") or any(map(self._hash_by.get, cls.__mro__))
@@ -84,24 +91,30 @@ class IdentityUse:
     """What the code of one reach can find out about the identity of objects.
 
     Attributes:
-        asks_for_identity: The code uses ``is`` or ``id`` on arbitrary objects.
-        classes: The user's classes without ``__eq__`` of which its variables hold instances.
+        uses_is_or_id: The code uses ``is`` or ``id`` on arbitrary objects.
+        classes_without_eq: The user's classes without ``__eq__`` whose instances its variables
+            hold.
         may_matter: Either of those applies.
     """
 
     def __init__(self, findings: Findings) -> None:
+        """Find out whether a cached function's code can tell an object from an equal copy.
+
+        It can if it uses ``is`` or `id`. It also can by ``==``, if its variables hold objects of a
+        class without ``__eq__``, because Python compares those by identity.
+        """
         self._variables = findings.variable_values
         self._hash_by = findings.origin.tracking.hash_by
-        self._guarded_objects: dict[Symbol, _Objects] = {}
+        self._guarded_objects: dict[Symbol, _Objects] = {}  # a cache for `objects_by_variable`
 
-        self.asks_for_identity = any(map(_asks_for_identity, findings.definitions.functions))
-        self.classes = {
+        self.uses_is_or_id = any(map(_uses_is_or_id, findings.definitions.functions))
+        self.classes_without_eq = {
             cls
             for variable in findings.variables.values()
-            for cls in variable.fingerprint.classes
+            for cls in variable.fingerprint.classes  # only those that are compared by identity
             if is_user_code(cls)
         }
-        self.may_matter = self.asks_for_identity or bool(self.classes)
+        self.may_matter = self.uses_is_or_id or bool(self.classes_without_eq)
 
     def objects_by_variable(self) -> Iterator[tuple[Symbol, _Objects]]:
         """Yield each variable with the objects that it holds now."""
@@ -109,37 +122,44 @@ class IdentityUse:
             objects = self._guarded_objects.get(symbol) or _Objects(values.read(), self._hash_by)
             if values.are_guarded:
                 self._guarded_objects[symbol] = objects
-            if objects.numbers:
+            if objects.positions_by_id:
                 yield symbol, objects
 
 
 def find_shared_objects(
     arguments: Sequence[Any], uses: Sequence[IdentityUse], hash_by: HashBy
 ) -> list[Any]:
-    """Describe which objects in the arguments are also other arguments, or are in variables.
+    """List the objects in a call's arguments that are also in a variable, or are passed twice.
 
-    The result is empty if there are none, or if the code cannot tell.
+    ``f(DEFAULT)`` and ``f(copy(DEFAULT))`` have equal arguments. They still need different cache
+    keys if ``f`` tests ``options is DEFAULT``, so this list goes into the key. Ids differ between
+    processes, so the list names each object by its position in the arguments and in the variable.
+
+    ``uses`` tells how the call's code can test identity, and has the variables of that code.
     """
-    asks_for_identity = any(use.asks_for_identity for use in uses)
-    if asks_for_identity:
-        numbers = _Objects(arguments, hash_by).numbers
-    else:
-        classes = set[type]().union(*(use.classes for use in uses))
-        numbers = {id(each): at for at, each in enumerate(arguments) if type(each) in classes}
-    if not numbers:
+    # Find the objects in the arguments whose identity the code can test.
+    uses_is_or_id = any(use.uses_is_or_id for use in uses)
+    if uses_is_or_id:  # these work on any object, at any depth
+        positions = _Objects(arguments, hash_by).positions_by_id
+    else:  # ``==`` tests identity only for a class without ``__eq__``
+        classes = set[type]().union(*(use.classes_without_eq for use in uses))
+        positions = {id(arg): index for index, arg in enumerate(arguments) if type(arg) in classes}
+    if not positions:
         return []
 
+    # Look for those objects in each variable.
     shared: list[Any] = []
     for use in uses:
-        for symbol, objects in use.objects_by_variable():
-            for object_id in numbers.keys() & objects.numbers.keys():
-                shared.append((str(symbol), numbers[object_id], objects.numbers[object_id]))
+        for variable, objects in use.objects_by_variable():
+            for object_id in positions.keys() & objects.positions_by_id.keys():
+                position_in_variable = objects.positions_by_id[object_id]
+                shared.append((str(variable), positions[object_id], position_in_variable))
     shared.sort()
 
-    # The hashes of the arguments already show this for mutable objects, but not for others.
-    argument_numbers = [numbers[id(each)] for each in arguments if id(each) in numbers]
-    if asks_for_identity and len(set(argument_numbers)) < len(argument_numbers):
-        shared.append(argument_numbers)
+    # Look for a call like ``f(a, a)``. The arguments' hashes show that only if ``a`` is mutable.
+    argument_positions = [positions[id(arg)] for arg in arguments if id(arg) in positions]
+    if uses_is_or_id and len(set(argument_positions)) < len(argument_positions):
+        shared.append(argument_positions)
     return shared
 
 
@@ -148,21 +168,25 @@ def _is_identified_by_hash(cls: type) -> bool:
     return cls in PRIMITIVES or cls is object or issubclass(cls, _NAMED_TYPES)
 
 
-def _asks_for_identity(function: FunctionType) -> bool:
-    """Return whether a function calls `id`, or uses ``is`` on more than None or a class."""
-    for operand in _identity_operands(function.__code__):
-        if not operand:
-            return True
+def _uses_is_or_id(function: FunctionType) -> bool:
+    """Return whether a function may use ``is`` or `id` to tell an object from an equal copy.
 
-        name, *path = operand
-        start = function.__globals__.get(name, vars(builtins).get(name, MISSING))
-        is_from_library = type(start) is ModuleType and not is_user_code(start)  # as ``pandas.NA``
-        is_enum_member = issubclass(type(start), type) and issubclass(start, Enum)
-        if is_from_library or is_enum_member:
-            continue
+    Tests such as ``x is None`` and ``x is Color.RED`` do not count, because those values have no
+    copies. So we look at the right operand of each ``is``.
+    """
+    for dotted_name in _identity_operands(function.__code__):  # such as ("Color", "RED")
+        if not dotted_name:
+            return True  # a call of `id`, or an operand that is not a global, and may be anything
 
-        value = static_attribute(start, path)
-        if value is MISSING or not _is_identified_by_hash(type(value)):
+        name, *attribute_path = dotted_name
+        global_value = function.__globals__.get(name, vars(builtins).get(name, MISSING))
+        is_library = type(global_value) is ModuleType and not is_user_code(global_value)
+        is_enum = issubclass(type(global_value), type) and issubclass(global_value, Enum)
+        if is_library or is_enum:
+            continue  # ``pandas.NA`` and ``Color.RED`` exist only once
+
+        operand = static_attribute(global_value, attribute_path)
+        if operand is MISSING or not _is_identified_by_hash(type(operand)):
             return True
     return False
 

@@ -69,7 +69,10 @@ def absolute_name(statement: Import, namespace: dict[str, Any]) -> str:
 
 
 def first_unimported_module(name: str, statement: Import) -> str | None:
-    """Return the first module that an import of ``name`` would execute; None if all are loaded."""
+    """Return the first module that an import statement would have to load, if any.
+
+    ``name`` is the absolute name of the module in the statement.
+    """
     # Importing ``a.b.c`` first imports ``a`` and ``a.b``.
     parts = name.split(".")
     required = [".".join(parts[:length]) for length in range(1, len(parts) + 1)]
@@ -77,10 +80,11 @@ def first_unimported_module(name: str, statement: Import) -> str | None:
     # ``from package import x`` imports the submodule ``x``, unless the package has such a global.
     namespace = globals_in(sys.modules.get(name))
     is_package = "__path__" in namespace
-    if statement.is_from and is_package and statement.attribute_path[0] not in namespace:
-        submodule = f"{name}.{statement.attribute_path[0]}"
+    if statement.is_from and is_package:
+        imported_name = statement.attribute_path[0]
+        submodule = f"{name}.{imported_name}"
         with suppress(ImportError, ValueError):
-            if find_spec(submodule):
+            if imported_name not in namespace and find_spec(submodule):
                 required.append(submodule)
 
     return next((module for module in required if module not in sys.modules), None)
@@ -244,16 +248,20 @@ class _EarlyImporter:
     ) -> None:
         """Run the import statements that a function would certainly run, in the same order.
 
-        The helpers that it calls are searched too, down to ``remaining_depth`` levels.
-        ``is_always_called`` says whether every call of the cached function gets to this function.
-        If not, nothing is imported.
+        An import under an ``if`` is skipped, because the real call might never run it.
+
+        Args:
+            function: The cached function, or a helper that it calls.
+            remaining_depth: How many further levels of helpers to search.
+            is_always_called: Whether every call of the cached function gets to this function. If
+                not, nothing is imported.
         """
         if self._instructions_searched > MAX_SEARCHED:
             raise _StopImporting
         analysis = analyze(function.__code__)
         self._instructions_searched += analysis.size
 
-        # Each event is either an import, which binds a local name, or a use of some name.
+        # Go through the code's imports and its uses of variables, in order.
         local_values = closure_of(function)
         for event, is_unconditional in analysis.events:
             always_happens = is_always_called and is_unconditional
@@ -263,7 +271,7 @@ class _EarlyImporter:
                 )
             else:
                 variables = function.__globals__ if event.is_global else local_values
-                value = variables.get(event.name)
+                value = variables.get(event.name)  # it may be a helper, with imports of its own
                 self._search_use(event, value, remaining_depth, always_happens=always_happens)
 
     def _search_use(
@@ -281,10 +289,13 @@ class _EarlyImporter:
     def _resolve_import(
         self, statement: Import, namespace: dict[str, Any], *, always_happens: bool
     ) -> Any:
-        """Return the value that an import statement would bind, or None if it is unavailable.
+        """Run an import statement if that is safe, and return the value that it would assign.
 
-        The import is executed only if every call would execute it, and only for a tracked module of
-        the user's. ``namespace`` holds the importing code's globals.
+        We import a module only if it is the user's own, the ``untracked`` option does not exclude
+        it, and the real call would certainly import it too. Otherwise we use the module only if it
+        is already loaded. Return None if the value is not available.
+
+        ``namespace`` holds the globals of the code that has the statement.
         """
         try:
             name = absolute_name(statement, namespace)
@@ -307,7 +318,7 @@ def _may_affect_imports(value: Any, use: Use) -> bool:
 
     Examples are ``os.environ["MODE"] = "test"``, ``sys.path.append(folder)`` and ``os.chdir(x)``.
     """
-    last_name = use.attribute_path[-1] if use.attribute_path else use.name
+    last_name = use.last_name
     is_assignment = use.access is Access.WRITE
 
     if value is os.environ:
@@ -318,7 +329,7 @@ def _may_affect_imports(value: Any, use: Use) -> bool:
         mutates_global = len(use.attribute_path) > 1 and last_name in _MUTATING_METHODS
         return is_assignment or mutates_global or last_name in _PROCESS_SETTERS
 
-    return callable(value) and last_name in _PROCESS_SETTERS
+    return callable(value) and last_name in _PROCESS_SETTERS  # such as ``load_dotenv()``
 
 
 def _follow_attributes(value: Any, names: tuple[str, ...], *, load_lazy_modules: bool) -> Any:
@@ -335,7 +346,11 @@ def _follow_attributes(value: Any, names: tuple[str, ...], *, load_lazy_modules:
 
 
 def _functions_behind(value: Any) -> Iterator[FunctionType]:
-    """Yield the functions that calling a value runs, from the outermost wrapper inwards."""
+    """Yield the functions that calling a value runs, from the outermost wrapper inwards.
+
+    For a decorated function, these are the wrapper and then the original. For a class, that is its
+    ``__init__``.
+    """
     for _ in range(MAX_WRAPPERS):
         value_type = type(value)
         if value_type is FunctionType:

@@ -54,33 +54,40 @@ class _DefinitionSite(NamedTuple):
     definition: Symbol
 
 
-# The symbol of a variable, with the reach of a part of it, or with None to hash all of it.
-_VariableAndPart = tuple[Symbol, Reach | None]
+# The symbol of a variable, with the reach of one item of it, or with None to hash all of it.
+_VariableAndItem = tuple[Symbol, Reach | None]
 
 
 class IndexedVariables:
     """Hashes the parts of variables that arguments select, while a function's reach is current."""
 
     def __init__(self, reach: Reach) -> None:
-        """Set up a cache for each expression in the function that uses an argument as a key."""
+        """Prepare to hash the items that a function's arguments select in its variables.
+
+        If ``f(n)`` reads ``documents[n]``, then the key of ``f(3)`` needs only the hash of
+        ``documents[3]``. Each such expression gets a cache for those hashes. ``reach`` has the
+        function's code and variables.
+        """
         self.reach = reach
         self._extended_reaches: Recent[Hashable, Reach] = Recent(MAX_REMEMBERED_PARTS)
 
-        # Group the expressions by their start: ``documents[n].title`` and ``documents[n].text``
-        # both begin with ``documents[n]``, and so share one cache.
-        self._lookups: list[_CachedLookup] = []
+        # ``documents[n].title`` and ``documents[n].text`` select the same item, ``documents[n]``.
+        # So group the chains of lookups by that prefix, and give each group one cache.
+        self._item_caches: list[_ItemCache] = []
         for symbol, variable in reach.indexed_variables.items():
             chains_by_prefix = defaultdict[LookupChain, set[LookupChain]](set)
             for lookup_chain in sorted(variable.argument_chains, key=format_chain):
                 chains_by_prefix[up_to_last_argument(lookup_chain)].add(lookup_chain)
             for prefix, lookup_chains in chains_by_prefix.items():
-                self._lookups.append(_CachedLookup(reach, symbol, prefix, frozenset(lookup_chains)))
+                self._item_caches.append(
+                    _ItemCache(reach, symbol, prefix, frozenset(lookup_chains))
+                )
 
     def select(self, arguments: Mapping[str, Any]) -> SelectedInputs:
-        """Hash the parts of variables that a call's arguments select, as in ``rates[country]``.
+        """Hash the items of variables that a call's arguments select.
 
-        Args:
-            arguments: The call's arguments, by parameter name.
+        If the function reads ``rates[country]``, then the call ``f("EU")`` depends only on
+        ``rates["EU"]``. A change of any other rate then causes no recomputation.
 
         Returns:
             The hashes to add to the call's key, and the code and variables that they cover.
@@ -88,50 +95,54 @@ class IndexedVariables:
         Raises:
             UnhashableVariable: A closure variable cannot be hashed.
         """
-        parts = [(lookup.variable_symbol, lookup.hash_part(arguments)) for lookup in self._lookups]
+        # An item is None if it cannot be hashed apart from the rest of its variable.
+        items = [(cache.variable_symbol, cache.hash_item(arguments)) for cache in self._item_caches]
 
-        # The selected values may hold code, such as their classes, which has to be hashed as well.
-        function_reach, digests = self._extend_for(parts)
+        # First hash the code in the items, such as their classes.
+        function_reach, digests = self._add_code_of_items(items)
 
-        # Add the hashes of the selected values themselves.
+        # Then add the hashes of the items themselves.
         all_reaches = [function_reach]
-        for variable_symbol, part in parts:
+        for variable_symbol, item in items:
             is_hashed_whole = variable_symbol not in function_reach.indexed_variables
-            if part is None or is_hashed_whole:
-                continue  # the hash of the whole variable covers this part
+            if item is None or is_hashed_whole:
+                continue  # the hash of the whole variable covers this item
 
-            all_reaches.append(part)
-            for symbol, digest in part.digests_by_symbol.items():
+            all_reaches.append(item)
+            for symbol, digest in item.digests_by_symbol.items():
                 if symbol in digests:  # two variables may have the same name
                     digests[symbol] = digest_of([digests[symbol], digest])
                 else:
                     digests[symbol] = digest
         return SelectedInputs(all_reaches, digests)
 
-    def _extend_for(self, parts: Sequence[_VariableAndPart]) -> tuple[Reach, dict[Symbol, bytes]]:
-        """Add the classes and functions in the selected values to what the function refers to.
+    def _add_code_of_items(
+        self, items: Sequence[_VariableAndItem]
+    ) -> tuple[Reach, dict[Symbol, bytes]]:
+        """Hash the classes and functions in the items that a call's arguments have selected.
 
-        For example, if ``documents[3]`` is a ``Report``, the methods of ``Report`` are added.
+        For example, if the call reads ``documents[3]``, and that is a ``Report``, then the call may
+        run the methods of ``Report``. So those methods belong in its key.
 
         Args:
-            parts: Each variable's symbol, with its hashed part such as ``documents[3]``. A part is
-                None if the whole variable has to be added.
+            items: Pairs of a variable's name and its selected item. If the item is None, it could
+                not be hashed alone, so the whole variable is hashed here.
 
         Returns:
-            The function's code and variables with the additions, and the hash of the additions.
+            The function's code and variables with these additions, and the hash of the additions.
         """
-        # Collect the additions: whole variables, and the functions and classes inside the parts.
+        # Collect the additions: whole variables, and the functions and classes inside the items.
         whole_variables = set[Symbol]()
         definitions: dict[_DefinitionSite, SelectedDefinition] = {}
-        for variable_symbol, part in parts:
+        for variable_symbol, item in items:
             variable = self.reach.indexed_variables[variable_symbol].ref
-            if part is None:
+            if item is None:
                 whole_variables.add(variable.symbol)
                 continue
 
-            for part_symbol, hashed_part in part.variables.items():
-                for symbol, definition in sorted(hashed_part.definitions.items()):
-                    site = _DefinitionSite(variable_symbol, part_symbol, symbol)
+            for item_symbol, hashed_item in item.variables.items():
+                for symbol, definition in sorted(hashed_item.definitions.items()):
+                    site = _DefinitionSite(variable_symbol, item_symbol, symbol)
                     definitions[site] = SelectedDefinition(definition, variable.context)
 
         if not whole_variables and not definitions:
@@ -182,151 +193,160 @@ def _symbol_for_extension(
     return Symbol(first.kind, " and ".join([first.name, *others]))
 
 
-class _Part(NamedTuple):
+class _CachedItem(NamedTuple):
     """The remembered result of one lookup, such as ``documents[3]``.
 
     Attributes:
         reach: The reach of the selected values; None if the whole variable is hashed instead.
-        keys: The arguments that were looked up, by name.
+        arguments: The arguments that were looked up, by name.
         value_ids: The ids of the selected values; None if keeping those alive costs nothing.
     """
 
     reach: Reach | None
-    keys: Mapping[str, Any]
+    arguments: Mapping[str, Any]
     value_ids: list[int] | None
 
 
-class _CachedLookup:
-    """One expression such as ``documents[number]``, and the parts that it has recently selected.
-
-    Args:
-        reach: The function's reach.
-        variable_symbol: The symbol of the variable.
-        prefix: The expression's lookups, up to the last key that is an argument.
-        lookup_chains: All chains of lookups in the code that begin with the prefix.
-    """
+class _ItemCache:
+    """One expression such as ``documents[number]``, and the items that it has recently selected."""
 
     def __init__(
         self,
-        reach: Reach,
+        function_reach: Reach,
         variable_symbol: Symbol,
         prefix: LookupChain,
         lookup_chains: frozenset[LookupChain],
     ) -> None:
-        """Create an empty cache for the items that an expression like ``documents[n]`` selects.
+        """Create an empty cache for the hashes of the items that ``documents[n]`` selects.
 
-        ``prefix`` is the ``[n]``. ``lookup_chains`` are the longer expressions in the code that
-        begin with it, such as ``[n].title`` and ``[n].text``.
+        Args:
+            function_reach: The code and variables of the function that has this expression.
+            variable_symbol: The name of the variable, ``documents``.
+            prefix: The lookups that select an item, ``[n]``.
+            lookup_chains: All that the code reads of an item, such as ``[n].title`` and
+                ``[n].text``.
         """
         self.variable_symbol = variable_symbol
-        self._reach = reach
+        self._function_reach = function_reach
         self._parameters = [selector.key for selector in prefix if selector.key_is_variable]
-        self._parts: dict[Hashable, _Part] = {}
-        self._items_share_data: bool | None = None  # not determined until a part is large
+        self._cached_items: dict[Hashable, _CachedItem] = {}
+        self._items_share_data: bool | None = None  # None until a large item makes us find out
 
         # The selected item is hashed like a variable of its own, with a name like "documents[n]".
-        whole = reach.indexed_variables[variable_symbol].ref
-        part_symbol = Symbol(whole.symbol.kind, whole.symbol.name + format_chain(prefix))
+        container = function_reach.indexed_variables[variable_symbol].ref
+        item_symbol = Symbol(container.symbol.kind, container.symbol.name + format_chain(prefix))
         self._variable = IndexedVariable(
-            ref=whole._replace(symbol=part_symbol),
+            ref=container._replace(symbol=item_symbol),
             lookup_chains=lookup_chains,
             argument_chains=lookup_chains,
         )
-        self._hash_by_classes = tuple(whole.context.tracking.hash_by)
+        self._hash_by_classes = tuple(container.context.tracking.hash_by)
 
-    def hash_part(self, arguments: Mapping[str, Any]) -> Reach | None:
-        """Hash the value that the arguments select, as in ``documents[number]``.
+    def hash_item(self, arguments: Mapping[str, Any]) -> Reach | None:
+        """Hash the item that a call's arguments select, such as ``documents[3]``.
 
-        An earlier result is reused if it is still valid. None means that the whole variable must be
-        hashed instead.
+        The hash from an earlier call is reused if the item is unchanged. Return None if the item
+        cannot be hashed apart from the rest of its variable.
         """
-        # Look in the cache after each key, because the later keys may not matter. For example, if
-        # ``arrays[name]`` is an array, ``arrays[name][row]`` hashes all of it, whatever the row.
-        keys = {}
+        # An expression such as ``tables[name][row]`` has several arguments as keys.
+        selecting_arguments = {}
         cache_key: tuple[Any, ...] = ()
         for name in self._parameters:
-            # Looking up an arbitrary object could run the user's code, so stop the lookup there.
-            key = arguments[name] if is_safe_key(arguments[name]) else MISSING
-            keys[name] = key
-            cache_key += ((key, type(key)),)  # 1.0 equals 1, but is not a valid index
+            # Using an arbitrary object as a key could run the user's code. MISSING prevents that.
+            value = arguments[name] if is_safe_key(arguments[name]) else MISSING
+            selecting_arguments[name] = value
+            cache_key += ((value, type(value)),)  # 1.0 equals 1, but is not a valid index
 
-            part = self._parts.get(cache_key)
-            if part and self._is_valid(part):
-                return part.reach
+            # Try the cache after each argument: if ``tables[name]`` is an array, it is hashed
+            # whole, and so was cached without ``row``.
+            cached = self._cached_items.get(cache_key)
+            if cached and self._is_valid(cached):
+                return cached.reach
 
-        return self._hash_and_remember(keys, cache_key)
+        return self._hash_and_remember(selecting_arguments, cache_key)
 
     def _hash_and_remember(
-        self, keys: Mapping[str, Any], cache_key: tuple[Any, ...]
+        self, arguments: Mapping[str, Any], cache_key: tuple[Any, ...]
     ) -> Reach | None:
         """Hash an item such as ``documents[3]``, and cache the hash for later calls.
 
-        ``keys`` holds the arguments that select the item, by name, and ``cache_key`` holds the same
-        arguments in order. Return None if the whole variable must be hashed instead.
-        """
-        selection = self._select(keys)
-        hashed_value = self._hash_if_separable(selection, keys)
+        Args:
+            arguments: The arguments that select the item, by name.
+            cache_key: The same arguments, in the order in which they are used as keys.
 
-        # The cache must not keep a large value alive after the program has deleted it. To notice
-        # that later, remember which objects were selected.
-        is_cheap_to_keep = hashed_value is not None and selection.has_only_small_primitives
+        Returns:
+            The hashed item. None if it cannot be hashed apart from the rest of its variable.
+        """
+        selection = self._select(arguments)
+        hashed_item = self._hash_if_separable(selection, arguments)
+
+        # If the program later deletes a large item, our cache must let go of it too. The ids will
+        # show whether the item is still in its variable.
+        is_cheap_to_keep = hashed_item is not None and selection.has_only_small_primitives
         value_ids = None if is_cheap_to_keep else [id(value) for value in selection.values]
 
-        # If only ``arrays[name]`` of ``arrays[name][row]`` was looked up, the row does not matter.
-        relevant_keys = cache_key[: selection.arguments_used]
-        self._remember(relevant_keys, _Part(hashed_value, keys, value_ids))
-        return hashed_value
+        # For ``tables[name][row]``, we may have hashed all of ``tables[name]``. The same hash is
+        # then right for every ``row``, so leave the unused arguments out of the cache key.
+        shortened_cache_key = cache_key[: selection.arguments_used]
+        self._remember(shortened_cache_key, _CachedItem(hashed_item, arguments, value_ids))
+        return hashed_item
 
-    def _select(self, keys: Mapping[str, Any]) -> Selection:
-        return self._variable.ref.select(self._variable.lookup_chains, keys)
+    def _select(self, arguments: Mapping[str, Any]) -> Selection:
+        return self._variable.ref.select(self._variable.lookup_chains, arguments)
 
-    def _is_valid(self, part: _Part) -> bool:
-        return part.reach.is_current() if part.reach else self._is_still_in_variable(part)
+    def _is_valid(self, item: _CachedItem) -> bool:
+        return item.reach.is_current() if item.reach else self._is_still_in_variable(item)
 
-    def _is_still_in_variable(self, part: _Part) -> bool:
-        if part.value_ids is None:
+    def _is_still_in_variable(self, item: _CachedItem) -> bool:
+        if item.value_ids is None:
             return True
-        return [id(value) for value in self._select(part.keys).values] == part.value_ids
+        return [id(value) for value in self._select(item.arguments).values] == item.value_ids
 
-    def _remember(self, cache_key: Hashable, part: _Part) -> None:
+    def _remember(self, cache_key: Hashable, item: _CachedItem) -> None:
         """Cache a hashed item, and drop those that the program has deleted from its variable.
 
         A program may load one large table after another, and delete each after its call. This cache
         must not keep them all alive.
         """
-        parts = self._parts.copy()  # other threads may be reading the original
+        items = self._cached_items.copy()  # other threads may be reading the original
 
-        # Checking all parts is slow, so do that only if the oldest or the newest one is gone.
-        in_order = list(parts.values())
+        # Checking all items is slow, so do that only if the oldest or the newest one is gone.
+        in_order = list(items.values())
         oldest_and_newest = in_order[:1] + in_order[-1:]
         if not all(self._is_still_in_variable(old) for old in oldest_and_newest):
-            parts = {key: old for key, old in parts.items() if self._is_still_in_variable(old)}
+            items = {key: old for key, old in items.items() if self._is_still_in_variable(old)}
 
-        parts[cache_key] = part
-        if len(parts) > MAX_REMEMBERED_PARTS:
-            oldest_key = next(iter(parts))
-            del parts[oldest_key]
-        self._parts = parts
+        items[cache_key] = item
+        if len(items) > MAX_REMEMBERED_PARTS:
+            oldest_key = next(iter(items))
+            del items[oldest_key]
+        self._cached_items = items
 
-    def _hash_if_separable(self, selection: Selection, keys: Mapping[str, Any]) -> Reach | None:
-        """Hash a selected value such as ``documents[3]`` apart from the rest of its variable.
+    def _hash_if_separable(
+        self, selection: Selection, arguments: Mapping[str, Any]
+    ) -> Reach | None:
+        """Hash an item such as ``documents[3]`` without the rest of its variable, if that is safe.
 
-        Return None if that is not safe, so that the whole variable has to be hashed.
+        It is safe for plain data, such as numbers and lists. An item may also have been plain data
+        until the cached function changed it, for example by loading a model into it. Return None
+        for any other item, so that the whole variable is hashed instead.
         """
+        hashed_item: Reach | None
         if selection.has_only_small_primitives or self._is_separable_from_container(selection):
-            hashed_value: Reach | None = self._reach.hash_selected_part(self._variable, keys)
+            hashed_item = self._function_reach.hash_selected_part(self._variable, arguments)
         else:
-            hashed_value = self._hash_if_changed_by_function(selection, keys)
-        if hashed_value is None:
+            hashed_item = self._hash_if_changed_by_function(selection, arguments)
+        if hashed_item is None:
             return None
 
-        # A string such as "select * from sales" leads to further inputs, which this would miss.
-        if _may_name_globals_or_code(hashed_value.files.strings, self._reach):
+        # If the item has a string such as "select * from sales", the result also depends on the
+        # global ``sales``. Only hashing the whole variable finds such inputs.
+        if _may_name_globals_or_code(hashed_item.files.strings, self._function_reach):
             return None
-        return hashed_value
+        return hashed_item
 
     def _hash_if_changed_by_function(
-        self, selection: Selection, keys: Mapping[str, Any]
+        self, selection: Selection, arguments: Mapping[str, Any]
     ) -> Reach | None:
         """Hash a selected value if the cached function itself has changed it, or return None.
 
@@ -337,10 +357,10 @@ class _CachedLookup:
         if latest_harmless_change(value_id) is None:
             return None  # no cached function has changed it
 
-        hashed_value = self._reach.hash_selected_part(self._variable, keys)
-        if not variables_changed_by(hashed_value):
+        hashed_item = self._function_reach.hash_selected_part(self._variable, arguments)
+        if not variables_changed_by(hashed_item):
             return None  # it was some other code that made the change
-        return hashed_value
+        return hashed_item
 
     def _is_separable_from_container(self, selection: Selection) -> bool:
         """Return whether selected values can be hashed apart from the rest of their container.
@@ -379,9 +399,10 @@ class _CachedLookup:
     def _nested_objects(
         self, values: list[Any], duplicates: list[Any] | None = None
     ) -> Iterator[tuple[Any, int]]:
-        """Yield each container and object in the values once, with the number of its members.
+        """Yield each container and object inside the values, with the number of its members.
 
-        Objects that occur more than once are also appended to ``duplicates``, if that is given.
+        An object that occurs several times is yielded only once. To find such objects, pass a list
+        as ``duplicates``, and they will be appended to it.
         """
         queue = deque(value for value in values if type(value) not in PRIMITIVES)
         seen_ids = set[int]()
@@ -394,7 +415,7 @@ class _CachedLookup:
 
             cls = type(value)
             if issubclass(cls, self._hash_by_classes) or hasattr(cls, "__cache_key__"):
-                continue  # the contents of this object are not hashed
+                continue  # the user has chosen how to hash it, so its contents do not matter
 
             seen_ids.add(id(value))
             members = _members_of(value)

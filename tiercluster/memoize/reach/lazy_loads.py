@@ -21,7 +21,7 @@ from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.instructions import instructions_of
 from tiercluster.memoize.code.memo_tables import is_memo_table
 from tiercluster.memoize.code.origins import is_user_code
-from tiercluster.memoize.code.writes import checks_before_writing, writes_in
+from tiercluster.memoize.code.writes import Write, checks_before_writing, writes_in
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.values.classes import attributes
 
@@ -65,18 +65,20 @@ class Snapshot(NamedTuple):
         return self.loaded_count > before.loaded_count
 
 
-# The snapshot of each attribute of a variable's value, and that of the variable itself under None.
+# The snapshot of each attribute of a variable's value, by name, and that of the variable itself.
 Snapshots = Mapping[str | None, Snapshot]
+WHOLE_VARIABLE: Final = None  # the key of the variable's own snapshot
 
 
 def take_snapshots(value: Any) -> Snapshots:
     """Take a shallow snapshot of a variable, to find out after a run what was loaded into it.
 
-    The snapshot of the value itself is stored under None. For an object of the user's, that of
-    each attribute is stored under the attribute's name.
+    The snapshot of the value itself is stored under `WHOLE_VARIABLE`. For an object of the user's,
+    that of each attribute is stored under the attribute's name.
     """
     size = len(value) if type(value) is dict else 0
-    snapshots: dict[str | None, Snapshot] = {None: _snapshot_of(value)._replace(size=size)}
+    whole_snapshot = _snapshot_of(value)._replace(size=size)
+    snapshots: dict[str | None, Snapshot] = {WHOLE_VARIABLE: whole_snapshot}
 
     cls: type = type(value)
     if cls is SimpleNamespace or is_user_code(cls):
@@ -121,38 +123,48 @@ def _count_loaded_dict_values(mapping: dict[Any, Any]) -> int:
 def find_lazy_loads(
     variable: str, before: Snapshots, after: Snapshots, functions: Sequence[FunctionType]
 ) -> list[LazyLoad]:
-    """Return the parts of a variable that a run has loaded on first use, with their loaders.
+    """Return what a run has loaded into a variable on first use, with the functions that load it.
 
-    An example is ``if _model is None: _model = load()``. The list is empty if any part of the
-    variable has changed in another way.
+    An example is ``if _model is None: _model = load()``. The run may also have loaded attributes of
+    the variable. The list is empty if any change is not of this kind.
 
     Args:
         variable: The variable's name.
-        before: A snapshot of the variable and its attributes from before the run.
+        before: A snapshot of the variable and of each attribute, from before the run.
         after: The same after the run.
         functions: The user's functions that may have run.
     """
     lazy_loads = []
-    for attribute in _changed_parts(before, after):  # None stands for the variable itself
-        was_filled = after[attribute].has_grown_since(before.get(attribute))
-        if not was_filled and attribute is None and after[None].size > before[None].size:
-            # A dict has gained numbers or strings. That is harmless only if it is a memo.
-            was_filled = is_memo_table(variable, (function.__code__ for function in functions))
+    for part in _changed_parts(before, after):  # the name of an attribute, or WHOLE_VARIABLE
+        was_filled = after[part].has_grown_since(before.get(part))
+        if part is WHOLE_VARIABLE and not was_filled:
+            was_filled = _is_growing_memo(variable, before[part], after[part], functions)
         if not was_filled:
             return []
 
-        name = attribute or variable
-        loaders = _find_loaders(name, after[attribute], functions)
+        name = part or variable
+        loaders = _find_loaders(name, after[part], functions)
         if not loaders:
             return []
         lazy_loads.append(LazyLoad(name, loaders))
     return lazy_loads
 
 
+def _is_growing_memo(
+    variable: str, before: Snapshot, after: Snapshot, functions: Sequence[FunctionType]
+) -> bool:
+    """Return whether a dict has grown, and the functions use it only to remember results.
+
+    A dict that gains numbers or strings may also hold tallies or ids, which are real state.
+    """
+    codes = (function.__code__ for function in functions)
+    return after.size > before.size and is_memo_table(variable, codes)
+
+
 def _changed_parts(before: Snapshots, after: Snapshots) -> list[str | None]:
-    """Return the names of the changed attributes, or only None if the variable itself changed."""
+    """Return the changed attributes, or only `WHOLE_VARIABLE` if the variable itself changed."""
     changed = [name for name in after if after[name] != before.get(name)]
-    return [None] if None in changed else changed
+    return [WHOLE_VARIABLE] if WHOLE_VARIABLE in changed else changed
 
 
 def may_load_attribute(method: FunctionType, name: str) -> bool:
@@ -163,32 +175,39 @@ def may_load_attribute(method: FunctionType, name: str) -> bool:
 def _find_loaders(
     name: str, snapshot: Snapshot, functions: Sequence[FunctionType]
 ) -> list[FunctionType]:
-    """Return those of the functions that lazily load the variable or attribute called ``name``.
+    """Return the functions that load the variable or attribute ``name`` on first use.
 
-    A loader is a `cached_property`, or a function that writes the value only after a check such as
-    ``if _model is None``. The list is empty if the value is not loaded lazily.
+    Such a loader is a `cached_property`, or it writes the value only after a check such as
+    ``if _model is None``. The value must not depend on the loader's arguments. If it does, the
+    first call decides what all later calls get, so the value is real state, and the list is empty.
     """
+    # If a `cached_property` has made the value, the snapshot has that property's function.
     loaders = [function for function in functions if function is snapshot.property_function]
     for function in functions:
         code = function.__code__
-        mentions_name = name in code.co_names + code.co_freevars + code.co_varnames
-        if not mentions_name:
-            continue  # skip the costly analysis below
-
-        writes = [write for write in writes_in(code) if write.name == name]
+        writes = _writes_to(name, code)
         if not writes:
             continue
 
+        # Storing an argument is harmless only if that argument is always the default.
         stores_arguments = any(write.is_from_arguments for write in writes)
         if stores_arguments and not _is_always_called_with_defaults(function, functions):
             if code.co_name == "__init__":
                 continue  # a constructor only sets the initial value
-            return []  # the value depends on which call came first, so it is real state
+            return []
 
         # The check may be in the function itself, or in one that calls it.
         if any(checks_before_writing(caller.__code__, code) for caller in functions):
             loaders.append(function)
     return loaders
+
+
+def _writes_to(name: str, code: CodeType) -> list[Write]:
+    """Return the places where some code writes to the variable or attribute ``name``."""
+    mentions_name = name in code.co_names + code.co_freevars + code.co_varnames
+    if not mentions_name:
+        return []  # skip the costly analysis
+    return [write for write in writes_in(code) if write.name == name]
 
 
 def _is_always_called_with_defaults(loader: FunctionType, callers: Sequence[FunctionType]) -> bool:

@@ -30,7 +30,9 @@ class LocationUse:
     def __init__(self, findings: Findings) -> None:
         self._checkout = findings.origin.checkout
         self._codes = [function.__code__ for function in findings.definitions.functions]
-        self._answers: Recent[frozenset[tuple[Variable, int]], bool] = Recent(MAX_REMEMBERED)
+        self._answers_by_depths: Recent[frozenset[tuple[Variable, int]], bool] = Recent(
+            MAX_REMEMBERED
+        )
 
         depths = self._lowest_depths([*_paths_in_variables(findings), *_source_files(findings)])
         self.names_checkout = reads_folder_name(self._codes, depths)
@@ -38,9 +40,11 @@ class LocationUse:
         self.names_any_folder = self.names_checkout or self.names_working_directory
 
     def names_checkout_given(self, arguments: Sequence[tuple[str, Any]]) -> bool:
-        """Return whether the code reads the checkout's name from a path in a call's arguments.
+        """Return whether the code reads the name of the project's folder from a call's arguments.
 
-        For example, ``def run(folder): return folder.name`` does if it is passed the checkout.
+        Keys normally leave out where the project is checked out, so that colleagues share results.
+        But if ``def run(folder): return folder.name`` is passed the project's folder, its result
+        differs between checkouts.
 
         Args:
             arguments: Pairs of a parameter's name and its value.
@@ -48,14 +52,16 @@ class LocationUse:
         if not self._codes:
             return False
 
-        function_name = name_in_calls(self._codes[0])
+        # Find how many levels below the project's folder the path in each argument is.
+        function_name = name_in_calls(self._codes[0])  # the cached function comes first
         depths = self._lowest_depths(list(_paths_in_arguments(function_name, arguments)))
 
+        # The answer depends only on those depths, so it can be reused for other calls.
         cache_key = frozenset(depths.items())
-        answer = self._answers.get(cache_key)
+        answer = self._answers_by_depths.get(cache_key)
         if answer is None:
             answer = reads_folder_name(self._codes, depths)
-            self._answers.put(cache_key, answer)
+            self._answers_by_depths.put(cache_key, answer)
         return answer
 
     def _lowest_depths(self, paths: Sequence[tuple[Variable, str]]) -> dict[Variable, int]:
@@ -68,12 +74,12 @@ class LocationUse:
         if not self._checkout:
             return depths
 
-        # In a portable path, a placeholder stands for the checkout's directory.
+        # `portable_path` turns a path in the checkout into: placeholder + "/data/a.csv".
         placeholder = portable_path(self._checkout.removesuffix("/"), self._checkout)
         for variable, path in paths:
             first, *segments = portable_path(path, self._checkout).removesuffix("/").split("/")
             if first != placeholder:
-                continue
+                continue  # the path is outside the checkout
 
             levels_up = segments.count("..")
             levels_down = len(segments) - levels_up

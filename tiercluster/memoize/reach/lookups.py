@@ -35,38 +35,43 @@ class PlainLookup(NamedTuple):
     """How to repeat a lookup.
 
     Attributes:
-        is_valid_if_missing: Whether a missing key is known to give only an error or the default.
+        is_plain_if_missing: Whether a missing key runs no code, and gives an error or the default.
     """
 
     accessor: Accessor
-    is_valid_if_missing: bool
+    is_plain_if_missing: bool
 
 
 def find_plain_lookup(value: Any, selector: Selector) -> PlainLookup | None:
-    """Return how to repeat ``value.name`` or ``value[key]`` without running any of its code.
+    """Return a function that does ``value.name`` or ``value[key]`` without running any code.
 
-    Return None if that is not possible, as for a property. The whole value must then be hashed.
+    If a cached function reads only ``config.rate``, we want to hash only that attribute. That is
+    safe only if the lookup just fetches a stored value. Return None if it may run code, as a
+    property does, so that the whole value is hashed instead.
+
+    ``selector`` has the kind of lookup, and its name or key.
     """
     if id(value) in DECLARED_CONSTANTS:
-        return None  # the whole has a known hash, while a part would be checked at each call
+        return None  # the hash of the whole value is already known, so using it is cheaper
 
     # A built-in container runs no custom code, even if the key is missing.
     cls: type = type(value)
     if cls in (list, tuple):
         is_index = selector.lookup is Lookup.SUBSCRIPT
-        return PlainLookup(_get_element, is_valid_if_missing=True) if is_index else None
+        return PlainLookup(_get_element, is_plain_if_missing=True) if is_index else None
     if cls in (dict, OrderedDict):
         is_key = selector.lookup is not Lookup.ATTRIBUTE
-        return PlainLookup(dict.get, is_valid_if_missing=True) if is_key else None
+        return PlainLookup(dict.get, is_plain_if_missing=True) if is_key else None
     if not _is_plain_class(cls):
         return None
 
-    # Other objects may store the attribute, inherit the lookup from `dict`, or only pass the
-    # lookup on, as in ``return self.table[key]``.
+    # Any other object may store the attribute itself, or inherit the lookup from `dict`, or merely
+    # forward the lookup, as in ``return self.table[key]``.
     if selector.lookup is Lookup.ATTRIBUTE:
         return _find_attribute_lookup(value, selector.key)
     if _inherits_from_dict(cls, _METHODS[selector.lookup]):
-        return PlainLookup(dict.get, is_valid_if_missing=not hasattr(cls, "__missing__"))
+        runs_code_if_missing = hasattr(cls, "__missing__")  # as a `defaultdict` does
+        return PlainLookup(dict.get, is_plain_if_missing=not runs_code_if_missing)
     return _find_forwarded_lookup(cls, selector.lookup)
 
 
@@ -76,7 +81,7 @@ def _find_attribute_lookup(value: Any, name: str) -> PlainLookup | None:
     if _is_stored_attribute(value, name):
         if is_proxy(cls):
             return None  # it may only have cached the attribute of another object
-        return PlainLookup(_get_stored_attribute, is_valid_if_missing=False)
+        return PlainLookup(_get_stored_attribute, is_plain_if_missing=False)
 
     is_class_member = any(name in vars(base) for base in cls.__mro__)
     if is_class_member:
@@ -120,12 +125,12 @@ def _is_stored_attribute(value: Any, name: str) -> bool:
     class_member = _class_member(cls, name)
 
     is_slot = type(class_member) is MemberDescriptorType
-    is_tuple_field = type(class_member).__name__ == "_tuplegetter"
-    if is_slot or is_tuple_field:
-        # The slot may be empty, in which case we get the default back.
+    is_named_tuple_field = type(class_member).__name__ == "_tuplegetter"
+    if is_slot or is_named_tuple_field:
+        # A slot may be empty. We then get the default back, so pass one that we can recognize.
         return _get_stored_attribute(value, name, default=class_member) is not class_member
 
-    is_computed = hasattr(type(class_member), "__get__")
+    is_computed = hasattr(type(class_member), "__get__")  # as a property is
     has_dict = cls.__dictoffset__ != 0
     return not is_computed and has_dict and name in vars(value)
 
@@ -157,12 +162,13 @@ def _find_forwarded_lookup(cls: type, lookup: Lookup) -> PlainLookup | None:
     if table_name is None:
         return None
     accessor = partial(_get_from_table, table_name, lookup is Lookup.ATTRIBUTE)
-    return PlainLookup(accessor, is_valid_if_missing=False)
+    return PlainLookup(accessor, is_plain_if_missing=False)
 
 
 @lru_cache(MAX_CODES)
 def _forwarding_target(code: CodeType) -> str | None:
     """Return "table" if a method begins with ``return self.table[key]``, even inside ``try``."""
+    # Skip the instructions that only set up the function or a ``try``, and match the next five.
     body = dropwhile(lambda op: not op.name.startswith("LOAD"), instructions_of(code))
     match [(instruction.name, instruction.argument) for instruction in islice(body, 5)]:
         case [

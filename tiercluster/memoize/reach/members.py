@@ -60,8 +60,9 @@ def libraries_of_bases(cls: type) -> set[str]:
 def libraries_with_fields_in(cls: type) -> set[str]:
     """Return the libraries that have put fields into a class, its bases or its subclasses.
 
-    A field is a library's descriptor, such as a column of an ORM. Fields cannot be hashed: they
-    lead to all of the library's state, which is filled in lazily.
+    For example, in ``class User(Base): name = Column(String)``, SQLAlchemy supplies the field
+    ``name``. Such a field is a descriptor that refers to all of the library's state, so it cannot
+    be hashed.
     """
     libraries = libraries_of_bases(cls)
     if not libraries:
@@ -104,7 +105,11 @@ def is_generated_member(cls: type, name: str, member: Any) -> bool:
 
 
 def _is_generated_special_member(name: str, member: Any) -> bool:
-    """Return whether a member such as ``__init__`` comes from a library and not from the user."""
+    """Return whether a member such as ``__init__`` was generated, and not written by the user.
+
+    For example, ``@dataclass`` generates the ``__init__`` and ``__eq__`` of a class.
+    """
+    # Find the function inside a property, a decorator, or a class or static method.
     function = member.fget if type(member) is property else member
     if type(function) in (FunctionType, classmethod, staticmethod):
         function = innermost(function)
@@ -154,11 +159,12 @@ def unwrap_descriptor(member: Any) -> Any:
         return cls, unwrap_descriptor(member.__func__)
 
     if issubclass(cls, property | DynamicClassAttribute):
-        # The user's own subclass may have further attributes. Its docstring is left out.
-        extras = (attributes(member) | {"__doc__": None}) if is_user_code(cls) else False
-        return cls, member.fget, member.fset, member.fdel, extras
+        # The user's own subclass of `property` may have further attributes. Include those, except
+        # for the docstring.
+        own_attributes = (attributes(member) | {"__doc__": None}) if is_user_code(cls) else False
+        return cls, member.fget, member.fset, member.fdel, own_attributes
 
-    # Comparing the name also finds Django's version.
+    # Django has its own `cached_property`, so compare the name of the class.
     if cls.__name__ == cached_property.__name__ and not is_user_code(cls):
         return cls, member.func
 
@@ -192,7 +198,10 @@ def annotations_of(definition: Any) -> dict[str, Any]:
 
 
 def declared_fields(cls: type) -> list[Any]:
-    """Describe the fields of an enum, a named tuple, or a dataclass, pydantic or attrs class."""
+    """Return a class's fields, with their types and defaults, as a list that can be hashed.
+
+    This covers annotations, enums, named tuples, dataclasses, and pydantic and attrs classes.
+    """
     _finish_pydantic_model(cls)
 
     fields: list[Any] = [(name, type_structure(hint)) for name, hint in annotations_of(cls).items()]
@@ -234,13 +243,14 @@ def _dataclass_fields(cls: type) -> list[Any]:
     """Describe the options of a dataclass and of each of its fields."""
     descriptions: list[Any] = [repr(vars(cls)["__dataclass_params__"])]
 
-    # Compare the class of the marker, because a worker has its own copy of the object.
-    unset_marker_type = type(dataclasses.MISSING)
+    # An option that is not set holds `dataclasses.MISSING`. A worker process may have a pickled
+    # copy of that object, so recognize it by its class.
+    missing_type = type(dataclasses.MISSING)
     for field in dataclasses.fields(cls):
         options = {
             name: value
             for name, value in attributes(field).items()
-            if not name.startswith("_") and type(value) is not unset_marker_type
+            if not name.startswith("_") and type(value) is not missing_type
         }
         descriptions.append(options)
     return descriptions

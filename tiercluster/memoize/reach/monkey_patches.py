@@ -135,18 +135,22 @@ def _with_bases(classes: Iterable[type]) -> Collection[type]:
 
 
 def _patches_in(owner: type) -> Iterator[MonkeyPatch]:
-    """Yield each member of a library's class that contains a function or class of the user's."""
+    """Yield the user's monkey patches in one class of a library.
+
+    After ``DataFrame.clean = my_clean``, the member "clean" holds a function of the user's. That
+    function may also be inside a property or a wrapper.
+    """
     library_globals = globals_in(module_defining(owner))
     for name, value in list(vars(owner).items()):
         cls = type(value)
-        # Hot path: PyTorch has tens of thousands of members, most of which are plain methods.
-        if cls is FunctionType and value.__closure__ is None:
+        # Hot path: PyTorch has tens of thousands of members, so rule out most of them cheaply.
+        if cls is FunctionType and value.__closure__ is None:  # a method that wraps nothing
             if value.__globals__ is library_globals:
                 continue  # the library has defined this method itself
         elif not (callable(value) or hasattr(cls, "__get__")):
-            continue  # data, such as a registry, changes as the library runs
+            continue  # it is data, such as a registry, and not code
 
-        member = unpatched(value)  # tiercluster's own patches do not count
+        member = unpatched(value)  # look past the patches that tiercluster itself applies
         definitions = tuple(_user_definitions_in(member, MAX_DEPTH))
         if definitions:
             yield MonkeyPatch(owner, name, member, definitions)
@@ -160,8 +164,8 @@ def _user_definitions_in(value: Any, max_depth: int) -> Iterator[Any]:
     cls: type = type(value)
     if _is_user_definition(value):
         yield value
-    elif issubclass(cls, StandsFor):
-        if callable(value):  # a cached function
+    elif issubclass(cls, StandsFor):  # one of tiercluster's own objects
+        if callable(value):  # a cached function, as opposed to a cache client
             yield value
     elif hasattr(cls, "__get__") and _is_user_definition(cls):  # the user's own descriptor
         yield value
@@ -184,7 +188,8 @@ def _wrapped_values(value: Any) -> Iterable[Any]:
 
     is_descriptor_with_dict = hasattr(cls, "__get__") and cls.__dictoffset__
     if is_descriptor_with_dict and not issubclass(cls, type):
-        return list(peek_attribute(value, "__dict__", {}).values())  # such as an accessor's class
+        # For example, a pandas accessor keeps the user's class in an attribute.
+        return list(peek_attribute(value, "__dict__", {}).values())
     return ()
 
 

@@ -20,7 +20,7 @@ from tiercluster.memoize.symbols import Symbol
 
 from . import messages
 from .findings import Findings, HarmlessChange, HashedVariable, VariableId
-from .lazy_loads import LazyLoad, find_lazy_loads
+from .lazy_loads import WHOLE_VARIABLE, LazyLoad, find_lazy_loads
 from .summaries import is_cache_name
 
 MAX_HARMLESS_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
@@ -55,29 +55,34 @@ class Changes(NamedTuple):
 def accept_harmless_changes(before: Findings, after: Findings) -> Changes:
     """Compare a function's code and variables before and after a run, and judge each change.
 
-    A cache hit may skip a harmless change, such as loading a model on first use. Such changes are
-    remembered, so that keys ignore them.
+    A cache hit does not run the function, so it would skip any change that the function makes. That
+    is harmless for some changes, such as loading a model on first use. We remember those, so that
+    later keys can ignore them.
 
     Returns:
-        The other changes, because of which the result must not be stored.
+        The other changes, divided by who made them. If there are any, the result is not stored.
     """
     changes = Changes(by_function=[], by_others=[])
     for symbol in _changed_symbols(before, after):
         old = before.variables.get(symbol)
         new = after.variables.get(symbol)
         if old is None or new is None:
-            changes.by_others.append(symbol)  # it is code, rather than a variable
+            changes.by_others.append(symbol)  # a function or class was redefined
             continue
 
         is_same_object = old.value_id == new.value_id
         if is_same_object and accept_if_only_fills(old.fingerprint, new.fingerprint):
             continue  # a library has only filled its internal caches
 
-        writers = _possible_writers(before, old.id.name, is_same_object=is_same_object)
-        if not writers:
+        # Could the function's own code have changed the variable?
+        functions_that_may_write = _possible_writers(
+            before, old.id.name, is_same_object=is_same_object
+        )
+        if not functions_that_may_write:
             changes.by_others.append(symbol)
-        elif not _remember_if_harmless(before, old, new, writers):
-            changes.by_function.append(messages.changed_variable(symbol, _advice_for(old, new)))
+        elif not _remember_if_harmless(before, old, new, functions_that_may_write):
+            warning = messages.changed_variable(symbol, _advice_for(old, new))
+            changes.by_function.append(warning)
     return changes
 
 
@@ -102,8 +107,9 @@ def _remember_if_harmless(
 ) -> bool:
     """Return whether a function's change to a variable is harmless, and if so, remember it.
 
-    A change is harmless if it does not matter that a cache hit skips it. That is true of loading a
-    value on first use, of filling a cache, and of a library's own bookkeeping.
+    A change is harmless if a cache hit may skip it. That is true of loading a value on first use,
+    of filling a cache, and of a library's own bookkeeping. Once the change is remembered, later
+    keys use the variable's hash from before the change.
 
     Args:
         findings: The function's code and variables.
@@ -111,6 +117,7 @@ def _remember_if_harmless(
         new: The variable after the run.
         writers: The names of the functions that may have made the change.
     """
+    # An earlier run of the function may already have changed the variable harmlessly.
     earlier_change = _earlier_change(findings, old.id)
     if earlier_change and earlier_change.digest_after == new.fingerprint.digest:
         return True  # this run has not changed the variable any further
@@ -119,7 +126,7 @@ def _remember_if_harmless(
         old.id.name, old.snapshots, new.snapshots, findings.definitions.functions
     )
     if earlier_change:
-        # The new record replaces the earlier one, so it has to describe both changes.
+        # Only one change is remembered for each variable, so it has to include the earlier loads.
         lazy_loads = _combine_loads(earlier_change.loads, lazy_loads)
 
     is_harmless = lazy_loads or old.is_library_state or _has_filled_cache(old, new)
@@ -137,7 +144,7 @@ def _has_filled_cache(old: HashedVariable, new: HashedVariable) -> bool:
     """Return whether a dict with a name such as ``_cache`` has grown."""
     if not (is_cache_name(old.id.name) and old.snapshots and new.snapshots):
         return False
-    return new.snapshots[None].size > old.snapshots[None].size
+    return new.snapshots[WHOLE_VARIABLE].size > old.snapshots[WHOLE_VARIABLE].size
 
 
 def _advice_for(old: HashedVariable, new: HashedVariable) -> str:

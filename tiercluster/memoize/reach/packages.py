@@ -117,9 +117,10 @@ class Budget:
             PackageTooLarge: The package must be hashed by its source files instead.
         """
         self.total += work
-        has_limit = package != SCRIPT and package not in self._large_packages
-        if package is None or not has_limit:
-            return
+        if package is None or package == SCRIPT:
+            return  # only a package can be hashed by its files instead
+        if package in self._large_packages:
+            return  # it is already hashed by its files
 
         self._check_total_limit(package)
 
@@ -201,34 +202,40 @@ class PackageSources:
         """
         if self._scanned_size != self._program_size() or not self._reload_guards.all_pass():
             self._scan()
-        return self._state_digest
+        return self._scan_digest
 
     def _program_size(self) -> _ProgramSize:
         package_globals = sum(map(len, self._namespaces))
         return _ProgramSize(len(sys.modules), len(_notebook_cells()), package_globals)
 
     def _scan(self) -> None:
-        """Hash the package's files, and find out which of its modules and settings are in use."""
+        """Hash the package's files, and find out which of its modules and settings are in use.
+
+        The scan has to be repeated whenever the program grows by a module, a global or a notebook
+        cell, or reloads one of the package's modules.
+        """
         modules = dict(sys.modules)
         namespaces = {name: globals_in(modules[name]) for name in modules if self._contains(name)}
         self._namespaces = list(namespaces.values())
 
-        # Note these before the scan, so that an import or a reload during it causes another scan.
+        # Measure the program first, so that an import or a reload during the scan is noticed later.
         program_size = self._program_size()
         reload_guards = _guards_against_reload(self._namespaces)
 
         files = list(_source_files(locations_of(self._package)))
         self.digest = self._hash_files(files)
+
+        # See which modules the user's other code imports, and which variables it assigns.
         self._scan_other_code(modules)
         self._classify_modules(list(namespaces), files)
         self.settings = self._find_settings(namespaces)
-        self._state_digest = self._hash_state(program_size.package_globals)
+        self._scan_digest = self._hash_scan_results(program_size.package_globals)
 
-        # Set these last, so that another thread does not take an unfinished scan to be current.
+        # These two mark the scan as up to date. Set them last, since other threads may be looking.
         self._reload_guards = reload_guards
         self._scanned_size = program_size
 
-    def _hash_state(self, global_count: int) -> str:
+    def _hash_scan_results(self, global_count: int) -> str:
         """Hash the results of a scan. The string is interned, so callers can compare with `is`."""
         state = (
             self.digest,
@@ -249,23 +256,23 @@ class PackageSources:
         return digest_of(sorted(digests))
 
     def _hash_file(self, path: str, spec: object) -> list[bytes]:
-        """Return a file's hash, preceded by its earlier hash if it was edited since its import.
+        """Return the hash of a source file, or two hashes if it was edited after its import.
 
-        ``spec`` is the module's ``__spec__``, or None if the module is not loaded. Each import or
-        reload creates a new one.
+        After such an edit, this process still runs the old code, while a new worker process would
+        import the new code. So the key needs both versions.
+
+        ``spec`` is the module's ``__spec__``, or None if the module is not loaded.
         """
         current_digest = _file_digest(path, _file_stamp(path))
 
+        # Each import or reload creates a new spec, so the same spec means the same import.
         at_import = self._loaded_files.get(path)
         if at_import is None or spec is None or at_import.spec is not spec:
-            # This import has not been seen before, so remember the file as it is now.
             self._loaded_files[path] = _LoadedFile(spec, current_digest)
             return [current_digest]
 
-        # After an edit the old code still runs here, but a worker would import the new code.
-        if at_import.digest != current_digest:
-            return [at_import.digest, current_digest]
-        return [current_digest]
+        was_edited = at_import.digest != current_digest
+        return [at_import.digest, current_digest] if was_edited else [current_digest]
 
     def _classify_modules(self, loaded_modules: list[str], files: Collection[_SourceFile]) -> None:
         """Divide the package's modules into those that are always loaded and the rest."""
@@ -298,9 +305,14 @@ class PackageSources:
     def _names_assigned_in(self, sources: list[str], imports: list[set[str]]) -> set[str]:
         """Return the names of this package's variables that other source code may assign.
 
-        This is a rough search of the text. After ``import a.b as c``, the assignment ``c.rate = 2``
-        changes the package ``a``, so the result includes "c" and "rate". ``imports`` holds the
-        words of each import statement in the ``sources``.
+        This is a rough search of the text. Say that the package is ``shop``, and a source has
+        ``import shop.config as cfg`` and ``cfg.rate = 2``. The import shows that "cfg" may refer to
+        the package, so the result gets all the words on the left of the assignment: "cfg" and
+        "rate".
+
+        Args:
+            sources: The text of the user's other code.
+            imports: The words of each import statement in that text.
         """
         # Any word in an import of the package may be a name for something in that package.
         package_aliases = set[str]()

@@ -37,7 +37,7 @@ _SEEDS_OWN_GENERATOR = lazy_pattern(
 )
 _SEEDS_ALL_GENERATORS = lazy_pattern(r"[\w.]+\.(set_seed|seed_everything)")
 # These do not draw, so they may come before the seeding.
-_PREPARATION = lazy_pattern(r"(os|sys|time|logging|pathlib|torch\.(cuda|backends))\b.*")
+_TAKES_NO_NUMBER = lazy_pattern(r"(os|sys|time|logging|pathlib|torch\.(cuda|backends))\b.*")
 
 
 class Draw(NamedTuple):
@@ -63,12 +63,16 @@ class RandomUse(NamedTuple):
 
 
 def random_use_in(functions: Sequence[FunctionType]) -> RandomUse:
-    """Return the global generators that these functions draw from, and for what purpose."""
+    """Find where these functions use a global random generator, and for what purpose.
+
+    To *draw* is to take a random number, as ``random.random()`` does. A draw may affect the result,
+    unless it only sets the length of a pause, as in ``sleep(random())``.
+    """
     random_use = RandomUse(draws=[], pausing_generators=set(), state_reads=[])
     for function in functions:
         code = function.__code__
-        for use, full_name in _named_library_uses(function):
-            generator = _generator_behind(full_name)
+        for use, full_name in _library_uses_with_names(function):
+            generator = _generator_behind(full_name)  # "numpy.random" for "numpy.random.rand"
             if generator is None:
                 continue
 
@@ -78,7 +82,6 @@ def random_use_in(functions: Sequence[FunctionType]) -> RandomUse:
                 continue
 
             if _is_only_for_pauses(use, code, functions):
-                # As in ``sleep(random())``, which cannot affect a result.
                 random_use.pausing_generators.add(generator)
             else:
                 random_use.draws.append(Draw(generator, code))
@@ -86,56 +89,74 @@ def random_use_in(functions: Sequence[FunctionType]) -> RandomUse:
 
 
 def generators_seeded_first(function: Any) -> set[str]:
-    """Return the generators that each run of a function seeds before it can draw from them.
+    """Return the random generators that a function always seeds before it takes any number.
 
-    The result of such a function does not depend on the state in which it finds those generators.
+    If a function begins with ``random.seed(0)``, its result does not depend on the generator's
+    earlier state. We go through its calls in order, until we come to one that may take a number.
     """
     seeded = set[str]()
-    for full_name in _first_library_uses(innermost(function), MAX_HELPER_DEPTH):
+    for full_name in _certain_library_calls(innermost(function), MAX_HELPER_DEPTH):
         if full_name is None:
-            break  # The analysis cannot tell what happens next, so the function may draw here.
+            break  # We cannot tell what this call does, so it may take a number.
 
         generator = _generator_behind(full_name)
         if generator is not None and _SEEDS_OWN_GENERATOR().fullmatch(full_name):
             seeded.add(generator)
-        elif _SEEDS_ALL_GENERATORS().fullmatch(full_name):
+        elif _SEEDS_ALL_GENERATORS().fullmatch(full_name):  # such as "lightning.seed_everything"
             seeded.update(RANDOM_MODULES)
-        elif not _PREPARATION().fullmatch(full_name):
-            break  # Any other function of a library may draw.
+        elif not _TAKES_NO_NUMBER().fullmatch(full_name):  # such as "logging.info"
+            break  # Any other function of a library may take a number.
     return seeded
 
 
-def _first_library_uses(function: Any, depth: int) -> Iterator[str | None]:
-    """Yield the names of the library functions that every run of a function calls, in order.
+def _certain_library_calls(function: Any, remaining_depth: int) -> Iterator[str | None]:
+    """Yield the library functions that every run of a function calls, in order, by name.
 
-    The user's helper functions are followed, down to ``depth`` levels. None is yielded for a step
-    that may draw a number without our knowing, such as a conditional call or an unknown method.
+    The caller wants to know whether ``random.seed`` comes before any random number is taken. So we
+    yield None wherever a number might be taken unnoticed, such as at a call under an ``if``. The
+    user's helper functions are searched too, down to ``remaining_depth`` levels.
     """
-    if type(function) is not FunctionType or depth == 0:
+    if type(function) is not FunctionType or remaining_depth == 0:
         yield None
         return
 
-    library_names = dict(_named_library_uses(function))
-    for action, always_runs in analyze(function.__code__).events:
-        if not isinstance(action, Use):
-            continue
+    library_names = dict(_library_uses_with_names(function))
+    for use, always_runs in analyze(function.__code__).events:
+        if not isinstance(use, Use):
+            continue  # an import statement
 
-        if action in library_names:
-            # In ``seed(randint(0, 9))``, the draw happens first, although ``seed`` is listed first.
-            statement_draws = _has_draw_beside(action, function, library_names)
-            yield library_names[action] if always_runs and not statement_draws else None
-            continue
-
-        global_value = function.__globals__.get(action.name) if action.is_global else None
-        callee = static_attribute(global_value, action.attribute_path)
-        may_be_method_of_local = bool(action.attribute_path) and not action.is_global
-        if always_runs and _is_user_function(callee):
-            yield from _first_library_uses(innermost(callee), depth - 1)
-        elif callable(callee) or may_be_method_of_local:
-            yield None
+        if use in library_names:
+            # In ``seed(randint(0, 9))``, ``seed`` is named first, but ``randint`` runs first.
+            is_certain = always_runs and not _has_draw_in_statement(use, function, library_names)
+            yield library_names[use] if is_certain else None
+        else:
+            yield from _library_calls_through(
+                use, function, remaining_depth, always_runs=always_runs
+            )
 
 
-def _has_draw_beside(use: Use, function: FunctionType, library_names: Mapping[Use, str]) -> bool:
+def _library_calls_through(
+    use: Use, function: FunctionType, remaining_depth: int, *, always_runs: bool
+) -> Iterator[str | None]:
+    """Yield the library functions that are certain to run if a function uses one of its variables.
+
+    If the variable is a helper of the user's that is always called, these are the helper's own
+    calls. For any other call we yield None, because we cannot tell what it does. Reading plain data
+    yields nothing.
+    """
+    global_value = function.__globals__.get(use.name) if use.is_global else None
+    callee = static_attribute(global_value, use.attribute_path)
+    may_call_method_of_local = bool(use.attribute_path) and not use.is_global  # ``model.fit``
+
+    if always_runs and _is_user_function(callee):
+        yield from _certain_library_calls(innermost(callee), remaining_depth - 1)
+    elif callable(callee) or may_call_method_of_local:
+        yield None
+
+
+def _has_draw_in_statement(
+    use: Use, function: FunctionType, library_names: Mapping[Use, str]
+) -> bool:
     """Return whether a statement with this use also draws a random number."""
     return any(
         _DRAWING_FUNCTION().fullmatch(library_names.get(other, ""))
@@ -150,7 +171,7 @@ def _is_user_function(thing: Any) -> bool:
     return type(function) is FunctionType and is_user_code(function)
 
 
-def _named_library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
+def _library_uses_with_names(function: FunctionType) -> Iterator[tuple[Use, str]]:
     """Yield each use of a library in a function, with a name such as "numpy.random.rand"."""
     for use, library_object in library_uses(function):
         yield use, ".".join([library_object, *use.attribute_path])
@@ -174,29 +195,37 @@ def may_run(code: CodeType, mentioned_names: Collection[str]) -> bool:
 
 
 def _is_only_for_pauses(draw: Use, code: CodeType, functions: Sequence[FunctionType]) -> bool:
-    """Return whether a random number only sets the length of a pause, as before a retry."""
+    """Return whether a random number only sets the length of a pause, as before a retry.
+
+    Args:
+        draw: The place where the number is taken, such as the ``random()`` in ``sleep(random())``.
+        code: The function that takes the number.
+        functions: All of the user's functions that the cached call may run.
+    """
 
     def is_the_draw(use: Use) -> bool:
         return use == draw
 
-    def calls_this_code(use: Use) -> bool:
-        last_name = use.attribute_path[-1] if use.attribute_path else use.name
-        return last_name == code.co_name
-
     if not _uses_in_own_body(code, is_the_draw):
-        return False  # a number that is drawn in a nested function cannot be followed
+        return False  # we cannot follow a number that is taken in a nested function
     if only_pauses_or_prints(code, is_the_draw):
         return True
 
-    # The code may return the number, like ``backoff`` in ``sleep(backoff(attempt))``. Then all of
-    # its callers must use the result only for pauses.
+    # The code may also return the number, like ``backoff`` in ``sleep(backoff(attempt))``.
+    is_at_most_returned = only_pauses_or_prints(code, is_the_draw, may_return=True)
+    return is_at_most_returned and _callers_only_pause(code.co_name, functions)
+
+
+def _callers_only_pause(function_name: str, functions: Sequence[FunctionType]) -> bool:
+    """Return whether a function has callers, and all of them only sleep for or print its result."""
+
+    def is_the_call(use: Use) -> bool:
+        return use.last_name == function_name
+
     all_codes = [function.__code__ for function in functions]
-    callers = [other for other in all_codes if any(map(calls_this_code, analyze(other).uses))]
-    if not callers or not only_pauses_or_prints(code, is_the_draw, may_return=True):
-        return False
-    return all(
-        _uses_in_own_body(caller, calls_this_code)
-        and only_pauses_or_prints(caller, calls_this_code)
+    callers = [code for code in all_codes if any(map(is_the_call, analyze(code).uses))]
+    return bool(callers) and all(
+        _uses_in_own_body(caller, is_the_call) and only_pauses_or_prints(caller, is_the_call)
         for caller in callers
     )
 

@@ -66,23 +66,25 @@ def reach_of(
     earlier_findings: Reach | None = None,
     earlier_work: int = 0,
 ) -> Reach:
-    """Find and hash all of the user's code and variables that ``root`` refers to: its *reach*.
+    """Find and hash all of the user's code and variables that ``root`` refers to.
+
+    One cache key may need several such searches: one from the cached function, and one from each
+    function or class in its arguments.
 
     Args:
-        root: A cached function, or a function, class or module in one of its arguments.
+        root: The function, class or module at which to start.
         tracking: The cached function's options, such as ``untracked`` and ``hash_by``.
-        checkout: The project's directory, or an empty string. Paths within it are hashed as
-            relative paths.
-        is_argument: Whether the root is in an argument.
-        earlier_findings: The result of an earlier walk for the same key. The large packages that it
-            has hashed are not hashed again.
-        earlier_work: The effort that earlier walks have spent on that key; see `Budget`.
+        checkout: The project's directory, if any. Paths within it are hashed as relative paths.
+        is_argument: Whether ``root`` was found in an argument.
+        earlier_findings: The result of an earlier search for the same key. The large packages that
+            it has hashed are not hashed again.
+        earlier_work: The effort that earlier searches have spent on that key, which has a limit.
 
     Raises:
         UnhashableVariable: A closure variable cannot be hashed.
     """
-    # In ``rates[country]``, only the selected item needs to be hashed. That requires the value of
-    # ``country``, which is known only for the parameters of the cached function itself.
+    # For ``rates[country]``, we hash only the selected item, provided that we will know the value
+    # of ``country``. We know only the arguments of the cached function itself.
     is_cached_function = not is_argument and earlier_findings is None
     if is_cached_function:
         known_parameters = _declared_parameters(root) - tracking.ignored
@@ -204,9 +206,9 @@ class Reach(Findings):
 
     # --- what the arguments of a call add -------------------------------------------------------
 
-    def hash_selected_part(self, variable: IndexedVariable, keys: Mapping[str, Any]) -> Reach:
+    def hash_selected_part(self, variable: IndexedVariable, arguments: Mapping[str, Any]) -> Reach:
         """Hash the part of a variable that arguments select, without following the code in it."""
-        lookup = ArgumentLookup(function_reach=self, variable=variable, keys=keys)
+        lookup = ArgumentLookup(function_reach=self, variable=variable, arguments=arguments)
         return _build_ignoring_harmless_changes(self.origin._replace(single_item=lookup))
 
     def extend(
@@ -261,20 +263,21 @@ class Reach(Findings):
         Returns:
             The other changes, because of which the run's result must not be stored.
         """
-        after_run = _build(self.origin, variables_to_revert=frozenset())
+        after_run = _build_reach(self.origin, variables_to_revert=frozenset())
         if after_run.digest == self.digest:
             return Changes([], [])  # objects were at most replaced by equal ones
         return accept_harmless_changes(before=self, after=after_run)
 
     def adds_only_constants(self, earlier: Sequence[Reach], old_modules: Collection[int]) -> bool:
-        """Return whether it is safe to derive a call's key after the call has imported new modules.
+        """Return whether the modules that a call has just imported add only constants to its key.
 
-        Those modules could not be hashed before the call ran. Hashing them afterwards is safe only
-        if nothing that they add to this reach can have changed since the call read it.
+        If a cached function imports a module while it runs, we can hash that module only after the
+        run. That is safe only if the hashes show what the run has seen. So none of the inputs that
+        are new in this object may have changed during the run.
 
         Args:
-            earlier: The call's code and variables from before the run imported those modules.
-            old_modules: The ids of the globals of all modules that were loaded at that time.
+            earlier: The call's code and variables, as they were found before the run.
+            old_modules: The ids of the globals of all modules that were loaded before the run.
         """
         old_variable_ids = set[VariableId]()
         old_paths = set[str]()
@@ -322,8 +325,9 @@ class Reach(Findings):
     def _hash_memoized_helpers(self) -> dict[Any, bytes | None]:
         """Hash the code and inputs of each helper function that uses `functools.cache`.
 
-        These hashes are in no key, so the effort is limited. A helper gets None if it cannot be
-        hashed, or if the limit has been reached.
+        Such a helper keeps returning its old result, even after its inputs have changed. A change
+        of its hash shows that this may have happened. These hashes are not part of any key, so we
+        limit the effort. A helper gets None if it is over that limit, or cannot be hashed.
         """
         helpers = self.definitions.memoized_helpers
         digests: dict[Any, bytes | None] = dict.fromkeys(helpers, None)
@@ -356,7 +360,9 @@ class Reach(Findings):
     def _hash_loaders(self, load: LazyLoad) -> Iterator[bytes]:
         """Yield a hash of the code and inputs of each function that loads a value on first use.
 
-        The variables that such a function assigns are its output, so they are left out.
+        For ``if _model is None: _model = load(NAME)``, the hash covers the code and ``NAME``. It
+        leaves out ``_model``, which is the loader's output. So the hash changes only if the loaded
+        value may be outdated.
         """
         options = self.origin.tracking
         # Compare names, because the functions may have been redefined since the value was loaded.
@@ -382,55 +388,59 @@ class Reach(Findings):
 
 def _build_ignoring_harmless_changes(origin: Origin) -> Reach:
     """Build a reach, hashing the variables that its own code has changed as they were before."""
-    reach = _build(origin, variables_to_revert=frozenset())
+    reach = _build_reach(origin, variables_to_revert=frozenset())
 
     # Only a complete walk shows whether the code that made a change belongs to this reach.
     changed_variables = variables_changed_by(reach)
     if changed_variables:
-        return _build(reach.origin, variables_to_revert=changed_variables)
+        return _build_reach(reach.origin, variables_to_revert=changed_variables)
     return reach
 
 
-def _build(origin: Origin, variables_to_revert: frozenset[VariableId]) -> Reach:
-    """Find and hash what ``origin`` asks for: all that a function refers to, or just one item.
+def _build_reach(origin: Origin, variables_to_revert: frozenset[VariableId]) -> Reach:
+    """Hash either everything that a function refers to, or a single item like ``RATES["EU"]``.
 
     Args:
-        origin: Where to start, and the options.
-        variables_to_revert: These are hashed as they were before a cached function changed them.
+        origin: The function or the item, and the options for hashing.
+        variables_to_revert: The variables that the function has changed harmlessly, as by loading a
+            model on first use. They get their hashes from before that change.
     """
-    if origin.single_item is None:
-        return _search(origin, variables_to_revert, Labels())
+    item = origin.single_item
+    if item is None:
+        return _run_walk(origin, variables_to_revert, Labels())
 
-    # An item such as ``RATES[country]`` is often just a number, which needs no search.
-    primitive_result = _hash_primitive_lookup(origin, origin.single_item)
-    if primitive_result is not None:
-        return primitive_result
+    # An item is often just a number, in which there is no code to search for.
+    hashed_primitive = _hash_primitive_item(origin, item)
+    if hashed_primitive is not None:
+        return hashed_primitive
 
-    # Give any code in the item the same names that it has in the function's own hash.
-    function_labels = origin.single_item.function_reach.labels.copy()
-    return _search(origin, variables_to_revert, function_labels)
+    # If the item holds a function or class, it must have the same name as in the rest of the key.
+    labels_in_key = item.function_reach.labels.copy()
+    return _run_walk(origin, variables_to_revert, labels_in_key)
 
 
-def _search(origin: Origin, variables_to_revert: frozenset[VariableId], labels: Labels) -> Reach:
-    """Visit all code and variables that ``origin`` leads to, and combine their hashes.
+def _run_walk(origin: Origin, variables_to_revert: frozenset[VariableId], labels: Labels) -> Reach:
+    """Visit all the code and variables that a function refers to, and combine their hashes.
 
     Args:
-        origin: Where to start, and the options.
-        variables_to_revert: These are hashed as they were before a cached function changed them.
-        labels: Gives a unique name to each thing that is found.
+        origin: The function at which to start, and the options for hashing.
+        variables_to_revert: The variables that the function has changed harmlessly, as by loading a
+            model on first use. They get their hashes from before that change.
+        labels: Gives a unique name to each function, class and variable that is found.
     """
     result = Reach(origin, labels)
     walk = Walk(result, variables_to_revert)
     try:
         walk.run()
     except PackageTooLarge as error:
-        # Start again, and hash that package by its source files this time.
+        # A package takes too long to analyze. Start again, and hash its source files instead.
         retry = origin._replace(large_packages=error.large_packages, earlier_work=walk.work)
-        return _build(retry, variables_to_revert)
+        return _build_reach(retry, variables_to_revert)
 
     digests = {str(symbol): digest for symbol, digest in result.digests_by_symbol.items()}
     if walk.has_found_script_copies:
-        # cloudpickle has duplicated some of the script's functions. Count each only once.
+        # cloudpickle has made copies of some of the script's functions. The key must be the same as
+        # without them, so count equal copies only once.
         merged_digests = _merge_copies(origin, variables_to_revert)
         if merged_digests:
             digests = merged_digests
@@ -441,25 +451,26 @@ def _search(origin: Origin, variables_to_revert: frozenset[VariableId], labels: 
     return result
 
 
-def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | None:
-    """Hash a lookup such as ``RATES[country]`` quickly if it gives only numbers or short strings.
+def _hash_primitive_item(origin: Origin, item: ArgumentLookup) -> Reach | None:
+    """Hash an item such as ``RATES["EU"]`` quickly, if it is only numbers or short strings.
 
-    Such values contain no code to follow. Return None if this shortcut does not apply.
+    Such values contain no code, so the usual search through them can be skipped. Return None if the
+    item needs that search after all.
     """
-    variable = lookup.variable.ref
-    functions_that_change_it = lookup.function_reach.writes.functions_changing.get(variable.name)
-    has_custom_hashing = bool(variable.context.tracking.decorator_hash_rules)
-    if functions_that_change_it or has_custom_hashing:
+    variable = item.variable.ref
+    is_changed_by_function = item.function_reach.writes.functions_changing.get(variable.name)
+    has_custom_hashing = variable.context.tracking.decorator_hash_rules
+    if is_changed_by_function or has_custom_hashing:
         return None
 
-    selection = variable.select(lookup.variable.lookup_chains, lookup.keys)
+    selection = variable.select(item.variable.lookup_chains, item.arguments)
     if not selection.has_only_small_primitives:
         return None
 
-    # A path in the checkout or the home directory must be made relative, which this does not do.
+    # Only the usual search makes a path in the project or the home directory relative.
     texts = [value for value in selection.values if type(value) is str]
-    has_portable_path = any(portable_path(text, origin.checkout) != text for text in texts)
-    if has_portable_path:
+    needs_relative_path = any(portable_path(text, origin.checkout) != text for text in texts)
+    if needs_relative_path:
         return None
 
     result = Reach(origin, Labels())
@@ -467,7 +478,7 @@ def _hash_primitive_lookup(origin: Origin, lookup: ArgumentLookup) -> Reach | No
     result.digests_by_symbol[variable.symbol] = result.digest
     result.guards = selection.guards  # these notice if the item changes later
     if texts:
-        # The strings may name files that the function reads.
+        # Keep the strings, because they may name files that the function reads.
         result.files.strings = set(strings_in(texts))
         result.files.variable_strings = {
             VariableString(None, text) for text in result.files.strings
@@ -480,11 +491,11 @@ def _merge_copies(
 ) -> dict[str, bytes] | None:
     """Return the hashes by name, with equal copies of a function or variable listed only once.
 
-    Whenever cloudpickle loads an instance of a script's class, it replaces the methods by copies.
-    That must not change the cache key.
+    When cloudpickle loads an object of a script's class, it makes copies of the class's methods. A
+    copy of ``f`` would be hashed as "f #2", which would change the cache key.
 
-    The first attempt assumes that all things of one name are equal copies. Names for which that
-    proves false are kept apart in the next attempt. Return None if the attempts run out.
+    So we repeat the search, and treat all things of one name as one. If two of them turn out to
+    differ, we try again, and keep that name apart. Return None if too many attempts fail.
     """
     names_to_keep_apart = set[str]()
     for _ in range(MAX_MERGING_WALKS):

@@ -48,7 +48,7 @@ class Selection:
         getter: Returns the variable's value.
         lookup_chains: The chains to follow.
         hash_by: The function's option. A chain stops at an instance of a listed class.
-        keys: The arguments of a call, with `MISSING` for those that cannot be keys. The chains must
+        arguments: Those of a call, with `MISSING` for any that cannot be keys. The chains must
             then have the same `up_to_last_argument`. None if there is no call yet.
 
     Attributes:
@@ -69,18 +69,24 @@ class Selection:
         getter: Callable[[], Any],
         lookup_chains: frozenset[LookupChain],
         hash_by: HashBy,
-        keys: Mapping[str, Any] | None,
+        arguments: Mapping[str, Any] | None,
     ) -> None:
-        """Follow each lookup chain, such as ``.model.name``, in the value that ``getter`` returns.
+        """Look up the parts of a variable that the code reads.
 
-        ``keys`` holds the call's arguments, for lookups such as ``rates[country]``.
+        Args:
+            getter: Returns the variable's value.
+            lookup_chains: What the code reads of that value, such as ``.model.name`` and
+                ``[country]``.
+            hash_by: The user's rules for hashing some classes. We do not look inside their objects.
+            arguments: The call's arguments, which supply keys such as ``country``. None if there is
+                no call yet.
         """
-        self.repeat = partial(Selection, getter, lookup_chains, hash_by, keys)
+        self.repeat = partial(Selection, getter, lookup_chains, hash_by, arguments)
         self._getter = getter
         self._hash_by_classes = tuple(hash_by)
-        self._keys = keys
+        self._arguments = arguments
 
-        # The results, which `_follow` fills in.
+        # The results, which are filled in below.
         self.values: list[Any] = []  # the value at the end of each chain
         self.attribute_names: list[str | None] = []  # the attribute of each value; None for an item
         self.argument_chains: list[LookupChain] = []  # the chains that need a call's arguments
@@ -89,18 +95,19 @@ class Selection:
         self.arguments_used = 0  # how many arguments have served as keys
         self.guards = Guards()
 
-        # How each chain has ended: the number of lookups made, or the container types on the way
-        # to a missing item, or None if the chain needs an argument.
-        self._outcomes: list[int | list[str] | None] = []
-        self._key_path: tuple[Any, ...] = ()  # the arguments that have led to the last value
+        # How each chain has ended, such as after how many lookups. That is hashed with the values.
+        self._chain_endings: list[int | list[str] | None] = []
+        self._item_identity: tuple[Any, ...] = ()  # tells which item the arguments have selected
 
-        # The order affects the hash, so it must be the same in every process.
+        # The order of the chains affects the hash, so it must be the same in every process.
         ordered_chains = (
             sorted(lookup_chains, key=format_chain) if len(lookup_chains) > 1 else lookup_chains
         )
         for lookup_chain in ordered_chains:
             self._follow(lookup_chain)
-        self.identity: Hashable = (lookup_chains, self._key_path)
+
+        # This is equal for any two selections of the same parts of the variable.
+        self.identity: Hashable = (lookup_chains, self._item_identity)
 
     @property
     def has_only_small_primitives(self) -> bool:
@@ -111,46 +118,50 @@ class Selection:
 
     def value_to_hash(self) -> tuple[Any, ...]:
         """Return the value to hash in place of the whole variable."""
-        return digest_of(self._outcomes), *self.values
+        return digest_of(self._chain_endings), *self.values
 
     def _follow(self, lookup_chain: LookupChain) -> None:
-        """Follow a chain of lookups such as ``.rates[country]``, and record the value it leads to.
+        """Make the lookups in a chain such as ``.rates[country]``, and record the final value.
 
-        If a lookup cannot be made safely, the value reached so far is recorded instead.
+        We must not run the user's code, such as a property. If a lookup would do so, we stop before
+        it, and record the container instead. All of that container is then hashed.
         """
         value = self._getter()
         steps: list[_Step] = []
         self.arguments_used = 0
-        self._key_path = ()
+        self._item_identity = ()
 
         for selector in lookup_chain:
+            # 1. Find a way to make this lookup without running any code.
             lookup = find_plain_lookup(value, selector)
             if lookup is None or self._has_hash_by_rule(value):
-                break  # custom code handles this value, so it has to be hashed whole
+                break
 
+            # 2. Find the key.
             if not selector.key_is_variable:  # a literal key, as in ``rates["EU"]``
                 key = selector.key
-            elif self._keys is not None:  # a parameter as the key, as in ``rates[country]``
-                key = self._keys[selector.key]
+            elif self._arguments is not None:  # a parameter as the key, as in ``rates[country]``
+                key = self._arguments[selector.key]
                 self._record_argument_lookup(value)
-            else:  # the same, but there is no call yet that could supply the argument
+            else:  # a parameter as the key, but there is no call yet to supply its value
                 self._stop_at_argument(lookup_chain, steps, value)
                 return
 
+            # 3. Get the item or attribute.
             is_invalid_index = type(value) in (list, tuple) and not hasattr(key, "__index__")
             if key is MISSING or is_invalid_index:
-                break  # the key is unusable, so the whole container will be hashed
-
+                break  # the key is unusable
             item = lookup.accessor(value, key, MISSING)
-            if item is MISSING and not lookup.is_valid_if_missing:
-                break  # the container's own code decides what happens
+            if item is MISSING and not lookup.is_plain_if_missing:
+                break  # a method such as ``__missing__`` would run
 
+            # 4. Remember the step, so that later calls can repeat it, and go on from the item.
             if selector.lookup is Lookup.ATTRIBUTE:
                 self._watch_for_property(type(value), key)
             steps.append(_Step(type(value), lookup.accessor, key))
             value = item
             if selector.key_is_variable:
-                self._extend_key_path(key, value)
+                self._update_item_identity(key, value)
 
         self._stop_at_value(lookup_chain, steps, value)
 
@@ -168,17 +179,17 @@ class Selection:
             if is_user_code(base):
                 self.guards.expect(partial(vars(base).get, name), vars(base).get(name))
 
-    def _extend_key_path(self, key: Any, item: Any) -> None:
+    def _update_item_identity(self, key: Any, item: Any) -> None:
         # Several keys may lead to the same object, so an object is identified by itself.
         is_user_object = type(item) not in _BUILT_IN_TYPES and is_user_code(type(item))
-        self._key_path = (id(item),) if is_user_object else (*self._key_path, key)
+        self._item_identity = (id(item),) if is_user_object else (*self._item_identity, key)
 
     def _stop_at_argument(
         self, lookup_chain: LookupChain, steps: Sequence[_Step], container: Any
     ) -> None:
         """End a lookup chain before a key that only the arguments of a call can supply."""
         self.argument_chains.append(lookup_chain)
-        self._outcomes.append(None)
+        self._chain_endings.append(None)  # the chain cannot be finished yet
 
         getter = self._getter  # the check must not keep this selection alive
         self.guards.expect(lambda: type(_repeat_steps(getter, steps)), type(container))
@@ -186,28 +197,31 @@ class Selection:
     def _stop_at_value(self, lookup_chain: LookupChain, steps: Sequence[_Step], value: Any) -> None:
         """Record the value at which a chain of lookups has ended, so that it will be hashed.
 
-        ``steps`` are the lookups that were made. They are fewer than ``lookup_chain`` has if the
-        next lookup would have run custom code.
+        Args:
+            lookup_chain: The lookups in the code, such as ``.model.name``.
+            steps: Those that we have made. We stop early if a lookup would run the user's code.
+            value: The result of the last step. `MISSING` if that step has found nothing.
         """
         # Check at later calls that the same lookups still lead to the same object.
         self.guards.expect(partial(_repeat_steps, self._getter, steps), value)
 
         if value is MISSING:
             # The function will get an exception, whose class depends on the type of the container.
-            self._outcomes.append([step.container_type.__name__ for step in steps])
+            self._chain_endings.append([step.container_type.__name__ for step in steps])
             return
 
-        self._outcomes.append(len(steps))
+        self._chain_endings.append(len(steps))
         self.values.append(value)
 
-        # If the last step was ``.name``, remember the name of that attribute too.
+        # If the last step was an attribute such as ``.name``, remember that name too.
         is_attribute = bool(steps) and lookup_chain[len(steps) - 1].lookup is Lookup.ATTRIBUTE
         self.attribute_names.append(steps[-1].key if is_attribute else None)
 
-        # The hash of an item does not show which object it is, as ``models["a"] is default`` asks.
-        is_variable_itself = not steps
-        is_end_of_chain = len(steps) == len(lookup_chain)
-        if is_variable_itself or (is_end_of_chain and _identity_matters(value, steps)):
+        # In two cases, the whole variable has to be hashed after all. Either we could make no step,
+        # or the code may test which object the item is, as in ``models["a"] is default``.
+        made_no_step = not steps
+        made_all_steps = len(steps) == len(lookup_chain)
+        if made_no_step or (made_all_steps and _identity_matters(value, steps)):
             self.needs_whole_variable = True
 
 

@@ -94,16 +94,16 @@ def _languages_indicated_by(identifiers: Collection[str]) -> list[_Language]:
 def _names_in(text: str, language: _Language) -> list[str]:
     """Return the variables that a string refers to, if it is written in the given language."""
     match language:
-        case _Language.FILTER:
+        case _Language.FILTER:  # "age > @LIMIT"
             return re.findall(r"@(\w+)", text)
-        case _Language.EXPRESSION:
+        case _Language.EXPRESSION:  # "A * 2"
             is_word_or_prose = text.isidentifier() or _TWO_WORDS.search(text)
             return [] if is_word_or_prose else _DOTTED_NAME.findall(text)
-        case _Language.SQL:
+        case _Language.SQL:  # "select * from sales s, shops"
             table_lists = _SQL_TABLE_LIST.findall(text)  # such as "sales s, shops"
             tables = [table for table_list in table_lists for table in table_list.split(",")]
-            return [table.split()[0].strip('"') for table in tables]
-        case _Language.FORMULA:
+            return [table.split()[0].strip('"') for table in tables]  # without alias and quotes
+        case _Language.FORMULA:  # "y ~ scaled(x)"
             is_formula = "~" in text and _FORMULA.fullmatch(text)
             return _DOTTED_NAME.findall(text) if is_formula else []
 
@@ -117,15 +117,21 @@ def _as_global_uses(dotted_names: Iterable[str]) -> list[Use]:
 
 
 def duckdb_tables_read_by(texts: Collection[str], identifiers: Collection[str]) -> set[str]:
-    """Return the tables that the queries among these strings read from DuckDB's own storage.
+    """Return the tables that some code's SQL queries read from DuckDB's own storage.
 
-    Tables that the same code seems to create or register are left out.
+    We cannot hash such a table. A table that the same code creates or registers is left out,
+    because the code then supplies its contents.
+
+    Args:
+        texts: The strings in the code.
+        identifiers: The names that the code uses, such as "duckdb.sql".
     """
     if not any(function in identifiers for function in _DUCKDB_DEFAULT_CONNECTION):
         return set()
 
     tables_read = set[str]()
-    tables_created = set(texts)  # a string may be the name in ``duckdb.register("sales", frame)``
+    # Any string may be the name in ``duckdb.register("sales", frame)``, so start with all of them.
+    tables_created = set(texts)
     for text in texts:
         if _SQL_QUERY.fullmatch(text):
             # Blank out strings, comments and other places where "from" does not name a table.
@@ -151,26 +157,27 @@ def library_identifiers(function: FunctionType) -> set[str]:
 
 
 def library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
-    """Yield each use of a library's module or callable in a function, with that object's name.
+    """Yield each place where a function uses a library, with the full name of what it uses.
 
-    For ``np.random.rand()``, the name is "numpy".
+    After ``import numpy as np``, the use ``np.random.rand()`` gets the name "numpy". After
+    ``from random import choice``, the use ``choice(items)`` gets "random.choice".
     """
     analysis = analyze(function.__code__)
 
     # A local name can refer to a library through the closure, or through an import statement.
-    names_of_locals = {
+    library_names_by_local = {
         name: _library_name_of(value) for name, value in closure_of(function).items()
     }
     for statement in analysis.imports:
         # ``import a.b`` assigns the package ``a``.
         module = statement.module if statement.is_from else statement.module.partition(".")[0]
-        names_of_locals[statement.variable] = ".".join([module, *statement.attribute_path])
+        library_names_by_local[statement.variable] = ".".join([module, *statement.attribute_path])
 
     for use in analysis.uses:
         if use.is_global:
             full_name = _library_name_of(function.__globals__.get(use.name))
         else:
-            full_name = names_of_locals.get(use.name)
+            full_name = library_names_by_local.get(use.name)
         if full_name:
             yield use, full_name
 
@@ -275,12 +282,14 @@ def _find_definition(parts: Sequence[str]) -> Import | None:
 
 
 def _find_innermost_module(location: str, parts: Sequence[str]) -> tuple[Path, int]:
-    """Follow a split dotted name from its package's location, as long as the parts are modules.
+    """Find the source file of the module in a dotted name such as "jobs.daily.run".
 
-    The last part is never taken for a module.
+    Args:
+        location: The directory or file of the top-level package, here that of "jobs".
+        parts: The name, split at its dots. The last part is never taken for a module.
 
     Returns:
-        The source file of the innermost module, and the number of parts in that module's name.
+        The file, here "jobs/daily.py", and the number of parts in that module's name, here 2.
     """
     path = location
     module_length = 1

@@ -185,8 +185,8 @@ class _Summarizer:
             summary.strings.update(strings_in(value))  # they may name files that the code reads
         summary.digest = digest_of(self._describe(self._variable.name, value, MAX_DEPTH))
 
-        # Remember how many globals each module involved has. If one gains a global, the code may
-        # mention that name, and the summary must be made again.
+        # The code may mention a name that is not defined yet. So remember how many globals each
+        # module has, and make the summary again if one gains a global.
         involved_globals = [self._variable, *summary.mentioned_globals.values()]
         namespaces = {id(variable.namespace): variable.namespace for variable in involved_globals}
         summary.namespaces = list(namespaces.values())
@@ -243,34 +243,35 @@ class _Summarizer:
         return ["other"]
 
     def _describe_code_or_object(self, name: str, value: Any, max_depth: int) -> Any:
-        """Convert any value but a primitive or a built-in collection to nested lists to hash.
+        """Convert a function, class, module or other object to nested lists that can be hashed.
 
         Args:
             name: The name of the variable or attribute that holds the value.
             value: The value to describe.
             max_depth: How many more levels of nested objects may be examined.
         """
-        # Another function or class of the package is hashed separately, so its name is enough.
+        # Another function or class of the package gets its own summary, so its name is enough.
         other_global_name = self._link_if_other_global(value)
         if other_global_name:
             return other_global_name
 
         cls: Any = type(value)
-        if cls in (property, classmethod, staticmethod):  # a shortcut for these common cases
+        if cls in (property, classmethod, staticmethod):  # these are common, so take a shortcut
             return [cls.__name__, self._describe_state(name, value, max_depth)]
 
+        # Does the value come from this package, from a library, or from the user's other code?
         is_definition = issubclass(cls, (FunctionType, type, ModuleType))
         package = user_package_of(value if is_definition else cls)
         is_in_package = package == self._package
         is_from_library = package is None
         is_other_user_code = not is_in_package and not is_from_library
 
-        # The user's other code, cached functions and paths need more than a cheap summary.
-        if is_other_user_code or issubclass(cls, (StandsFor, PurePath)):
-            return self._hash_in_full_later(value)
-
+        is_cached_function_or_path = issubclass(cls, (StandsFor, PurePath))
+        if is_other_user_code or is_cached_function_or_path:
+            return self._hash_in_full_later(value)  # a rough summary is not enough for these
         if is_from_library:
             self._summary.module_names.add(_defining_module_of(value))
+
         if issubclass(cls, ModuleType):
             return self._describe_module(value, is_in_package=is_in_package)
         if is_in_package and _rewrites_itself(value):
@@ -344,7 +345,8 @@ class _Summarizer:
         if cls in SCALARS or cls is range or issubclass(cls, (Number, str)):
             return repr(value)
 
-        # The user's own objects. The attributes of an immutable one are only caches.
+        # The user's own objects. An immutable one keeps only caches in its attributes, so skip
+        # those.
         is_user_object = user_package_of(cls) is not None
         if is_user_object and _is_immutable(cls):
             return self._describe_by_name(name, value, max_depth)
@@ -353,23 +355,24 @@ class _Summarizer:
         return self._describe_library_object(name, value, max_depth)
 
     def _describe_collection(self, name: str, value: Any, max_depth: int) -> Any:
-        """Convert a built-in collection, or an instance of its subclass, to nested lists to hash.
+        """Convert a dict, list, set or similar collection to nested lists that can be hashed.
 
         ``name`` is that of the variable or attribute that holds the collection.
         """
         cls = type(value)
         base: Any = next(builtin for builtin in _COLLECTIONS if issubclass(cls, builtin))
-        entries = self._watch_entries(value, base)
+        entries = self._watch_entries(value, base)  # each is ``(key, value)`` or ``(item,)``
 
-        # A dict deep inside a private global is taken for one of the package's lookup tables.
-        is_internal_table = base is dict and self._is_inside_private_global(name)
-        if is_internal_table and cls is defaultdict:
-            # Merely reading a defaultdict adds empty rows, which must not change the hash.
-            entries = [(key, row) for key, row in entries if type(row) not in _COLLECTIONS or row]
+        # We assume that a dict nested in a private global is a lookup table that the package has
+        # built.
+        is_lookup_table = base is dict and self._is_inside_private_global(name)
+        if is_lookup_table and cls is defaultdict:
+            # Merely reading a defaultdict adds empty values, which must not change the hash.
+            entries = [(key, item) for key, item in entries if not _is_empty_collection(item)]
 
         items = [[self._describe(name, part, max_depth) for part in entry] for entry in entries]
-        if is_internal_table or base in (set, frozenset):
-            # The order of a set differs between processes, as does that of a table built from one.
+        if is_lookup_table or base in (set, frozenset):
+            # The order of a set differs between processes, and a table may be built from a set.
             items.sort(key=repr)
 
         return [cls.__name__, items, self._describe_subclass_attributes(value, max_depth)]
@@ -386,8 +389,9 @@ class _Summarizer:
     def _watch_entries(self, collection: Any, base: Any) -> list[tuple[Any, ...]]:
         """Return the entries of a collection, and add checks that fail if it changes later.
 
-        An entry is ``(key, value)`` for a mapping, and ``(item,)`` otherwise. The package's own
-        overloads in multiple-dispatch tables are left out, because more appear with each import.
+        An entry is ``(key, value)`` for a mapping, and ``(item,)`` otherwise. We leave out
+        *overloads* such as ``(Matrix, Matrix): multiply``, because the package registers more of
+        those with each module that it imports.
 
         Args:
             collection: The collection.
@@ -452,18 +456,21 @@ class _Summarizer:
     def _hash_thread_local(self, getter: Callable[[], Any]) -> bytes:
         """Hash a thread-local or context variable, and add a check for later changes.
 
-        ``getter`` returns the current thread's value. The check compares contents and not identity,
-        since each thread may have its own object.
+        ``getter`` returns the current thread's value. Usually we check that a variable still holds
+        the same object. Here each thread has its own object, so the check hashes the value again
+        instead.
         """
         package = self._package
 
         def summarize_current_value() -> Summary:
-            return summarize(Global({"value": getter()}, name="value", module=package))
+            # `summarize` takes a global, so put the value into a made-up namespace.
+            namespace = {"value": getter()}
+            return summarize(Global(namespace, name="value", module=package))
 
         initial = summarize_current_value()
         self._guards.expect(lambda: initial.is_equivalent_to(summarize_current_value()), value=True)
 
-        # Whatever the value refers to, the variable that holds it refers to as well.
+        # The value may refer to further globals and objects, which have to be hashed as well.
         self._summary.mentioned_globals |= initial.mentioned_globals
         self._summary.values_to_hash_in_full += initial.values_to_hash_in_full
         return initial.digest
@@ -517,53 +524,67 @@ class _Summarizer:
             if _is_bookkeeping(cls, name, member):
                 # Counters and caches change as the program runs, so they stay out of the hash.
                 self._summary.skipped.append((name, member))
-                continue
+            else:
+                members[name] = member
+        self._record_possible_inputs_of_class(cls, members)
 
-            members[name] = member
-            if type(member) is str:
-                self._summary.strings.add(member)  # it may name a file that the class reads
-
-        # A library such as pydantic-settings fills the fields from environment variables. Their
-        # names consist of a field's name and a prefix, which is set in a dict of options.
-        self._summary.names_read.update(annotations_of(cls))
-        for member in members.values():
-            if type(member) is dict:
-                self._summary.strings.update(strings_in(member))
-
-        # Describe the metaclass and the bases. No variable holds them, so their name is empty.
+        # No variable holds the metaclass and the bases, so they are described without a name.
         metaclass_and_bases = (type(cls), *cls.__bases__)
         bases = [
             self._describe(name="", value=base, max_depth=max_depth) for base in metaclass_and_bases
         ]
         return [cls.__qualname__, bases, self._describe_members(members, max_depth)]
 
+    def _record_possible_inputs_of_class(self, cls: type, members: Mapping[str, Any]) -> None:
+        """Record the strings and fields of a class that may name files or environment variables.
+
+        For example, pydantic-settings fills the field ``port`` from the variable APP_PORT if the
+        class has ``model_config = {"env_prefix": "APP_"}``.
+        """
+        self._summary.names_read.update(annotations_of(cls))  # the names of the fields
+        for member in members.values():
+            if type(member) is str:
+                self._summary.strings.add(member)
+            elif type(member) is dict:
+                self._summary.strings.update(strings_in(member))
+
     def _describe_function(self, function: FunctionType, max_depth: int) -> Any:
         """Describe a function for hashing, and record the globals and files that it may use."""
-        summary = self._summary
         names = _names_in_code(function.__code__)
+        code_description = self._describe_code_and_record_inputs(function, names)
+        self._record_globals_and_computed_imports(function, names)
 
-        # Describing the code adds any strings in it that look like file names to the summary.
+        if "IPython" in sys.modules:  # its ``%autoreload`` replaces code in place
+            self._guards.watch_attribute(function, "__code__")
+
+        # The function object also holds values: its defaults, closure variables and attributes.
+        values = self._watch_function_values(function, names)
+        values_description = self._describe_members(values, max_depth) if values else {}
+        return [code_description, values_description]
+
+    def _describe_code_and_record_inputs(self, function: FunctionType, names: set[str]) -> Any:
+        """Describe a function's code for hashing, and record any signs of inputs such as files.
+
+        ``names`` holds the globals and attributes that occur in the code.
+        """
+        summary = self._summary
+
+        # `_describe_code` adds the file names that it finds to ``summary.strings``.
         earlier_string_count = len(summary.strings)
-        code_description = self._describe_code(function.__code__, function.__globals__, names)
+        description = self._describe_code(function.__code__, function.__globals__, names)
         has_file_names = len(summary.strings) > earlier_string_count
 
-        # Names such as "strftime" show that a global setting, like the locale, affects the result.
+        # A name such as "strftime" shows that a global setting, like the locale, affects the
+        # result.
         summary.names_read |= names & global_settings.RELEVANT_NAMES
 
-        # Only a function that may use files or the environment is worth a full analysis.
+        # Analyzing the bytecode is slow, so do it only if the code may use files or `os.environ`.
         uses_environment = not ENVIRONMENT_ACCESSORS.isdisjoint(names)
         if has_file_names or uses_environment or _may_build_paths(function, names):
             analysis = analyze(function.__code__)
             summary.strings |= analysis.strings
             summary.names_read |= analysis.names_read
-
-        self._record_globals_and_computed_imports(function, names)
-        if "IPython" in sys.modules:  # its ``%autoreload`` replaces code in place
-            self._guards.watch_attribute(function, "__code__")
-
-        values = self._watch_function_values(function, names)
-        values_description = self._describe_members(values, max_depth) if values else {}
-        return [code_description, values_description]
+        return description
 
     def _record_globals_and_computed_imports(self, function: FunctionType, names: set[str]) -> None:
         """Record what a function may use outside itself, judging by the names in its code."""
@@ -617,7 +638,7 @@ class _Summarizer:
             elif type(constant) is CodeType:  # a nested function
                 description.append(self._describe_code(constant, namespace, names))
             elif type(constant) in (tuple, frozenset):
-                description.append([len(constant)])  # its items come later in this loop
+                description.append([len(constant)])  # `_flatten_constants` yields its items later
             else:
                 description.append(repr(constant))
         return description
@@ -635,7 +656,8 @@ class _Summarizer:
         """
         summary = self._summary
 
-        # Without the dots, "utils" in the module "a.b" may mean "utils", "a.utils" or "a.b.utils".
+        # We do not know how many dots there were. So in the module "a.b", the name "utils" may mean
+        # "utils", "a.utils" or "a.b.utils".
         importer_parts = module_name(namespace).split(".")
         for length in range(len(importer_parts) + 1):
             candidate = ".".join([*importer_parts[:length], module]).rstrip(".")
@@ -667,29 +689,27 @@ def find_imported_globals(
 ) -> dict[str, Global]:
     """Return the globals that a large package's code gets through imports inside its functions.
 
-    The package's *eager* modules are always loaded, so their globals can be examined. A *lazy*
-    module is loaded only by some calls, so examining it would make the cache key depend on the
-    order of the calls. If the code may import a lazy module, we play safe, and return all of the
-    package's globals that look like settings.
+    If the imported module is always loaded, we can look at the globals that the code uses in it.
+    Other modules are loaded only on demand, so looking at them would make the cache key depend on
+    which calls came before. If the code may import such a module, we play safe, and return all of
+    the package's globals that look like settings.
     """
     variables: dict[str, Global] = {}
-    may_import_lazy_module = summary.has_computed_imports
+    may_import_on_demand = summary.has_computed_imports
 
-    for module, names in summary.imports:
+    for module, names in summary.imports:  # with the names that the code may use in the module
         if module in sources.on_demand_modules:
-            may_import_lazy_module = True
+            may_import_on_demand = True
         if module not in sources.always_loaded_modules:
             continue
 
-        # In ``from package import name``, the name may be a lazy module too.
-        lazy_submodules = {
-            name for name in names if f"{module}.{name}" in sources.on_demand_modules
-        }
-        if lazy_submodules:
-            may_import_lazy_module = True
-        variables |= _globals_used_in(module, set(names) - lazy_submodules, guards)
+        # In ``from package import name``, the name may itself be a module that is loaded on demand.
+        submodules = {name for name in names if f"{module}.{name}" in sources.on_demand_modules}
+        if submodules:
+            may_import_on_demand = True
+        variables |= _globals_used_in(module, set(names) - submodules, guards)
 
-    if may_import_lazy_module:
+    if may_import_on_demand:
         variables |= _settings_of(sources)
     return variables
 
@@ -711,9 +731,10 @@ def _settings_of(sources: PackageSources) -> dict[str, Global]:
 
 
 def find_all_globals(namespace: dict[str, Any], guards: Guards) -> dict[str, Global]:
-    """Return all globals of a module, and of the user's modules that it holds, by qualified name.
+    """Return all globals of a module, by qualified names such as "shop.config.RATE".
 
-    Checks are added to ``guards`` that notice a new global, or the replacement of such a module.
+    If a global is another module of the user's, we take the globals of that module instead.
+    ``guards`` receives checks that fail if a module later gains a global, or is replaced.
     """
     variables = {}
     visited_ids = {id(namespace)}
@@ -725,7 +746,7 @@ def find_all_globals(namespace: dict[str, Any], guards: Guards) -> dict[str, Glo
         guards.watch_contents(module_globals)
         module = module_name(module_globals)
         for name, value in list(module_globals.items()):
-            if name.endswith("__"):
+            if name.endswith("__"):  # such as ``__doc__``
                 continue
 
             if not _is_user_module(value):
@@ -752,6 +773,7 @@ def find_globals(
     """
     variables = {}
     visited_ids = {id(namespace)}
+    # Code that calls ``globals()`` may read even the globals that it does not name.
     queue = deque([_ModuleToSearch(namespace, may_read_all="globals" in names)])
 
     while queue:
@@ -763,6 +785,7 @@ def find_globals(
                 variables[f"{prefix}.{name}"] = Global(module.namespace, name, prefix)
                 continue
 
+            # The global is another module of the user's. Search it if the code names it.
             other_namespace = globals_in(value)
             if name in names and id(other_namespace) not in visited_ids:
                 visited_ids.add(id(other_namespace))
@@ -835,9 +858,10 @@ def _rewrites_itself(value: Any) -> bool:
 
 
 def _is_bookkeeping(cls: type, name: str, member: Any) -> bool:
-    """Return whether a class member is probably a counter or a cache, rather than a setting.
+    """Guess whether a class member is a counter or a cache, rather than a setting.
 
-    Such a member changes as the program runs, so it must stay out of the hash.
+    A counter or a cache changes as the program runs, so it must stay out of the hash. Classes of
+    immutable objects, such as SymPy's symbols, often use one to number or reuse their instances.
     """
     if name == "__hash__":
         # A generated hash method may hold a random value that differs between processes.
@@ -845,15 +869,19 @@ def _is_bookkeeping(cls: type, name: str, member: Any) -> bool:
 
     is_plain_data = type(member) in PRIMITIVES or type(member) in _COLLECTIONS
     if not is_plain_data:
-        # A class of immutable objects often keeps its instances in a special dict, like an LRU.
-        return issubclass(type(member), dict) and _is_immutable(cls)
+        is_special_dict = issubclass(type(member), dict)  # such as an LRU cache
+        return is_special_dict and _is_immutable(cls)
 
     if not name.startswith("_"):
         return False  # public data is a setting
 
-    # A class of immutable objects uses private data to cache or number its instances.
     has_immutable_instances = _is_immutable(cls) or issubclass(cls, Enum)
-    return has_immutable_instances or bool(_COUNTER_NAME.fullmatch(name))
+    is_named_like_counter = bool(_COUNTER_NAME.fullmatch(name))  # such as "_count"
+    return has_immutable_instances or is_named_like_counter
+
+
+def _is_empty_collection(value: Any) -> bool:
+    return type(value) in _COLLECTIONS and not value
 
 
 def _is_method_or_descriptor(value: Any) -> bool:

@@ -36,10 +36,11 @@ _HARMLESS_BUILTINS = ("min", "max", "len", "sum", "abs", "round", "int", "float"
 
 
 def bookkeeping_attributes(value: Any, use: Use) -> set[str]:
-    """Return the attributes of ``value`` that a call such as ``tracker.add(cost)`` updates.
+    """Return the attributes of ``value`` that a call such as ``tracker.add(cost)`` only updates.
 
-    The set is empty unless the method in ``use``, and each method that it calls in turn, returns
-    nothing and changes only its own object.
+    If ``add`` does ``self.total += cost`` and returns nothing, then ``total`` cannot affect the
+    caller's result. The set is empty if the method, or a method that it calls, returns a value or
+    changes anything but its own object.
     """
     methods = methods_called_by(use)
     if not methods or not _is_ordinary_user_class(type(value)):
@@ -47,7 +48,7 @@ def bookkeeping_attributes(value: Any, use: Use) -> set[str]:
 
     data_uses = _data_used_by_methods(value, methods)
     if data_uses is None:
-        return set()
+        return set()  # the method has effects outside the object
 
     # Look for updates such as ``self.total += cost`` or ``self.log.append(cost)``.
     updated = {
@@ -59,9 +60,10 @@ def bookkeeping_attributes(value: Any, use: Use) -> set[str]:
 
 
 def _data_used_by_methods(instance: Any, method_names: list[str]) -> list[Use] | None:
-    """Return each use of an object's data by these methods, and by the methods that they call.
+    """Return each place where some methods use their object's data, such as ``self.total``.
 
-    Return None if any of the methods may have an effect outside the object.
+    If a method calls another method of the object, that one is searched too. Return None if any of
+    them may have an effect outside the object.
     """
     instance_attributes = attributes(instance)
     data_uses = []
@@ -72,7 +74,8 @@ def _data_used_by_methods(instance: Any, method_names: list[str]) -> list[Use] |
         method_name = queue.popleft()
         if method_name in instance_attributes:
             return None  # a callback that is stored in the object could do anything
-        uses_of_self = _uses_of_self(static_attribute(type(instance), (method_name,)))
+        method = static_attribute(type(instance), (method_name,))
+        uses_of_self = _uses_of_self(method)
         if uses_of_self is None:
             return None
 
@@ -105,12 +108,16 @@ def _is_builtin_data_or_logger(value: Any) -> bool:
 
 
 def _uses_of_self(method: Any) -> list[Use] | None:
-    """Return what a method does with its own object, or None if it may affect anything else."""
+    """Return each place where a method uses ``self``, such as ``self.total += cost``.
+
+    Return None if the method may affect anything other than its own object.
+    """
     if type(method) is not FunctionType:
         return None
     code = method.__code__
     has_self = code.co_argcount > 0
-    if not has_self or method.__closure__ or _may_pass_data_to_caller(code):
+    may_change_closure = bool(method.__closure__)
+    if not has_self or may_change_closure or _may_pass_data_to_caller(code):
         return None
 
     self_name = code.co_varnames[0]
@@ -135,10 +142,8 @@ def _is_harmless(use: Use, method: FunctionType) -> bool:
         return _is_harmless_global(method.__globals__.get(use.name, MISSING), use)
 
     # Reading an argument is harmless, but calling one of its methods may change it.
-    accessed_members = set(use.attribute_path) - {
-        SUBSCRIPT,
-        "get",
-    }  # ``x[key]`` and ``x.get(key)`` only read
+    read_only_members = {SUBSCRIPT, "get"}  # ``x[key]`` and ``x.get(key)``
+    accessed_members = set(use.attribute_path) - read_only_members
     called_methods = _called_methods(method.__code__)
     return not any(member in called_methods for member in accessed_members)
 
@@ -156,8 +161,13 @@ def _is_harmless_global(value: Any, use: Use) -> bool:
 
 @lru_cache(MAX_CLASSES)
 def _may_pass_data_to_caller(code: CodeType) -> bool:
-    """Return whether code may return or yield a value, raise, or act through an argument."""
-    if code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
+    """Return whether a method has any way to pass information back to its caller.
+
+    It could yield or return a value, raise an exception, call a callback that it was given, or
+    change an argument in place.
+    """
+    is_generator = code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR)
+    if is_generator:
         return True
 
     for previous, current in pairwise(_instructions(code)):

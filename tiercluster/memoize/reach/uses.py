@@ -67,12 +67,15 @@ def first_member_of(use: Use) -> str:
 
 
 def leads_to_program_input(module: Any, path: Sequence[str], guards: Guards) -> bool:
-    """Return whether the attributes in ``path`` lead from a library to an input of the program.
+    """Return whether an expression like ``sys.argv`` reads an input that a library holds.
 
-    Examples are ``sys.argv``, ``flask.request``, and a function or mock that the user has patched
-    in. Unlike the rest of a library, these must be hashed by value.
+    Normally we do not hash a library's variables. The exceptions are ``sys.argv``, proxies such as
+    ``flask.request``, and any function or mock that the user has patched into the library.
 
-    This also adds checks to ``guards``, which notice if the user patches the library later.
+    Args:
+        module: The library, such as ``sys``.
+        path: The attributes that the code reads from it, such as ``["argv"]``.
+        guards: Receives checks that fail if the user patches the library later.
     """
     if not path or not issubclass(type(module), ModuleType):
         return False
@@ -125,13 +128,14 @@ def _service_settings_among(names: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def input_attributes_of(value: Any, use: Use) -> list[str]:
-    """Return the attributes of a progress bar or a pool that can affect a result.
+    """Return the attributes of a progress bar or a pool of workers that can affect a result.
 
-    These are the bar's iterable and the workers' initializer. The rest of such objects is not
-    hashed.
+    We do not hash such objects as a whole. But a bar yields the items of its iterable, and a pool
+    runs its initializer in each worker.
     """
     names = []
-    if not use.attribute_path and derives_from(type(value), "tqdm.std:tqdm"):
+    may_be_iterated = not use.attribute_path  # ``for x in bar``, as opposed to ``bar.update()``
+    if may_be_iterated and derives_from(type(value), "tqdm.std:tqdm"):
         names.append("iterable")
 
     is_pool = any(derives_from(type(value), pool_class) for pool_class in _POOL_CLASSES)
@@ -139,7 +143,7 @@ def input_attributes_of(value: Any, use: Use) -> list[str]:
         if static_attribute(value, (_WORKER_CONTEXT,)) is MISSING:
             names += ["_initializer", "_initargs"]
         else:
-            names.append(_WORKER_CONTEXT)  # since Python 3.14, this holds both
+            names.append(_WORKER_CONTEXT)  # since Python 3.14, this holds the other two
     return names
 
 
@@ -183,7 +187,8 @@ def is_write_only(value: Any, use: Use) -> bool:
     if not use.attribute_path or use.attribute_path[-1] not in WRITE_ONLY_METHODS:
         return False
 
-    # A method such as ``append`` is known to return nothing only on the built-in containers.
+    # A method such as ``append`` only writes if it belongs to a built-in container. On another
+    # object it may do anything, so find the object that receives the call.
     path_to_receiver = use.attribute_path[:-1]
     if path_to_receiver == (SUBSCRIPT,) and type(value) in (dict, defaultdict):
         # In ``calls[name].append(x)``, any value of the dict may be the receiver.
@@ -197,7 +202,7 @@ def may_change(value: Any, use: Use) -> bool:
         return True
     if type(value) is defaultdict:  # even reading it may add an item
         return True
-    if not use.attribute_path:
+    if not use.attribute_path:  # ``model(x)`` or ``train(model)``
         return _may_change_when_called_or_passed(value)
 
     # On a built-in container, indexing and methods such as ``get`` are known to only read.

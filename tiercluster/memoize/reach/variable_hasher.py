@@ -74,10 +74,6 @@ _IMMUTABLE_BASES = PRIMITIVES | {
 class VariableHasher(Hasher):
     """Hashes the value of one variable, and collects guards that detect later changes.
 
-    Args:
-        is_strict: Raise TypeError if a part cannot be hashed, instead of leaving the part out.
-        large_packages: The `packages` that are too large to analyze.
-
     Attributes:
         omissions: The classes of the parts that are not in the hash, each with the reason.
         guards: While these pass, the hash stays the same, unless ``needs_rehashing`` is set.
@@ -97,15 +93,26 @@ class VariableHasher(Hasher):
         large_packages: Collection[str] = (),
         scope: Scope = Hasher.scope,
     ) -> None:
+        """Create a hasher for one variable.
+
+        Args:
+            labels: Gives a unique name to each function and class in the value.
+            hash_by: The user's rules for hashing some classes.
+            checkout: The project's directory, if any.
+            is_strict: Raise TypeError if a part cannot be hashed, instead of leaving the part out.
+            large_packages: The user's packages whose functions are hashed only by name.
+            scope: The cached function's name and its ``untracked`` option.
+        """
         super().__init__(labels, hash_by, checkout)
         self.scope = scope
         self._is_strict = is_strict
         self._large_packages = large_packages
         self._credentials = secrets.credential_variables()
 
-        # Strings need a closer look, since they may be paths in the checkout or the home directory.
+        # A path in the project or the home directory is hashed as a relative path, so that
+        # colleagues share results. So strings are not hashed as they are, unlike other primitives.
         self._primitive_types = PRIMITIVES - {str}
-        self._portable_prefixes = tuple(
+        self._relative_path_roots = tuple(
             spelling
             for directory in portable_directories(checkout)
             for spelling in spellings_of(directory.removesuffix("/"))
@@ -120,7 +127,8 @@ class VariableHasher(Hasher):
     def fingerprint(self, value: Any) -> Fingerprint:
         """Return the hashes of a value.
 
-        Parts that cannot be hashed are left out, except in strict mode, which raises TypeError.
+        If a part cannot be hashed, a strict hasher raises TypeError. Otherwise the part is left
+        out, and listed in ``omissions``.
         """
         try:
             fingerprint = super().fingerprint(self._mask_credential(value))
@@ -131,13 +139,14 @@ class VariableHasher(Hasher):
             # The value as a whole is unhashable, so hash only its class.
             return self._fingerprint_class_only(value)
 
-        # An unhashable entry in an object's internal cache is reported here, and not raised above.
+        # Objects may have internal caches, such as cached properties. If one of those cannot be
+        # hashed, the base class does not raise, but returns the error.
         reason = fingerprint.hashing_error
         if reason and not self._tolerate_error(TypeError(reason), value):
             raise TypeError(reason)
 
         if fingerprint.cache_entries:
-            # Guards cannot see into the internal caches of objects, such as cached properties.
+            # Our quick checks for changes cannot see into those caches, so hash at each call.
             self.needs_rehashing = True
         return fingerprint._replace(hashing_error="")
 
@@ -219,7 +228,7 @@ class VariableHasher(Hasher):
         if str in classes:
             # Hot path: a column can have millions of strings, so search them in C.
             texts = primitives if len(classes) == 1 else filter(str.__instancecheck__, primitives)
-            if any(map(str.startswith, texts, repeat(self._portable_prefixes))):
+            if any(map(str.startswith, texts, repeat(self._relative_path_roots))):
                 primitives = [
                     self._make_relative(primitive) if type(primitive) is str else primitive
                     for primitive in primitives
@@ -228,9 +237,9 @@ class VariableHasher(Hasher):
 
     def _accept_plain_rows(self, rows: list[Any], containers: list[Any]) -> bool:
         """Return whether rows can be hashed in bulk: they must hold no path to make relative."""
-        if self._portable_prefixes:
+        if self._relative_path_roots:
             serialized_rows = serialize_quickly(rows)
-            for prefix in self._portable_prefixes:
+            for prefix in self._relative_path_roots:
                 if prefix.encode(errors="surrogatepass") in serialized_rows:
                     return False
 
@@ -262,10 +271,14 @@ class VariableHasher(Hasher):
     # --- objects --------------------------------------------------------------------------------
 
     def _describe_object(self, value: Any, max_depth: int) -> Any:
-        """Describe an object for hashing, and arrange for later changes of it to be noticed."""
+        """Describe an object for hashing, and arrange for later changes of it to be noticed.
+
+        Where possible, we add quick checks that watch the object's attributes. An object that
+        cannot be watched has to be hashed again at each call.
+        """
         cls: Any = type(value)
         if self._is_irrelevant_to_result(value):
-            # The state of a lock or a logger does not matter, but the user's code in it may.
+            # The state of a lock or a logger does not matter. Its class does, if the user wrote it.
             class_description = self.describe_any_class(cls) if is_user_code(cls) else False
             return ["inert", class_description]
 
@@ -274,12 +287,13 @@ class VariableHasher(Hasher):
         if singleton_name:
             return ["imported", singleton_name]
 
-        can_detect_changes = self._try_to_watch_object(value)
+        is_watched = self._try_to_watch_object(value)
         description = super()._describe_object(value, max_depth)
 
-        # An object that was only queued is described as ["number", n], and comes here again later.
-        is_only_queued = description[0] == "number"
-        if not is_only_queued and (not can_detect_changes or is_proxy(cls)):
+        # The base class may put an object off until later, and describe it as ["number", n] for
+        # now. This method then runs again for that object, so there is nothing to decide yet.
+        is_postponed = description[0] == "number"
+        if not is_postponed and (not is_watched or is_proxy(cls)):
             self._handle_unwatchable_part()
         return description
 
@@ -358,8 +372,9 @@ class VariableHasher(Hasher):
     def _record_bulk_values(self, group: list[Any]) -> None:
         """Arrange for later changes of many values of one class to be noticed.
 
-        Containers and plain data objects get guards. Where those cannot work, the whole variable is
-        hashed again at each call. Other values, such as numbers, cannot change.
+        For containers and plain data objects, we add quick checks of their contents. Those checks
+        cannot see into an array, so then the whole variable is hashed again at each call. Other
+        values, such as numbers, cannot change.
         """
         if self.needs_rehashing:
             return  # the variable is hashed at each call anyway
@@ -367,12 +382,12 @@ class VariableHasher(Hasher):
         cls: type = type(group[0])
         if cls in (list, set, dict):
             self._watch_builtin_containers(group)
-        elif cls in CONTAINERS:
+        elif cls in CONTAINERS:  # such as an `OrderedDict`, which needs further checks
             for container in group:
                 self._watch_container(container)
         elif library_name(cls) == "numpy.ndarray":
             self._require_rehashing()
-        elif is_record(cls):
+        elif is_record(cls):  # a plain data object, such as a dataclass
             for record in group:
                 can_be_watched = self._watch_attributes(record)
                 if not can_be_watched:
@@ -396,17 +411,17 @@ class VariableHasher(Hasher):
             self.guards.watch_attribute(container, "default_factory")
 
     def _watch_attributes(self, value: Any) -> bool:
-        """Add guards that detect a change of an object's class or attributes.
+        """Add quick checks that will notice a change of an object's class or attributes.
 
-        Return False if the object has state that guards cannot see: in slots, in native code or
-        in a `threading.local`.
+        The checks look only at the object's ``__dict__``. Return False if that is not enough,
+        because the object also keeps state in slots, in native code or in a `threading.local`.
         """
         cls: type = type(value)
         has_native_state = native_base(cls) not in _IMMUTABLE_BASES
         if has_native_state or any(vars(base).get("__slots__") for base in cls.__mro__):
-            return cls in CONTAINERS  # the standard containers get checks of their own
+            return cls in CONTAINERS  # a list or dict is native too, but is watched elsewhere
 
-        self.guards.expect(partial(type, value), cls)
+        self.guards.expect(partial(type, value), cls)  # ``__class__`` can be assigned
         if cls.__dictoffset__:  # its instances have a `__dict__`
             attributes = self.guards.watch_attribute(value, "__dict__")
             self._watch_container(attributes)

@@ -39,9 +39,10 @@ class Global(NamedTuple):
 
 
 def defining_global(value: Any) -> Global | None:
-    """Return the global that a ``def`` or ``class`` statement assigned this value to.
+    """Return the global in which a ``def`` or ``class`` statement has stored this value.
 
-    Return None for other values, and if that global now holds something else.
+    For the function ``load`` of the module ``shop``, that is ``shop.load``. Return None for any
+    other kind of value, and if that global now holds something else.
     """
     if not callable(value) or issubclass(type(value), StandsFor) or _has_borrowed_name(value):
         return None

@@ -45,14 +45,17 @@ class HashedValue(NamedTuple):
 
 
 def add_guards(guards: Guards, hashed: HashedValue, options: HashOptions) -> None:
-    """Add the cheapest guards that will detect a later change of a variable."""
+    """Add the cheapest checks that will notice a later change of a variable that was just hashed.
+
+    Each call of the cached function runs these checks. While they pass, it reuses the hash.
+    """
     hasher = hashed.hasher
     getter = hashed.getter
 
     constant = hasher.find_constant(hashed.value)
     if constant and not constant.environment_variables:
-        # The user has declared the value with `constant`, and no environment variable affects it.
-        # It is enough to check that the variable still holds that value.
+        # The user has promised with `constant` that the value will not change, and no environment
+        # variable affects it. So only check that the variable still holds that value.
         guards.expect(lambda: DECLARED_CONSTANTS.get(id(getter())), constant)
     elif hasher.needs_rehashing:
         # Some values, such as arrays, change in place. Only hashing them again detects that.
@@ -60,10 +63,11 @@ def add_guards(guards: Guards, hashed: HashedValue, options: HashOptions) -> Non
         is_unchanged = partial(_has_digest, new_hasher, getter, hashed.digest)
         guards.expect(is_unchanged, value=True)
     elif hasher.has_constant:
-        # A part of the value is declared constant, so it is probably large. Use guards that do not
+        # A part of the value is declared constant, so it is probably large. Ordinary guards would
         # keep it in memory after the program has dropped it.
         _add_discardable_guards(guards, hashed, options)
     else:
+        # The usual case: check that the variable and its containers hold the same objects.
         _add_identity_guards(guards, hashed)
 
 
@@ -76,6 +80,7 @@ def _add_discardable_guards(guards: Guards, hashed: HashedValue, options: HashOp
 
 def _add_identity_guards(guards: Guards, hashed: HashedValue) -> None:
     """Add guards that a variable, and the containers in it, still hold the very same objects."""
+    # 1. The variable still holds the same value.
     if hashed.selection:
         # Only a part such as ``config.rate`` was hashed, so only that part has to stay the same.
         guards.extend(hashed.selection.guards)
@@ -83,14 +88,17 @@ def _add_identity_guards(guards: Guards, hashed: HashedValue) -> None:
         guards.expect(hashed.getter, hashed.value)
 
     content_guards = hashed.hasher.guards
-    if not content_guards.is_empty:
-        # Checking the contents is costly, so the user may later pass the value to `constant` to
-        # avoid that. This guard then fails, which makes us choose cheaper guards.
-        get_declaration = partial(DECLARED_CONSTANTS.get, id(hashed.value))
-        current_declaration = get_declaration()
-        guards.expect(get_declaration, current_declaration)
+    if content_guards.is_empty:
+        return  # the value has no contents that can change
 
-        guards.extend(content_guards)
+    # 2. The user has not passed the value to `constant` since. After that we need not check its
+    # contents, so this guard fails, and the next call chooses cheaper guards.
+    get_declaration = partial(DECLARED_CONSTANTS.get, id(hashed.value))
+    current_declaration = get_declaration()
+    guards.expect(get_declaration, current_declaration)
+
+    # 3. The containers and objects inside the value still have the same contents.
+    guards.extend(content_guards)
 
 
 def _has_digest(
@@ -108,7 +116,9 @@ def _renew_guards(
     reselect: Callable[[], Selection] | None,
     digest: bytes,
 ) -> Guards | None:
-    """Create new guards for a variable whose earlier ones were garbage-collected.
+    """Create new guards for a variable whose earlier guards were garbage-collected.
+
+    The variable was not watched in the meantime, so we first hash it to see that it is unchanged.
 
     Args:
         options: How the variable was hashed.

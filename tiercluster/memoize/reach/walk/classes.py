@@ -43,17 +43,20 @@ class ClassAnalyzer:
         self._introspection = introspection
 
     def analyze(self, symbol: Symbol, cls: type, context: Context) -> str:
-        """Add a class to the cache key, and return the label of its bases and fields in that key.
+        """Add a class to the cache key, with its bases, fields and members.
 
         All members are included, whether or not the user's code names them, since a library may
         call any of them.
+
+        Returns:
+            The name under which the class's bases and fields are hashed in the key.
         """
         self._findings.definitions.classes.append(cls)
         self._findings.definitions.class_labels[id(cls)] = str(symbol)
 
         bases = self._guards.watch_attribute(cls, "__bases__")  # notices a later replacement
         metaclass = type(cls)
-        definition = (metaclass, bases, declared_fields(cls))
+        bases_and_fields = (metaclass, bases, declared_fields(cls))
 
         # Notice if the program later adds a member, or changes the defaults of a named tuple.
         self._guards.watch_contents(vars(cls))
@@ -65,9 +68,10 @@ class ClassAnalyzer:
         self._add_annotations(cls, context)
         self._add_members(symbol, cls, context)
 
+        # The bases and fields may hold a library's objects, so skip whatever cannot be hashed.
         lenient = context.ignoring_unhashable()
         label = f"the definition of {symbol}"
-        return self._variables.add_value(label, definition, lenient, owner=cls)
+        return self._variables.add_value(label, bases_and_fields, lenient, owner=cls)
 
     def _add_subclasses_if_read(self, symbol: Symbol, cls: type, context: Context) -> None:
         subclasses = VariableRef(
@@ -87,27 +91,27 @@ class ClassAnalyzer:
         self._findings.names.read.update(annotations)
 
     def _add_members(self, class_symbol: Symbol, cls: type, context: Context) -> None:
-        """Add the methods and class attributes that the user has written to the key."""
-        base_libraries = libraries_of_bases(cls)
-        field_libraries = libraries_with_fields_in(cls)
+        """Add a class's methods and attributes to the cache key, except for generated ones."""
+        base_libraries = libraries_of_bases(cls)  # the libraries that the class inherits from
+        field_libraries = libraries_with_fields_in(cls)  # those that supply fields, as ORMs do
 
         for name, member in sorted(vars(cls).items()):
             qualified_name = f"{class_symbol.name}.{name}"
             if is_generated_member(cls, name, member):
                 continue
             if context.tracking.is_variable_untracked(qualified_name):
-                continue
+                continue  # the user has excluded it
 
             # Notice if the program later replaces the member.
             self._guards.expect(partial(vars(cls).get, name), member)
 
-            content = unwrap_descriptor(member)
+            content = unwrap_descriptor(member)  # for a property, its getter and setter
             if base_libraries and is_library_name_table(cls, name, member):
                 # A library has built this dict, in an order that may differ between processes.
                 content = self._sorted_copy_of(member)
 
             symbol = Symbol(SymbolKind.ATTRIBUTE, qualified_name)
-            get_content = partial(_identity, content)
+            get_content = partial(_return_unchanged, content)
             variable = VariableRef(symbol, get_content, context, owner=cls, name=name)
             self._add_member(variable, member, base_libraries, field_libraries)
 
@@ -123,7 +127,7 @@ class ClassAnalyzer:
         base_libraries: Collection[str],
         field_libraries: Collection[str],
     ) -> None:
-        """Add one class member to the key: now, once some code reads it, or never.
+        """Add one member of a class to the cache key, unless it is only bookkeeping.
 
         Args:
             variable: The member's name and content.
@@ -132,23 +136,17 @@ class ClassAnalyzer:
             field_libraries: Those that have put fields into the class, such as an ORM's columns.
         """
         name = variable.name
-        is_private = name.startswith("_")
         package = package_of_member(member)
         add_to_key = partial(self._variables.add, variable)
 
-        # A base class from a library may keep its own data in the class, as in an ORM's ``_meta``.
-        # Which database that data connects to can affect results, so always hash that much.
-        is_library_metadata = is_private and package in base_libraries
+        # A library's base class may keep private data in the class, such as an ORM's ``_meta``. The
+        # database that this data connects to can affect results, so always hash that much.
+        is_library_metadata = name.startswith("_") and package in base_libraries
         if is_library_metadata:
             self._add_connections_in(member, variable)
 
         if package is not None and package in field_libraries:
-            # A field such as an ORM's column refers to all of the library's state, so it cannot be
-            # hashed. Report it, unless the user has passed ``version=`` or ``untracked=``.
-            options = variable.context.tracking
-            user_has_opted_out = options.has_version or options.is_untracked(package)
-            if not is_private and not user_has_opted_out:
-                self._state.add_hidden_input(messages.library_fields(package), variable.context)
+            self._report_unhashable_field(variable, library=package)
         elif type(member) in (int, float):
             # Leave the number out if it turns out to be a counter that the code only increments.
             self._state.defer_until_read(name, add_to_key, is_number=True)
@@ -157,6 +155,18 @@ class ClassAnalyzer:
             self._state.defer_until_read(name, add_to_key)
         else:
             add_to_key()
+
+    def _report_unhashable_field(self, field: VariableRef, library: str) -> None:
+        """Report a field such as an ORM's column, unless the user has said how to deal with it.
+
+        Such a field refers to all of the library's state, so it cannot be hashed. The user can pass
+        ``version=`` or ``untracked=`` to have the function cached all the same.
+        """
+        options = field.context.tracking
+        user_has_opted_out = options.has_version or options.is_untracked(library)
+        is_private = field.name.startswith("_")
+        if not is_private and not user_has_opted_out:
+            self._state.add_hidden_input(messages.library_fields(library), field.context)
 
     def _add_connections_in(self, metadata: Any, variable: VariableRef) -> None:
         """Add the connections in a library's data about a class, such as a model's database."""
@@ -170,5 +180,5 @@ class ClassAnalyzer:
                 self._variables.add(connection)
 
 
-def _identity(value: Any) -> Any:
+def _return_unchanged(value: Any) -> Any:
     return value

@@ -63,7 +63,11 @@ class FunctionAnalyzer:
     local_imports: LocalImports
 
     def analyze(self, label: str, function: FunctionType, context: Context) -> list[Any]:
-        """Add everything that a function refers to, and return a description of the function."""
+        """Add a function's variables to the cache key, and return a description to hash.
+
+        ``label`` is the function's unique name within the key, and ``context`` has the options for
+        hashing its variables.
+        """
         guards = self.state.guards
         analysis = analyze(guards.watch_attribute(function, "__code__"))
         if function.__closure__:
@@ -74,8 +78,8 @@ class FunctionAnalyzer:
             return self._analyze_library_function(label, function, analysis, context)
 
         if context.if_unhashable is IfUnhashable.IGNORE:
-            # We got here through a library's object, where unhashable values are skipped silently.
-            # This function's variables are the user's, so they deserve a warning again.
+            # This function was found inside a library's object, where we skip unhashable values
+            # silently. But its own variables are the user's, so report those again.
             context = context.reporting_if_unhashable()
         return self._analyze_user_function(label, function, analysis, context)
 
@@ -98,8 +102,11 @@ class FunctionAnalyzer:
         self.state.budget.spend(self.state.current_package, analysis.size)
         self.state.findings.definitions.functions.append(function)
 
-        # Note which names the function reads and writes, for the decisions about other variables.
+        # For ``rates[country]``, all of ``rates`` is needed unless we will know ``country``.
         analysis = self._drop_lookups_with_unknown_keys(function, analysis)
+
+        # Record what the function reads and writes. That decides later, for example, whether a
+        # class attribute belongs in the key, or is only a counter.
         global_names = [use.name for use in analysis.uses if use.is_global]
         resolve_lazy_imports(function.__globals__, global_names)
         names = analysis.possible_attribute_names.union(global_names)
@@ -173,7 +180,12 @@ class FunctionAnalyzer:
         return portable_path(path, self.state.origin.checkout) if path else None
 
     def _record_names(self, analysis: CodeAnalysis, names: frozenset[str]) -> None:
-        """Record the names and strings in a function, which decide what else goes into the key."""
+        """Record the names and strings in a function, which decide what else goes into the key.
+
+        For example, a function's attribute is hashed only if some code reads an attribute of that
+        name, and a string may name an input file. ``names`` has all the globals, attributes and
+        strings in the function's code.
+        """
         findings = self.state.findings
         findings.names.possible_attributes |= analysis.possible_attribute_names
         findings.names.read |= analysis.names_read
@@ -184,33 +196,32 @@ class FunctionAnalyzer:
             if any(accessor in names for accessor in accessor_names):
                 findings.names.possible_attributes.add(attribute)
 
-        if can_read_any_variable(analysis):
-            self.partial_reads.code_reads_frames = True
+        if can_read_any_variable(analysis):  # for example, through `eval`
+            self.partial_reads.code_can_read_any_variable = True
 
     def _record_assignments(self, label: str, analysis: CodeAnalysis) -> None:
         """Record which variables and attributes the function called ``label`` assigns.
 
-        If a variable changes during a call, this tells whether the function may have changed it.
+        If a variable changes during a call, this record tells us whether the function itself may
+        have changed it, or whether it was other code.
         """
         writes = self.state.findings.writes
         for name in analysis.assigned:
             writes.functions_changing[name].add(label)
             writes.functions_assigning[name].add(label)
-        self.state.incremented_attributes |= analysis.incremented
+        self.state.incremented_attributes |= analysis.incremented  # ``calls`` in ``x.calls += 1``
 
-        # An assigned name is a global unless it is a closure variable or an attribute.
+        # ``analysis.assigned`` mixes globals, closure variables and attributes. Keep the globals,
+        # and the attributes that are incremented, as in ``stats.calls += 1``.
         closure_variables = analysis.assigned_closure_variables
-        assigned_attributes = {use.assigned_part for use in analysis.uses} - analysis.incremented
-        assigned_globals = analysis.assigned - closure_variables - assigned_attributes
-        writes.altered_globals |= assigned_globals
+        attributes = {use.assigned_part for use in analysis.uses} - analysis.incremented
+        writes.altered_globals |= analysis.assigned - closure_variables - attributes
 
     def _record_mutations(self, label: str, analysis: CodeAnalysis) -> None:
         """Record what a function changes in place, as in ``memo[key] = 1`` or ``seen.add(key)``."""
         writes = self.state.findings.writes
         for use in analysis.uses:
-            calls_mutating_method = (
-                bool(use.attribute_path) and use.attribute_path[-1] in MUTATING_METHODS
-            )
+            calls_mutating_method = bool(use.attribute_path) and use.last_name in MUTATING_METHODS
             is_mutation = use.access is Access.WRITE or calls_mutating_method
             if not is_mutation:
                 continue
@@ -228,35 +239,36 @@ class FunctionAnalyzer:
     ) -> list[Any]:
         """Add a function that a library has created to the cache key, and describe it for hashing.
 
-        Such a function is usually a decorator's wrapper. Its closure matters, because that holds
-        the user's function and options.
+        We do not normally hash a library's code. But the function's closure may hold the user's own
+        values, such as a decorated function or a loaded model, and we do hash those.
         """
         self.state.labels.modules.add(module_name(function.__globals__))
-        is_wrapper = bool(vars(function).get("__wrapped__"))
+        is_argument = self._is_directly_in_argument(context)
 
-        # Was this function itself passed in an argument? If we had come here through a global or
-        # a class instead, unhashable values would no longer raise an error.
-        was_found_directly = context.if_unhashable is IfUnhashable.RAISE
-        is_argument = self.state.origin.is_argument and was_found_directly
-
-        if is_wrapper:
+        if vars(function).get("__wrapped__"):  # a decorator's wrapper
             closure_labels = self._add_wrapper_contents(label, function, analysis, context)
         elif is_argument:
-            # Two closures of one factory differ only in their defaults and variables.
+            # In ``run(make_scaler(2))``, only the defaults and the closure tell which scaler it is.
             self._add_defaults(label, function, context)
             closure_labels = self._add_whole_closure_variables(
                 label, function, analysis.uses, context
             )
         else:
-            # After ``predict = load_model(name)``, the closure holds the user's model, so an
-            # unhashable value must be reported. In a library's own state, it is still ignored.
+            # After ``predict = load_model(name)``, the closure holds the user's model. Report it if
+            # it is unhashable, unless we have found this function inside a library's own state.
             if context.if_unhashable is not IfUnhashable.IGNORE:
                 context = context.reporting_if_unhashable()
             closure_labels = self._add_closure_without_state(label, function, analysis, context)
 
-        # An argument also needs its code, since a factory may define several functions of one name.
+        # For an argument, hash the code too: a factory may define several functions of one name.
         code_digest = analysis.digest if is_argument else False
         return [code_digest, *closure_labels]
+
+    def _is_directly_in_argument(self, context: Context) -> bool:
+        """Return whether the current function was passed in an argument of the cached call."""
+        # The search starts with RAISE, and drops that once it goes through a global or a class.
+        was_found_directly = context.if_unhashable is IfUnhashable.RAISE
+        return self.state.origin.is_argument and was_found_directly
 
     def _add_wrapper_contents(
         self, label: str, wrapper: FunctionType, analysis: CodeAnalysis, context: Context
@@ -315,10 +327,10 @@ class FunctionAnalyzer:
         """
         for name, value in closure_of(wrapper).items():
             if name not in written_parts:
-                continue  # the wrapper never changes it, so it is hashed as a whole
+                continue  # the wrapper never changes this variable, so the caller hashes all of it
 
             for option in fixed_attributes_of(value, written_parts[name]):
-                self.state.record_possible_write(option)
+                self.state.record_possible_write(option)  # in case the library changes it after all
                 variable = VariableRef(
                     symbol=Symbol(SymbolKind.OPTION, f"{name}.{option} of {label}"),
                     getter=partial(peek_attribute, value, option, MISSING),
@@ -333,8 +345,8 @@ class FunctionAnalyzer:
     def analyze_cached(self, label: str, function: Tracked, caller_context: Context) -> str:
         """Add a cached function that another cached function calls to the caller's key.
 
-        This hashes the inner function together with its decorator's options, such as ``version``,
-        so that changing either one invalidates the caller's results too.
+        We hash the called function together with its decorator's options, such as ``version``. A
+        change of either one then invalidates the caller's results too.
 
         Returns:
             The label under which the called function is hashed.
@@ -361,22 +373,24 @@ class FunctionAnalyzer:
         return self.variables.add_value(name_in_key, function_and_options, context, owner=function)
 
     def add_code_in_options(self, label: str, context: Context, *, owner: object) -> None:
-        """Add the functions in the ``hash_by`` and ``depends_on`` options to the cache key.
+        """Add the functions in a decorator's ``hash_by`` and ``depends_on`` to the cache key.
 
-        Editing such a function then invalidates the results. The ``depends_on`` option is also
-        added to the findings, so that each call can evaluate it.
+        With ``@cached(hash_by={Model: model_id})``, editing ``model_id`` must invalidate the
+        results. ``owner`` is the cached function that has these options, and ``label`` is its name
+        in the key.
         """
+        # Keep ``depends_on`` itself too, because each call has to evaluate it.
         depends_on = context.tracking.depends_on
         dependencies = self.state.findings.dependencies
         if depends_on is not None and depends_on not in dependencies:
             dependencies.append(depends_on)
 
-        # Only the bytecode of a ``hash_by`` function is hashed. The variables that it reads need
-        # not be, because they show in its result, which is part of each key.
-        hash_by_code = [
-            getattr(rule, "__code__", rule) for rule in context.tracking.decorator_hash_rules
-        ]
+        # For a ``hash_by`` function, the bytecode is enough. Any variables that it reads show in
+        # its result, which is part of each key anyway.
+        hash_rules = context.tracking.decorator_hash_rules
+        hash_by_code = [getattr(rule, "__code__", rule) for rule in hash_rules]
         depends_on_code = depends_on.code if depends_on is not None else None
+
         if hash_by_code or depends_on_code:
             self.variables.add_value(
                 f"the functions in {label}",
@@ -420,7 +434,11 @@ class FunctionAnalyzer:
         return variable_labels
 
     def _add_defaults(self, label: str, function: FunctionType, context: Context) -> None:
-        """Add the default values of a function's parameters to the cache key."""
+        """Add the default values of a function's parameters to the cache key.
+
+        ``label`` is the function's name in the key, and ``context`` has the user's options.
+        """
+        # The ``untracked`` option applies to all functions, and ``ignore`` only to the cached one.
         excluded_names = context.tracking.untracked
         if function is self.state.cached_function:
             excluded_names = excluded_names | self.state.origin.tracking.ignored
@@ -434,7 +452,7 @@ class FunctionAnalyzer:
                 context=default_context,
                 owner=function,
                 name=name,
-                is_append_only=name in log_parameters(function),
+                is_append_only=name in log_parameters(function),  # a log file is not an input
             )
             self.variables.add(variable)
 
@@ -469,9 +487,10 @@ class FunctionAnalyzer:
         return defaults
 
     def _add_attributes_if_read(self, label: str, function: Any, context: Context) -> None:
-        """Add each attribute of a function to the key if any code reads an attribute of that name.
+        """Add the attributes of a function object to the cache key, if some code reads them.
 
-        The other attributes are usually call counters, or the bookkeeping of decorators.
+        After ``score.threshold = 0.5``, the attribute matters if any code reads ``.threshold``. The
+        attributes that nothing reads are usually call counters, or the bookkeeping of decorators.
         """
         attributes = self.state.guards.watch_attribute(function, "__dict__")
         self.state.guards.watch_contents(attributes)
@@ -480,7 +499,7 @@ class FunctionAnalyzer:
         names = {*attributes, *_attributes_set_by_itself(function)}
         for name in sorted(names - context.tracking.untracked):
             if is_special(name) and name != "__wrapped__":
-                continue
+                continue  # metadata, such as ``__signature__``
             variable = VariableRef(
                 symbol=Symbol(SymbolKind.ATTRIBUTE, f"{name} of {label}"),
                 getter=partial(attributes.get, name, MISSING),
@@ -500,11 +519,12 @@ def _reads_module_name(code: CodeType) -> bool:
     if not any(map(is_module_name, analyze(code).uses)):
         return False
 
+    # ``logging.getLogger(__name__)`` cannot affect a result, so look at each statement.
     readers = [
         statement for statement in statements_of(code) if any(map(is_module_name, statement.uses))
     ]
     if not readers:
-        return True  # a nested function reads it
+        return True  # a nested function reads it, and we do not look at its statements
     return any("getLogger" not in statement.names_read for statement in readers)
 
 

@@ -32,7 +32,12 @@ class Introspection:
         self._references = references
 
     def add_metadata_if_read(self, label: str, definition: Any, context: Context) -> None:
-        """Add a definition's docstring and annotations, but only if any code reads such things."""
+        """Add the docstring and annotations of a function or class to the key, if code reads them.
+
+        Normally, editing a docstring must not invalidate results. It has to if some code reads
+        ``__doc__``, for example to build a prompt. We will know that only once all the code is
+        analyzed, so the decision is deferred.
+        """
         for name in ("__doc__", "__annotations__"):
             attribute = VariableRef(
                 symbol=Symbol(SymbolKind.OTHER, f"{name} of {label}"),
@@ -68,7 +73,13 @@ class Introspection:
     def add_quoted_types(
         self, namespace: dict[str, Any], hints: Iterable[Any], context: Context
     ) -> None:
-        """Add the classes and type aliases that annotations such as ``"list[Order]"`` refer to."""
+        """Add the types that quoted annotations such as ``"list[Order]"`` name to the cache key.
+
+        Args:
+            namespace: The globals in which to look the names up.
+            hints: The annotations of one function or class.
+            context: The options for hashing.
+        """
         for use in globals_in_quoted_hints(hints):
             # For "models.Order", the global is ``models``, and the type is its attribute ``Order``.
             global_value = namespace.get(use.name)
@@ -78,8 +89,8 @@ class Introspection:
                 continue
 
             if issubclass(type(named_type), type):
-                # Add the class itself to the key, and only watch the global that holds it. That
-                # global may be missing in a worker process, which must derive the same key.
+                # Hash the class, but not the global that holds it. A worker process may lack that
+                # global, and must still derive the same key. So only check that it is not replaced.
                 self._state.guards.expect(partial(namespace.get, use.name), global_value)
                 self._queue_class(named_type, context)
             elif get_args(named_type):  # an alias, such as ``Orders = list[Order]``

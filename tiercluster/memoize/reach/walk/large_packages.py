@@ -45,48 +45,50 @@ class LargePackages:
         self._variables = variables
         self._references = references
         self._sources: dict[str, PackageSources] = {}
-        self._bindings: dict[tuple[int, str], Binding] = {}
+        self._globals_to_watch: dict[tuple[int, str], Binding] = {}
 
     def globals_to_summarize(self, definition: Any) -> dict[str, Global]:
-        """Return the globals to hash cheaply instead of analyzing a function, class or module.
+        """Return the globals to hash roughly, if a function, class or module is in a large package.
 
-        For a function ``add`` in the large package ``sympy``, that is the global
-        ``sympy.core.add``. The result is empty if the definition should be analyzed in full, as the
-        cached function itself always is.
+        Analyzing the code of a package like SymPy would take too long. So for its function ``add``,
+        we return the global ``sympy.core.add``, which gets a quick and rough hash instead. The
+        result is empty for anything that should be analyzed in full.
         """
         if not self._large_packages or definition is self._state.cached_function:
-            return {}
+            return {}  # the cached function itself is always analyzed in full
 
+        # A function or class is represented by the global that holds it.
         variable = defining_global(definition)
         if variable and variable.package in self._large_packages:
             return {variable.qualified_name: variable}
 
+        # A module is represented by all of its globals.
         if self._state.current_package in self._large_packages:
-            # If the definition is a module, take all of its globals. Otherwise this finds nothing.
-            return find_all_globals(globals_in(definition), self._state.guards)
+            module_globals = globals_in(definition)  # empty unless it is a module
+            return find_all_globals(module_globals, self._state.guards)
         return {}
 
     def summarize(self, variables: Mapping[str, Global], context: Context) -> None:
-        """Hash these globals of large packages, and all the globals that their code mentions.
+        """Add quick, rough hashes of some globals of large packages to the cache key.
 
-        This is a breadth-first search. ``variables`` has the first globals, by qualified name.
+        A global that holds a function may mention further globals, so we add those too, by a
+        breadth-first search. ``variables`` has the globals to start with, by qualified name.
         """
-        # Each entry pairs a function or variable with the globals that it mentions.
+        # Each entry has the name of some code, and the globals that this code mentions.
         queue = deque([(self._state.current_symbol, variables)])
         while queue:
-            referrer, mentioned_globals = queue.popleft()
+            code_name, mentioned_globals = queue.popleft()
             for qualified_name, variable in sorted(mentioned_globals.items()):
-                # The code is not analyzed, so assume that it may change any global it mentions.
-                self._findings.writes.functions_changing[variable.name].add(referrer)
+                # We do not analyze that code, so assume that it may change any global it mentions.
+                self._findings.writes.functions_changing[variable.name].add(code_name)
 
-                plain_symbol = Symbol(SymbolKind.VARIABLE, qualified_name)
-                symbol = self._state.unique_symbol(variable.namespace, plain_symbol, context)
-                is_already_hashed = symbol in self._findings.summarized_globals
-                if is_already_hashed:
-                    continue
+                name_in_key = Symbol(SymbolKind.VARIABLE, qualified_name)
+                symbol = self._state.unique_symbol(variable.namespace, name_in_key, context)
+                if symbol in self._findings.summarized_globals:
+                    continue  # it is already hashed
 
                 if variable.package not in self._large_packages:
-                    # The code has led out of the large packages, so the normal analysis applies.
+                    # This global is outside the large packages, so it gets the normal analysis.
                     self._references.add_whole_global(variable.namespace, variable.name, context)
                 elif not context.tracking.is_untracked(qualified_name, variable.name):
                     self._findings.summarized_globals.add(symbol)
@@ -96,28 +98,33 @@ class LargePackages:
     def add_sources_and_guards(self) -> None:
         """Add the source files of all large packages, and one check for all their variables."""
         for package in self._large_packages:
-            self._add_sources(package)
-        if self._bindings:
-            self._state.guards.expect(bindings_check(self._bindings.values()), value=True)
+            self._add_source_files(package)
+        if self._globals_to_watch:
+            self._state.guards.expect(bindings_check(self._globals_to_watch.values()), value=True)
 
     def _add_summary(self, symbol: Symbol, variable: Global, context: Context) -> dict[str, Global]:
-        """Add a quick, rough hash of one global of a large package to the key.
+        """Add a *summary*, which is a quick and rough hash, of one global to the cache key.
 
-        Return the other globals that its code mentions, by qualified name, so that the caller can
-        add those too.
+        Args:
+            symbol: The global's name in the key.
+            variable: The global, which belongs to a large package.
+            context: The options for hashing.
+
+        Returns:
+            The other globals that its code mentions or imports, which the caller has to add too.
         """
-        sources = self._add_sources(variable.package)
+        sources = self._add_source_files(variable.package)
 
         hash_variable = partial(self._hash_summary, symbol, variable, sources, context)
-        hashed = self._variables.record(symbol, hash_variable, context)
-        self._variables.follow(symbol, context)  # analyze any other code of the user's in the value
+        hashed = self._variables.hash_and_record(symbol, hash_variable, context)
+        self._variables.add_code_and_files_in(symbol, context)
 
-        # The summary also lists the files, settings and imports that the global's code may use.
+        # The summary also lists the files, settings and packages that the global's code may use.
         summary = hashed.summary
         assert summary is not None  # `_hash_summary` always provides one
         self._record_possible_inputs(summary, variable)
         for package in summary.imported_user_packages:
-            self._add_sources(package)
+            self._add_source_files(package)
 
         imported_globals = find_imported_globals(summary, sources, self._findings.guards)
         return summary.mentioned_globals | imported_globals
@@ -138,40 +145,34 @@ class LargePackages:
     ) -> HashedVariable:
         """Hash a global of a large package, and watch it for later changes.
 
-        A cheap summary covers the package's own code and simple data. Anything else in the value,
-        such as an array, is hashed in full and combined with that summary.
+        A *summary* is a quick and rough hash that covers the package's own code and simple data. It
+        lists anything else in the value, such as an array, and we hash those values in full here.
         """
         summary = summary_of(variable)
 
-        # A later assignment to a global, or a change inside the value, must be noticed.
-        self._bindings |= summary.bindings
+        # Notice if the program later assigns a global, or changes something inside the value.
+        self._globals_to_watch |= summary.bindings
         if not summary.guards.is_empty:
             self._state.guards.extend(summary.guards)
 
         # Other code may hash the same global in full, so the summary needs an id of its own.
         variable_id = VariableId(id(variable.namespace), variable.name).for_part("summary")
 
-        # A summary skips attributes that look like caches. But if code outside the package assigns
-        # such an attribute, it is really a setting.
-        assigned_settings = [
-            value for name, value in summary.skipped if name in sources.assigned_names
-        ]
-
         # Usually the summary covers everything, and its hash is the variable's.
-        values_to_hash_in_full = (*summary.values_to_hash_in_full, *assigned_settings)
+        values_to_hash_in_full = _values_missing_from(summary, sources)
         if not values_to_hash_in_full:
             fingerprint = Fingerprint(summary.digest, summary.digest)
             return HashedVariable(
                 variable_id, value_id=None, fingerprint=fingerprint, summary=summary
             )
 
-        # Skipping an unhashable value, such as a connection, would let two databases share results.
+        # Report an unhashable value. If we skipped a connection, two databases would share results.
         context = context.reporting_if_unhashable()
         combined = (summary.digest, *values_to_hash_in_full)
         hashed = self._variables.hash_value(variable_id, symbol, lambda: combined, context)
         return hashed._replace(value_id=None, is_mutable=True, summary=summary)
 
-    def _add_sources(self, package: str) -> PackageSources:
+    def _add_source_files(self, package: str) -> PackageSources:
         """Add the hash of a package's source files to the key, unless it is there already."""
         if package not in self._sources:
             sources = sources_of(package)
@@ -181,3 +182,11 @@ class LargePackages:
                 sources.digest
             )
         return self._sources[package]
+
+
+def _values_missing_from(summary: Summary, sources: PackageSources) -> list[Any]:
+    """Return the values that a global's rough hash leaves out, but that belong in the key."""
+    # A summary skips attributes that look like caches. But if the user's other code assigns such an
+    # attribute, then it is really a setting.
+    assigned_settings = [value for name, value in summary.skipped if name in sources.assigned_names]
+    return [*summary.values_to_hash_in_full, *assigned_settings]

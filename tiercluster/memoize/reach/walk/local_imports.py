@@ -65,14 +65,22 @@ class LocalImports:
         name: str,
         context: Context,
     ) -> list[str | None]:
-        """Add what a function imports from the user's module called ``name`` to the cache key.
+        """Add the variables that a function imports from one of the user's modules to the key.
+
+        Args:
+            function: The function that has the import statement.
+            analysis: What its bytecode reads and imports.
+            statement: The import statement.
+            name: The absolute name of the imported module.
+            context: The options for hashing.
 
         Returns:
-            The labels of the imported variables in the key.
+            The names of the imported variables in the key.
         """
         # The variables of a module that is not loaded yet cannot be hashed.
         pending_module = first_unimported_module(name, statement)
         if pending_module:
+            # Any code but the cached function's own body may run in a worker process.
             is_in_own_body = self._is_in_cached_function(function, analysis, statement)
             self._record_pending_import(pending_module, may_run_in_worker=not is_in_own_body)
             return []
@@ -101,7 +109,9 @@ class LocalImports:
                 labels.append(self._references.add_module_attribute(module, use, context))
             else:
                 library = module or ModuleType(name)  # an empty stand-in will do for the warning
-                self._references.handle_computed_name(function.__globals__, library, use, context)
+                self._references.report_if_computed_name(
+                    function.__globals__, library, use, context
+                )
         return labels
 
     def _is_in_cached_function(
@@ -115,9 +125,11 @@ class LocalImports:
     def _record_pending_import(self, module: str, *, may_run_in_worker: bool) -> None:
         """Record that the current function may import a user's module that is not loaded yet.
 
-        The key is derived again once the module has been loaded, so that it covers the module's
-        code and variables.
+        We cannot hash the module's code and variables until it is loaded, so the key has to be
+        derived again then. ``may_run_in_worker`` says that the import may happen in a worker
+        process, where we would not see it.
         """
+        # This check fails as soon as the module is loaded.
         self._state.guards.expect(partial(sys.modules.get, module), None)
 
         findings = self._state.findings
@@ -126,7 +138,7 @@ class LocalImports:
         if may_run_in_worker:
             findings.imports.possibly_in_workers.add(module)
 
-        # The key includes the module's file, since a worker on another machine may import it.
+        # Meanwhile, hash the module's file, since a worker on another machine may import it.
         findings.imports.source_files.update(source_files(module))
         findings.files.paths |= findings.imports.source_files
 

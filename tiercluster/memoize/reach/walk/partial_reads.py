@@ -38,11 +38,11 @@ class PartialReads:
     """Collects the uses of each variable, and then hashes the parts that they read.
 
     Attributes:
-        code_reads_frames: Whether some code can read any variable, as `eval` can.
+        code_can_read_any_variable: Whether some code can read any variable, as `eval` can.
     """
 
     def __init__(self, state: WalkState, variables: VariableCollector) -> None:
-        self.code_reads_frames = False
+        self.code_can_read_any_variable = False
         self._state = state
         self._variables = variables
         self._reads: list[_PartialRead] = []
@@ -69,17 +69,18 @@ class PartialReads:
         return self._state.labels.text_to_hash(symbol)
 
     def hash_deferred(self) -> None:
-        """Hash the parts of variables that the code found so far reads, as in ``config.rate``.
+        """Hash the parts of variables that the code reads, now that all code so far is analyzed.
 
-        Those parts may contain more code, which may read more of the same variable. So this is
-        called repeatedly, and hashes a variable again if new lookups have appeared.
+        If the code reads only ``config.rate`` and ``config.model``, we hash just those two
+        attributes. But ``config.model`` may bring in more code, which reads more of ``config``. So
+        the caller repeats this step, and we hash a variable again if more of it is read.
         """
         state = self._state
-        state.current_package = None  # this work does not count towards any package's limit
-        state.findings.indexed_variables.clear()  # `_hash_read` collects them afresh
+        state.current_package = None  # so that no package is charged for this work
+        state.findings.indexed_variables.clear()  # `_hash_read` fills this in again
         known_parameters = state.known_parameters
 
-        # All reads of one variable share the same lookups, so collect those only once.
+        # Several places may read one variable. For each variable, collect all their lookups once.
         lookups_by_symbol: dict[Symbol, IndexedVariable] = {}
         for read in self._reads:
             variable = read.variable
@@ -110,22 +111,26 @@ class PartialReads:
     def _collect_lookups(
         self, variable: VariableRef, known_parameters: frozenset[str]
     ) -> IndexedVariable:
-        """Return all the lookups that any code makes in a variable, such as ``.rate`` and ``[0]``.
+        """Return all the parts of a variable that any code reads, such as ``.rate`` and ``[0]``.
 
-        If hashing only those parts would be unsafe, the result selects the `WHOLE` variable.
-        ``known_parameters`` are the cached function's parameters that may serve as keys, like
-        ``country`` in ``rates[country]``.
+        If it would be unsafe to hash only those parts, the result selects the `WHOLE` variable.
+
+        Args:
+            variable: The variable.
+            known_parameters: The parameters whose values we will know at each call. For
+                ``rates[country]``, we can hash a single item only if ``country`` is among them.
         """
         if variable.symbol in self._with_unknown_keys:
             known_parameters = frozenset()  # the arguments do not tell which items will be read
 
-        # Cut each chain before the first key whose value cannot be known before the call.
+        # Shorten ``config.rates[country]`` to ``config.rates`` if ``country`` will not be known.
         uses = self._uses[variable.symbol]
         lookup_chains = frozenset(
             use.with_known_keys(known_parameters).lookup_chain for use in uses
         )
-        selection = variable.select(lookup_chains, keys=None)
 
+        # Try the lookups, to see whether they work without running any of the user's code.
+        selection = variable.select(lookup_chains, arguments=None)
         if selection.needs_whole_variable or self._may_be_accessed_otherwise(variable):
             return IndexedVariable(variable, lookup_chains=WHOLE, argument_chains=frozenset())
         return IndexedVariable(variable, lookup_chains, frozenset(selection.argument_chains))
@@ -133,7 +138,7 @@ class PartialReads:
     def _may_be_accessed_otherwise(self, variable: VariableRef) -> bool:
         """Return whether code may change a variable, or read it other than by visible lookups."""
         is_mutated = id(variable.getter()) in self._mutated_ids
-        if is_mutated or self.code_reads_frames:
+        if is_mutated or self.code_can_read_any_variable:
             return True
         if self._state.is_in_large_package(self._state.cached_function):
             return True  # the rest of that package is not analyzed, so it may do anything

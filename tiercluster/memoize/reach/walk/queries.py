@@ -41,12 +41,15 @@ class QueryStrings:
     def __init__(self, state: WalkState, references: ReferenceResolver) -> None:
         self._state = state
         self._references = references
-        self._collected: list[_FunctionStrings] = []
+        self._strings_by_function: list[_FunctionStrings] = []
 
     def collect(
         self, function: FunctionType, names: AbstractSet[str], context: Context
     ) -> set[str]:
-        """Return the strings in a function and its globals, and keep them for `add_named_globals`.
+        """Return the strings in a function and in its globals, and keep them for later.
+
+        Any of them may be a query such as "select * from sales", which reads the global ``sales``.
+        `add_named_globals` will look for such names once all the code is analyzed.
 
         Args:
             function: The function that is being analyzed.
@@ -59,7 +62,7 @@ class QueryStrings:
             strings.update(strings_in(namespace.get(name)))
 
         symbol = self._state.current_symbol
-        self._collected.append(_FunctionStrings(symbol, function, strings, context))
+        self._strings_by_function.append(_FunctionStrings(symbol, function, strings, context))
 
         # Identifiers such as "duckdb" or "query" show which kinds of queries the code may run.
         findings = self._state.findings
@@ -81,24 +84,26 @@ class QueryStrings:
                 self._state.add_hidden_input(messages.duckdb_table(table), context)
 
     def add_named_globals(self) -> None:
-        """Add the globals that the collected strings refer to, as in "select * from sales".
+        """Add the globals that the code's queries name to the cache key.
 
-        Call this when no code is waiting to be analyzed, since a query may be written in one
-        function and passed to its library in another.
+        For example, DuckDB answers "select * from sales" from the global ``sales``. One function
+        may build the query, and another may pass it to DuckDB. So call this only after all the code
+        so far has been analyzed.
         """
+        # Names such as "duckdb" show which query languages the code may use.
         identifiers = self._state.findings.names.identifiers
-        for entry in self._collected:
-            self._state.current_symbol = entry.symbol
-            namespace = entry.function.__globals__
+        for collected in self._strings_by_function:
+            self._state.current_symbol = collected.symbol
+            namespace = collected.function.__globals__
 
-            for use in globals_named_in(entry.strings, identifiers):
-                if use.name not in namespace or use in entry.added_uses:
+            for use in globals_named_in(collected.strings, identifiers):
+                if use.name not in namespace or use in collected.added_uses:
                     continue
-                if use.name in _local_names(entry.function):
+                if use.name in _local_names(collected.function):
                     continue  # a local variable hides the global
 
-                entry.added_uses.add(use)
-                self._references.add_global(namespace, use, entry.context)
+                collected.added_uses.add(use)
+                self._references.add_global(namespace, use, collected.context)
 
 
 def _local_names(function: FunctionType) -> set[str]:

@@ -19,12 +19,13 @@ from tiercluster.memoize.code.origins import (
 from tiercluster.memoize.code.pythons import resolve_lazy_imports
 from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.hashing.secrets import is_secret
+from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.reach import messages
 from tiercluster.memoize.reach.findings import VariableRef
 from tiercluster.memoize.reach.imports import globals_named_by_script
 from tiercluster.memoize.reach.lookups import find_plain_lookup
 from tiercluster.memoize.reach.trackers import bookkeeping_attributes, methods_called_by
-from tiercluster.memoize.reach.tracking import Context, IfUnhashable
+from tiercluster.memoize.reach.tracking import Context, IfUnhashable, Tracking
 from tiercluster.memoize.reach.uses import (
     input_attributes_of,
     is_computed_import,
@@ -78,8 +79,11 @@ class ReferenceResolver:
     def add_global(self, namespace: dict[str, Any], use: Use, context: Context) -> str | None:
         """Add a global variable that a function uses to the cache key.
 
+        ``use`` is one place where the function's code names the global, and ``namespace`` holds the
+        function's globals.
+
         Returns:
-            The label under which the variable is hashed, or None if this use adds nothing.
+            The variable's name in the key, or None if this use adds nothing.
         """
         self._record_module_access(namespace, use.name)
         if use.name in _MODULE_METADATA:  # such as ``__name__``
@@ -89,12 +93,13 @@ class ReferenceResolver:
         qualified_name = f"{module_name(namespace)}.{use.name}"
         getter = partial(namespace.get, use.name, MISSING)
         if context.tracking.is_variable_untracked(qualified_name, getter()):
-            return None
-        self.handle_computed_name(namespace, getter(), use, context)
+            return None  # the user has excluded it
+        self.report_if_computed_name(namespace, getter(), use, context)  # such as `eval`
 
         is_assigned_by_code = use.name in self._findings.writes.functions_assigning
         if use.name not in namespace and not is_assigned_by_code:
-            # This is usually a built-in. Only check that no global of that name appears later.
+            # There is no such global, so the name is usually a built-in. Only check that no global
+            # of that name appears later.
             self._guards.expect(getter, MISSING)
             return None
 
@@ -123,22 +128,22 @@ class ReferenceResolver:
         """
         namespace = globals_in(module)
         uses_whole_module = not use.attribute_path or use.attribute_path[0] == "__dict__"
-        if uses_whole_module:
+        if uses_whole_module:  # as in ``setup(config)``
             symbol = Symbol(SymbolKind.OTHER, f"import of {module_name(namespace)}")
             variable = VariableRef(symbol, lambda: module, context, owner=module, name=use.name)
             return self._variables.add(variable)
 
         attribute = use.attribute_path[0]
         if attribute not in namespace and "__getattr__" in namespace:
-            # The module computes the attribute, so the function that does so is an input.
+            # The module's ``__getattr__`` computes the attribute, so hash that function too.
             self.add_whole_global(namespace, "__getattr__", context)
             if is_user_code(module):
                 self._record_lazy_attribute(namespace, attribute)
 
         is_module_analyzed = is_user_code(module) and not self._state.is_in_large_package(module)
         if not is_module_analyzed:
-            # The module's own code may read any part of the variable without our knowledge. So
-            # forget which part this use reads, and hash the whole variable.
+            # We do not analyze this module's code, which may read any part of the variable. So hash
+            # the whole variable, even if this use reads only ``config.RATES["EU"]``.
             use = use._replace(lookup_chain=())
         return self.add_global(namespace, use.inside_module(), context)
 
@@ -148,30 +153,31 @@ class ReferenceResolver:
         imports.modules.add(f"{module_name(namespace)}.{attribute}")
         imports.importers.add(self._state.current_symbol)
 
-    def handle_computed_name(
+    def report_if_computed_name(
         self, namespace: Mapping[str, Any], value: Any, use: Use, context: Context
     ) -> None:
-        """Report code that finds something by a computed name, as `eval` and `import_module` do.
+        """Report a use like ``eval(text)`` or ``import_module(name)``, and ignore any other use.
 
-        We cannot tell in advance what such code will find, so the cache key cannot cover it. Any
-        other use of a variable is ignored.
+        Such code finds a variable or a module by a name that it computes. We cannot tell in advance
+        what it will find, so the cache key cannot cover that. ``value`` is the value of the
+        variable in ``use``.
         """
-        unhashed = self._findings.unhashed
-        expression = ".".join(
-            [use.name, *use.attribute_path[:1]]
-        )  # such as "importlib.import_module"
+        expression = ".".join([use.name, *use.attribute_path[:1]])  # "importlib.import_module"
 
         if is_computed_lookup(value, use):
-            unseen_input = messages.computed_lookup(module_name(namespace), expression)
-            self._state.add_hidden_input(unseen_input, context)
+            hidden_input = messages.computed_lookup(module_name(namespace), expression)
+            self._state.add_hidden_input(hidden_input, context)
         elif is_computed_import(value, use):
-            # Imports are listed separately, because a run shows which modules were imported.
-            is_first_computed_import = not unhashed.computed_imports
-            unseen_input = messages.computed_lookup(module_name(namespace), expression)
-            unhashed.computed_imports.append(unseen_input)
-            if is_first_computed_import:
-                # The imported module may read any setting that the main script has assigned.
-                self._add_settings_from_script(context)
+            hidden_input = messages.computed_lookup(module_name(namespace), expression)
+            self._record_computed_import(hidden_input, context)
+
+    def _record_computed_import(self, hidden_input: HiddenInput, context: Context) -> None:
+        """Record an import by a computed name, whose module only a run of the code can show."""
+        computed_imports = self._findings.unhashed.computed_imports
+        is_first = not computed_imports
+        computed_imports.append(hidden_input)
+        if is_first:
+            self._add_settings_from_script(context)
 
     def _add_settings_from_script(self, context: Context) -> None:
         """Add all settings that the script may have assigned, as in ``config.RATE = 2``.
@@ -192,23 +198,20 @@ class ReferenceResolver:
             The variable's label in the key, or None if the use only writes to the variable.
         """
         value = variable.getter()
-        if self._is_module_attribute_to_follow(value, use):
+        if self._is_module_attribute_to_follow(value, use):  # such as ``config.RATE``
             # Hash only the attribute, and check later that the variable still holds this module.
             self._guards.expect(variable.getter, value)
             return self.add_module_attribute(value, use, variable.context)
 
         if may_change(value, use):
-            self._state.record_possible_write(use.name)
+            self._state.record_possible_write(use.name)  # to explain a change during the run
         if is_write_only(value, use):
             self._partial_reads.record_mutation(value)
-            return None
+            return None  # as in ``calls.append(x)``, which cannot affect the result
 
-        # A call such as ``tracker.add(cost)`` only updates counters, which can be left out.
-        tracking = variable.context.tracking
-        has_custom_hashing = tracking.decorator_hash_rules or issubclass(
-            type(value), tuple(tracking.hash_by)
-        )
-        if not has_custom_hashing:
+        # A call such as ``tracker.add(cost)`` only updates counters, which we can leave out. But a
+        # ``hash_by`` rule, if the user has given one, decides what is hashed.
+        if not _may_have_hash_rule(value, variable.context.tracking):
             counters = bookkeeping_attributes(value, use)
             if counters:
                 return self._add_tracker(variable, value, use, counters)
@@ -224,7 +227,8 @@ class ReferenceResolver:
 
     def _add_read(self, variable: VariableRef, value: Any, use: Use) -> str:
         """Add a variable that the code reads to the cache key, and return its label there."""
-        # Libraries, progress bars and pools are not hashed in full, but a few of their parts are.
+        # If the value is a library, a progress bar or a pool, only a few of its attributes matter,
+        # such as ``openai.base_url``. For any other value, these two calls do nothing.
         self.add_service_settings(value, variable.context)
         self._add_input_attributes(variable, value, use)
 
@@ -268,13 +272,14 @@ class ReferenceResolver:
     def _add_tracker(
         self, variable: VariableRef, tracker: Any, use: Use, counters: Collection[str]
     ) -> str:
-        """Add an object such as a cost tracker to the key, without its counters and logs.
+        """Add an object such as a cost tracker to the cache key, but without its counters.
 
-        The code only updates those attributes, so they cannot affect its result. The object's class
-        and its other attributes are hashed one by one.
+        The code calls something like ``tracker.add(cost)``, which only updates the attributes in
+        ``counters``. They cannot affect the result. So instead of the whole object, we hash its
+        other attributes, the called method and its class, one by one.
         """
         self._partial_reads.record_mutation(tracker)
-        self._guards.expect(variable.getter, tracker)
+        self._guards.expect(variable.getter, tracker)  # notice if the variable is assigned
 
         member_names = {*attributes(tracker), *methods_called_by(use)}
         for name in sorted(member_names.difference(counters)):
@@ -288,6 +293,7 @@ class ReferenceResolver:
             )
             self._variables.add(member)
 
+        # The hash of the class stands for the object in the function that uses it.
         tracker_class = variable._replace(
             symbol=Symbol(SymbolKind.OTHER, f"class of the {variable.symbol}"),
             getter=partial(type, tracker),
@@ -307,11 +313,12 @@ class ReferenceResolver:
     def _add_service_setting(self, namespace: dict[str, Any], name: str, context: Context) -> None:
         """Add a library's setting, such as ``openai.base_url``, to the key if the user has set it.
 
-        On first use, a library may replace a None by an empty value, or by a secret from the
-        environment. That must not change the key, so such values are left out, as None is.
+        A setting that the user has not set is None. On first use, the library may replace that None
+        by an empty value, or by a secret from the environment. The key must stay the same when that
+        happens, so those two cases count as not set.
         """
         value: Any = namespace.get(name)
-        self._guards.expect(partial(namespace.get, name), value)
+        self._guards.expect(partial(namespace.get, name), value)  # notice a later assignment
 
         is_empty = type(value) in (dict, str) and not value
         if is_empty:
@@ -322,14 +329,15 @@ class ReferenceResolver:
         environment_variable = f"{library}_{name}".upper()  # such as OPENAI_API_KEY
         is_secret_text = type(value) is str and is_secret(name, value)
         if is_secret_text and value == os.environ.get(environment_variable):
-            self._findings.secrets[environment_variable] = value
+            self._findings.secrets[environment_variable] = value  # recorded, but not hashed
             return
 
         is_code_or_module = callable(value) or bool(globals_in(value))
         if value is None or is_code_or_module:
-            return
+            return  # it is not set, or not a setting at all
 
-        # An unhashable setting prevents caching only if the user's own code mentions its name.
+        # If the user's own code mentions the setting, it must be in the key, even if that prevents
+        # caching. Otherwise an unhashable value may be skipped.
         if name in self._findings.names.possible_attributes:
             self.add_whole_global(namespace, name, context)
         else:
@@ -351,6 +359,11 @@ class ReferenceResolver:
             name=name,
         )
         self.add_use(variable, Use(name, is_global=True))
+
+
+def _may_have_hash_rule(value: Any, options: Tracking) -> bool:
+    """Return whether the ``hash_by`` option may apply to a value, or to something inside it."""
+    return bool(options.decorator_hash_rules) or issubclass(type(value), tuple(options.hash_by))
 
 
 def _read_attribute(get_owner: Callable[[], Any], name: str) -> Any:

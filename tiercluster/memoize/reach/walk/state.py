@@ -45,17 +45,21 @@ class WalkState:
     """
 
     def __init__(self, findings: Findings) -> None:
-        """Prepare a walk that starts at ``findings.origin``, and fills in ``findings``."""
+        """Prepare a search for the code and variables that a function refers to.
+
+        ``findings`` will receive the results. Its ``origin`` says where the search starts.
+        """
         origin = findings.origin
         self.origin = origin
         self.findings = findings
         self.labels = findings.labels
         self.guards = findings.guards
 
-        # The walk starts at a cached function, or at a function or class in one of its arguments.
-        # The budget limits how long each of the user's packages may take to analyze.
+        # The search starts at a cached function, or at a function or class in one of its arguments.
         self.cached_function = None if origin.is_argument else innermost(origin.root)
         first_definition = origin.root if origin.is_argument else self.cached_function
+
+        # The budget limits how long each of the user's packages may take to analyze.
         self.budget = Budget(
             large_packages=origin.large_packages,
             root_package=user_package_of(first_definition),
@@ -67,7 +71,10 @@ class WalkState:
         self.current_symbol = Symbol(SymbolKind.OTHER, "the decorator")
         self.current_package: str | None = None
 
-        self.known_parameters = origin.known_parameters  # like ``country`` in ``rates[country]``
+        # The parameters whose values we will know, like ``country`` in ``rates[country]``.
+        self.known_parameters = origin.known_parameters
+
+        # What the search has come across so far.
         self.incremented_attributes = set[str]()  # like ``calls`` in ``self.calls += 1``
         self._hash_by_options: list[HashBy] = []  # each distinct ``hash_by`` option so far
         self._deferred_attributes: list[_DeferredAttribute] = []  # hashed only if code reads them

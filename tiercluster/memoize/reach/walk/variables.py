@@ -49,6 +49,20 @@ class _ObjectCollectingHasher(VariableHasher):
         return super().describe(value, max_depth)
 
 
+def _getter_of_hashed_parts(hashed: HashedValue) -> Callable[[], Any]:
+    """Return a function that gives a variable's value, or the parts of it that the code reads."""
+    if hashed.selection is None:
+        return hashed.getter
+
+    may_be_large = hashed.hasher.needs_rehashing or hashed.hasher.has_constant
+    if not may_be_large:
+        return hashed.selection.values.copy  # small values can simply be kept
+
+    # Look the parts up again when they are needed, to avoid keeping a large array in memory.
+    select_again = hashed.selection.repeat
+    return lambda: select_again().values
+
+
 class VariableCollector:
     """Adds variables to the findings of a walk.
 
@@ -75,14 +89,15 @@ class VariableCollector:
         """
         symbol = self._state.unique_symbol(variable.owner, variable.symbol, variable.context)
 
+        # Other code may use the same variable, so these parts or all of it may be hashed already.
         earlier_chains = self._hashed_chains.get(symbol)
-        is_already_covered = earlier_chains in (lookup_chains, WHOLE)
-        if not is_already_covered:
+        is_already_hashed = earlier_chains in (lookup_chains, WHOLE)
+        if not is_already_hashed:
             self._hashed_chains[symbol] = lookup_chains
             hash_variable = partial(self._hash_parts, symbol, variable, lookup_chains)
-            self.record(symbol, hash_variable, variable.context)
+            self.hash_and_record(symbol, hash_variable, variable.context)
 
-        self.follow(symbol, variable.context, is_append_only=variable.is_append_only)
+        self.add_code_and_files_in(symbol, variable.context, is_append_only=variable.is_append_only)
         return self._state.labels.text_to_hash(symbol)
 
     def add_value(self, label: str, value: Any, context: Context, *, owner: object) -> str:
@@ -90,19 +105,26 @@ class VariableCollector:
         symbol = Symbol(SymbolKind.OTHER, label)
         return self.add(VariableRef(symbol, lambda: value, context, owner=owner))
 
-    def record(
+    def hash_and_record(
         self, symbol: Symbol, hash_variable: Callable[[], HashedVariable], context: Context
     ) -> HashedVariable:
-        """Hash a variable by calling ``hash_variable``, and store the result under ``symbol``."""
+        """Hash a variable by calling ``hash_variable``, and put the hash into the cache key.
+
+        ``symbol`` is the variable's name in that key.
+        """
         findings = self._findings
 
-        # Hashing adds guards against later changes. Remember which of them belong to this variable.
+        # Hashing also adds guards, which are quick checks for later changes. Note where this
+        # variable's guards begin and end, so that they can be run on their own.
         guards_start = findings.guards.position()
         variable = hash_variable()
         findings.guard_ranges[symbol] = GuardRange(guards_start, findings.guards.position())
 
+        # Unhashable values are ignored only inside a library's objects, so we must be in one.
         if context.if_unhashable is IfUnhashable.IGNORE:
             variable = variable._replace(is_library_state=True)
+
+        # If the cached function itself has loaded the value on first use, take the earlier hash.
         variable = self._revert_harmless_change(variable)
 
         findings.variables[symbol] = variable
@@ -110,24 +132,35 @@ class VariableCollector:
         findings.has_tensors |= variable.has_tensors
         return variable
 
-    def follow(self, symbol: Symbol, context: Context, *, is_append_only: bool = False) -> None:
-        """Queue the functions and classes in a hashed variable, and add its files to the key.
+    def add_code_and_files_in(
+        self, symbol: Symbol, context: Context, *, is_append_only: bool = False
+    ) -> None:
+        """Have the code and the files that a variable's value refers to added to the cache key.
 
-        With ``is_append_only``, the code only appends to those files, so they are not inputs.
+        Args:
+            symbol: The name of the variable, which is already hashed.
+            context: The options for hashing the code.
+            is_append_only: Whether the code only appends to those files, so they are not inputs.
         """
-        state = self._state
         variable = self._findings.variables[symbol]
         if not is_append_only:
             self._findings.files.paths.update(variable.paths)
 
         for definition_symbol, definition in sorted(variable.definitions.items()):
-            state.queue.append(QueuedDefinition(definition_symbol, definition, context))
+            self._state.queue.append(QueuedDefinition(definition_symbol, definition, context))
+            self._allow_for_recursion(symbol, definition)
 
-            is_recursive = definition is state.origin.root and symbol != ROOT_LABEL
-            if is_recursive:
-                # The cached function may call itself with other arguments. So ``rates[country]``
-                # may read any item, and not only the one that the outer call selects.
-                state.known_parameters = frozenset()
+    def _allow_for_recursion(self, variable_symbol: Symbol, definition: Any) -> None:
+        """Stop relying on a call's arguments if a variable leads back to the cached function.
+
+        For ``rates[country]``, we normally hash only the item that the argument ``country``
+        selects. But a function that calls itself may pass any other country, so all of ``rates`` is
+        needed.
+        """
+        is_cached_function = definition is self._state.origin.root
+        is_start_of_search = variable_symbol == ROOT_LABEL  # it is always found there once
+        if is_cached_function and not is_start_of_search:
+            self._state.known_parameters = frozenset()
 
     def release_objects(self) -> None:
         """Drop the references to the user's objects, which a reference cycle would keep alive."""
@@ -138,19 +171,20 @@ class VariableCollector:
     def _hash_parts(
         self, symbol: Symbol, variable: VariableRef, lookup_chains: frozenset[LookupChain]
     ) -> HashedVariable:
-        """Hash the parts of a variable that lookup chains such as ``.model.name`` lead to.
+        """Hash the parts of a variable that the code reads, such as ``.model.name`` and ``[0]``.
 
-        The parts are hashed together, so that the hash shows which objects they share.
+        All the parts go into one hash, so that the hash also shows if they share an object.
         """
         if lookup_chains == WHOLE:
             return self.hash_value(variable.id, symbol, variable.getter, variable.context)
 
-        # A lookup such as ``rates[country]`` needs the arguments of the call, if there is one.
-        lookup = self._state.origin.single_item
-        arguments = lookup.keys if lookup else None
-        parts = variable.select(lookup_chains, keys=arguments)
+        # When we hash ``rates[country]`` for one call, that call supplies ``country``.
+        item = self._state.origin.single_item
+        arguments = item.arguments if item else None
+        parts = variable.select(lookup_chains, arguments)
 
-        select_again = parts.repeat  # unlike ``parts``, this does not keep the values alive
+        # Later checks look the parts up afresh. Keeping ``parts`` would keep old values in memory.
+        select_again = parts.repeat
         hashed_parts = self.hash_value(
             variable.id.for_part(parts.identity),
             symbol,
@@ -159,7 +193,7 @@ class VariableCollector:
             selection=parts,
         )
 
-        # Record the identity of the whole value, which later shows whether it was reassigned.
+        # The id of the whole value will show whether a run has assigned the variable.
         return hashed_parts._replace(value_id=id(variable.getter()), is_mutable=True)
 
     def hash_value(
@@ -191,15 +225,16 @@ class VariableCollector:
             raise UnhashableVariable(variable_id.name, symbol, error, hasher.omissions) from error
         self._charge_work(hasher)
 
+        # Keep what later calls need: quick checks for changes, and what was found in the value.
         hashed = HashedValue(value, fingerprint.digest, getter, selection, hasher)
         add_guards(self._findings.guards, hashed, options)
-        self._collect_file_hints(variable_id.name, hashed)
-        self._keep_access_to_objects(symbol, hashed)
+        self._record_strings(variable_id.name, hashed)
+        self._findings.files.getters.append(_getter_of_hashed_parts(hashed))
+        self._record_how_to_read(symbol, hashed)
         self._findings.secrets |= hasher.secrets
         self._findings.has_client |= hasher.has_client
 
-        omissions = self._omissions_that_matter(variable_id, hasher, context)
-
+        omissions = self._omissions_that_matter(variable_id, hasher, context)  # unhashable parts
         has_mutable_contents = hasher.needs_rehashing or not hasher.guards.is_empty
         return HashedVariable(
             id=variable_id,
@@ -238,40 +273,37 @@ class VariableCollector:
         )
         self._hashed_objects |= hasher.visited
 
-    def _collect_file_hints(self, name: str, hashed: HashedValue) -> None:
-        """Keep a variable's strings, and a way to read it again, since it may name input files."""
-        hints = self._findings.files
-        selection = hashed.selection  # the part that the code reads, or None for the whole variable
-        if selection is None:
+    def _record_strings(self, name: str, hashed: HashedValue) -> None:
+        """Record the strings in the variable called ``name``, because they may name input files."""
+        if hashed.selection is None:
             strings = variable_strings_in(name, hashed.value)
         else:
+            # The code reads only some parts, such as ``config.path``, so take only their strings.
+            parts = hashed.selection
             strings = set()
-            for attribute, value in zip(selection.attribute_names, selection.values, strict=True):
-                strings.update(variable_strings_in(attribute, value))
-        hints.variable_strings.update(strings)
-        hints.strings.update(string.text for string in strings)
+            for attribute_name, value in zip(parts.attribute_names, parts.values, strict=True):
+                strings.update(variable_strings_in(attribute_name, value))
 
-        may_be_large = hashed.hasher.needs_rehashing or hashed.hasher.has_constant
-        if selection is None:
-            hints.getters.append(hashed.getter)
-        elif may_be_large:
-            # Look the values up again when needed, to avoid keeping a large array alive.
-            select_again = selection.repeat
-            hints.getters.append(lambda: select_again().values)
-        else:
-            hints.getters.append(selection.values.copy)  # small values can simply be kept
+        self._findings.files.variable_strings.update(strings)
+        self._findings.files.strings.update(string.text for string in strings)
 
-    def _keep_access_to_objects(self, symbol: Symbol, hashed: HashedValue) -> None:
-        """Keep a way to read a variable again, since an argument may be one of its objects."""
+    def _record_how_to_read(self, symbol: Symbol, hashed: HashedValue) -> None:
+        """Record how later calls can get the objects in a variable.
+
+        Code can test ``options is DEFAULTS``. So a call may have to find out whether its argument
+        is one of the very objects in the variable ``DEFAULTS``.
+        """
         if type(hashed.value) in PRIMITIVES or symbol.kind not in _KINDS_OF_VARIABLES:
-            return
+            return  # a number's identity does not matter, and code can test only real variables
 
         getter = hashed.getter
-        select_again = hashed.selection.repeat if hashed.selection else None
+        select_parts = hashed.selection.repeat if hashed.selection else None  # ``config.model``
 
         def read() -> list[Any]:
-            return select_again().values if select_again else [getter()]
+            return select_parts().values if select_parts else [getter()]
 
+        # Usually our quick checks notice if an object is replaced by an equal copy. They do not if
+        # the variable is checked by hashing it again, or holds a value that was declared constant.
         are_guarded = not (hashed.hasher.needs_rehashing or hashed.hasher.has_constant)
         self._findings.variable_values[symbol] = VariableValues(read, are_guarded)
 
@@ -294,7 +326,14 @@ class VariableCollector:
     def _revert_harmless_change(self, variable: HashedVariable) -> HashedVariable:
         """Return a variable's hash from before the cached function changed it, if it has done so.
 
-        Otherwise a function that loads a model on first use would change its own key.
+        A function with ``if _model is None: _model = load()`` changes ``_model`` on its first call.
+        Its key must stay the same, so we go on using the hash that ``_model`` had before.
+
+        That is right only if this function's own code made the change, which we can tell only once
+        all of its code has been found. So the search runs twice:
+
+        1. The first search only lists the changes that it comes across.
+        2. The second is given this function's own changes in ``_variables_to_revert``.
         """
         change = latest_harmless_change(variable.id)
         if change is None:
@@ -302,11 +341,10 @@ class VariableCollector:
         if change.digest_after != variable.fingerprint.digest:
             return variable  # something else has changed the variable since
 
-        # We revert only changes by this function's own code, which is not fully known until the
-        # search ends. So a first search lists all changes, and a second is told which to revert.
         self._findings.writes.changes.append(change)
         if variable.id not in self._variables_to_revert:
-            return variable  # the change may be another cached function's, and so a real input
+            return variable  # this is the first search, or another function has made the change
 
-        self._findings.writes.loads += change.loads
+        self._findings.writes.loads += change.loads  # what was loaded, and by which functions
+        # Take the old hash, but keep the current details, with which the next run is compared.
         return change.before._replace(value_id=variable.value_id, snapshots=variable.snapshots)

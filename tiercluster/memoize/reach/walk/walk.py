@@ -45,7 +45,7 @@ class Walk:
         state = WalkState(findings)
         self._state = state
         self._findings = findings
-        self._visited: set[tuple[Symbol, Hashable]] = set()
+        self._visited: set[tuple[Symbol, Hashable]] = set()  # each name, with the options used
 
         # These add variables to the key.
         self._variables = VariableCollector(state, variables_to_revert)
@@ -78,29 +78,33 @@ class Walk:
         return len(self._references.script_namespaces) > 1
 
     def run(self) -> None:
-        """Search for the code and variables, and store their hashes in the findings.
+        """Search for a function's code and variables, and store their hashes in the findings.
 
         Raises:
-            PackageTooLarge: The walk must be repeated, without analyzing some package.
+            PackageTooLarge: A package takes too long to analyze. The caller must start again, and
+                have that package hashed by its source files.
             UnhashableVariable: A closure variable cannot be hashed.
         """
         findings = self._findings
         origin = findings.origin
 
-        # If the cached function reads attributes such as ``__doc__``, they have to be hashed too.
+        # If we start at an argument, we will not see the cached function's own code. So the options
+        # tell us if that code reads attributes such as ``__doc__``.
         findings.names.possible_attributes.update(origin.tracking.introspected)
+
+        # One key may need several searches. Skip the globals of large packages that an earlier one
+        # has hashed.
         if origin.earlier_findings:
-            # Skip the globals of large packages that another walk has hashed for the same key.
             findings.summarized_globals.update(origin.earlier_findings.summarized_globals)
 
-        if origin.single_item:
-            # Only one item, such as ``documents[3]``, is to be hashed.
-            self._hash_lookup(origin.single_item)
+        if origin.single_item:  # such as ``documents[3]``
+            self._hash_single_item(origin.single_item)
         else:
             self._walk_from_root()
-        self._variables.release_objects()
 
-    def _hash_lookup(self, lookup: ArgumentLookup) -> None:
+        self._variables.release_objects()  # so that we do not keep the user's values in memory
+
+    def _hash_single_item(self, lookup: ArgumentLookup) -> None:
         """Hash the result of a lookup such as ``documents[number]``, but not the code in it."""
         function_writes = lookup.function_reach.writes
         self._findings.writes.functions_changing = function_writes.functions_changing
@@ -112,37 +116,39 @@ class Walk:
         origin = self._findings.origin
         context = Context(IfUnhashable.RAISE, origin.tracking)
 
-        # Start with the function and its decorator's options. The queue then leads to the rest.
+        # Hashing the function and its decorator's options puts their code into the queue. Analyzing
+        # that code then leads to all the rest.
         self._variables.add_value(ROOT_LABEL, origin.root, context, owner=None)
         self._functions.add_code_in_options("the decorator", context, owner=None)
         self._process_queue()
 
         if origin.extension is None:
             self._large_packages.add_sources_and_guards()
-        else:  # one call's arguments have selected further code and variables
+        else:
+            # This key is for a call that reads an item like ``documents[3]``. Add its class too.
             self._finish_with_extension(origin.extension)
 
     def _finish_with_extension(self, extension: Extension) -> None:
-        """Add the code and variables that one call's arguments select, and end the walk.
+        """Add the code that one call's arguments select, after the function's own code is hashed.
 
-        For example, if the call reads ``documents[3]``, that object's class is added. The guards
-        that detect a later change of these additions are stored as ``extension_guards``.
+        For example, if the call reads ``documents[3]``, then ``extension`` has the class of that
+        object. Later calls that select the same class reuse this result. They only run the
+        ``extension_guards``, which are quick checks that the added code and variables are
+        unchanged.
         """
         findings = self._findings
 
-        # So far, this walk has only repeated the function's own, so it should find the same hashes.
+        # Each call already runs the guards from the function's first search. If we have just found
+        # the same hashes again, we can leave out the guards so far. Otherwise we need all of them.
         is_function_unchanged = findings.digests_by_symbol == extension.base_digests
-        if is_function_unchanged:
-            # Each call checks the function's own inputs anyway, so skip the guards added so far.
-            start = findings.guards.position()
-        else:
-            start = GuardPosition()  # the very beginning, to keep all guards
+        very_beginning = GuardPosition()
+        first_needed_guard = findings.guards.position() if is_function_unchanged else very_beginning
 
         self._add_extension(extension)
         self._large_packages.add_sources_and_guards()
 
         end = findings.guards.position()
-        findings.extension_guards = findings.guards.subset(GuardRange(start, end))
+        findings.extension_guards = findings.guards.subset(GuardRange(first_needed_guard, end))
 
     def _add_extension(self, extension: Extension) -> None:
         for definition, context in extension.definitions:
@@ -154,12 +160,13 @@ class Walk:
         self._process_queue()
 
     def _process_queue(self) -> None:
-        """Analyze the queued definitions, and those that they lead to, until none is left."""
+        """Analyze the queued functions, classes and modules, and all that they lead to."""
         state = self._state
         while state.queue:
             symbol, definition, context = state.queue.popleft()
 
-            # A definition is analyzed again if a cached function with other options leads to it.
+            # Analyze each definition only once for each set of options. The options can differ,
+            # because the code may call another cached function, which has its own.
             options = (context.tracking.untracked, state.hash_by_number(context))
             visit = (symbol, options)
             if visit not in self._visited:
@@ -189,9 +196,12 @@ class Walk:
         self._findings.digests_by_symbol[symbol] = digest_of([earlier_digest, description])
 
     def _analyze(self, symbol: Symbol, definition: Any, context: Context) -> Any:
-        """Add what a function, class or module refers to, and return a description to hash."""
+        """Add the variables of a function, class or module to the key, and return a description.
+
+        The caller hashes that description, and stores the hash under the name ``symbol``.
+        """
         label = self._state.labels.text_to_hash(symbol)
-        if isinstance(definition, Tracked):
+        if isinstance(definition, Tracked):  # another cached function
             return self._functions.analyze_cached(label, definition, context)
 
         large_package_globals = self._large_packages.globals_to_summarize(definition)
@@ -204,7 +214,7 @@ class Walk:
             return self._functions.analyze(label, definition, context)
         if isinstance(definition, type):
             return self._classes.analyze(symbol, definition, context.reporting_if_unhashable())
-        if type(definition) is LRU_CACHE_WRAPPER:
+        if type(definition) is LRU_CACHE_WRAPPER:  # a function under `functools.cache`
             self._record_memoized_helper(definition, context)
             return None  # the function inside it is queued separately
         return self._analyze_module(definition, context)  # no other kind of definition is queued
