@@ -160,13 +160,16 @@ class BatchParameters:
                 )
 
     def parse(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Batch:
-        """Find the items, and the arguments that are split along with them, in a call.
+        """Find the list of items in a call's arguments, and the arguments that run parallel to it.
+
+        In ``score(texts, labels)`` with ``split=["labels"]``, the texts are the items, and the
+        labels are divided into batches along with them.
 
         Raises:
             TypeError: The items are not a list or a similar iterable.
             ValueError: A split argument does not have one row for each item.
         """
-        location: Location
+        location: Location  # an index in ``args``, or a name in ``kwargs``
         if len(args) > self._items_position:
             location = self._items_position
             items = self._list_items(args[location])
@@ -249,6 +252,7 @@ def _count_rows(value: Any) -> int | None:
     if not hasattr(cls, "__getitem__"):
         return None
 
+    # Arrays and tables have a shape, or else can be converted to a numpy array.
     if hasattr(cls, "shape") or "shape" in getattr(value, "__dict__", ()):
         return _first_dimension(value.shape)
     if hasattr(cls, "__array__") and hasattr(cls, "__len__"):

@@ -197,7 +197,8 @@ class CallLoader:
         if reason is not None:
             return Outcome(timed.value, Status.NOT_STORED, reason)
 
-        # The trace lists the files and variables that the function used, for later hits to check.
+        # Check that the inputs have not changed during the run. Then list the files and variables
+        # that the function has used (its "trace"), for later hits to check.
         try:
             call_after_run = yield from self._check_inputs_after_run(run)
             (trace,) = yield from run.build_traces(call_after_run, timed.value)

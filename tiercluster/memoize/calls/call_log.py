@@ -81,6 +81,7 @@ class CallLog:
         self._has_missed = True
 
         with suppress(TierclusterError):
+            # Compare the globals with those that earlier runs of the program have recorded.
             search = self._context.explainer.find_ever_changing_globals(call)
             changing = yield from with_one_timeout(search)
             if changing:

@@ -309,6 +309,7 @@ class Explainer:
         if not global_symbols:
             return []
 
+        # Each earlier version of the code stands for one run of the program.
         earlier_versions = yield from self._find_versions_without_hits(call)
         if not earlier_versions:
             return []
@@ -480,8 +481,8 @@ class Explainer:
     ) -> Procedure[list[str]]:
         """Name the inputs, code and globals in which a call differs from the most similar record.
 
-        The most similar record is the one with the fewest differences. In a tie, the first in the
-        order of `_sort_for_comparison` wins.
+        Each record describes an earlier result, with the hashes of its inputs. The most similar is
+        the one with the fewest differences. In a tie, the order of `_sort_for_comparison` decides.
         """
         python = python_release_of(call.version)
         records_best_first = _sort_for_comparison(records, python)

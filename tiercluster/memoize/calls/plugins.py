@@ -741,9 +741,10 @@ def _tests_module_name(condition: ast.expr) -> bool:
 
 
 def _compile_without_star_imports(module: ast.Module, file_name: str) -> CodeType:
-    """Compile a module, with each ``import *`` changed to import all names that the module reads.
+    """Compile a module's syntax tree for analysis, with ``from x import *`` spelled out.
 
-    The analysis follows imports by name, and would otherwise miss where those names come from.
+    The analysis could not tell which names a ``*`` provides. So the ``*`` is replaced by every name
+    that the module reads. Listing too many does no harm, because this code is never run.
     """
     code = compile(module, file_name, "exec")
     star_imports = [
@@ -797,8 +798,11 @@ def _check_not_edited_since_import(paths: Collection[str]) -> None:
 
 
 def _load_time_ns(path: str, namespace: Namespace) -> int:
-    """Estimate when a module was loaded, which Python does not record."""
-    identity = _identity_of_load(namespace)
+    """Estimate when a module was loaded, to tell whether its file has been edited since.
+
+    Python does not record that time. The first estimate is kept until the module is reloaded.
+    """
+    identity = _identity_of_load(namespace)  # an object that each reload replaces
     earlier = _load_times.get(path)
     if earlier is not None and earlier.identity is identity:  # It has not been reloaded since.
         return earlier.time_ns

@@ -56,7 +56,7 @@ def preview_arguments(call: Call, hidden_types: tuple[type, ...]) -> str:
         call: The call. If it has a custom key, only that key is shown.
         hidden_types: The classes in ``hash_by=``, whose instances are shown only by class name.
     """
-    has_custom_key = not call.group_prefix  # only a default key has a group
+    has_custom_key = not call.group_prefix  # empty for a key from ``key=``
     if has_custom_key:
         text = decode_text(encode_key(call.key))
     else:
@@ -143,13 +143,13 @@ def _format_collection(value: Any, hidden_types: tuple[type, ...]) -> str:
 
 
 def _fields_of(value: Any) -> dict[str, Any]:
-    """Return the fields of a small dict, named tuple, dataclass or the like; none for the rest."""
+    """Return the public fields of a small dict, named tuple or dataclass. Otherwise return {}."""
     cls = type(value)
     fields = {}
     if cls is dict and len(value) <= MAX_PREVIEW_FIELDS:
         fields = value
     elif issubclass(cls, tuple) and type(vars(cls).get("_fields")) is tuple:
-        fields = dict(zip(vars(cls)["_fields"], value, strict=False))
+        fields = dict(zip(vars(cls)["_fields"], value, strict=False))  # a named tuple
     elif is_dataclass(cls) or any(derives_from(cls, name) for name in _RECORD_CLASSES):
         fields = {name: item for name, item in attributes(value).items() if name[:1] != "_"}
 

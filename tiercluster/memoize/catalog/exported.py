@@ -21,9 +21,10 @@ from .stored import find_invalidated
 def read_serialized_records(
     api: Api, record_keys: Sequence[bytes]
 ) -> Procedure[dict[bytes, bytes]]:
-    """Read records for an export, and return their stored bytes by their results' encoded keys.
+    """Read records for an export, and return their stored bytes by the keys of their results.
 
-    A record is left out if it is invalid, or if a tag of its result has been invalidated.
+    A record is the entry that describes a result in listings. It is left out if it is damaged, or
+    if a tag of its result has been invalidated.
     """
 
     def parse_and_keep_data(key: bytes, data: bytes | None) -> tuple[Record, bytes] | None:

@@ -214,7 +214,7 @@ class ListedFunction:
                     self._bytes_by_version[version] += row.size_bytes or self.typical_bytes
                     self._saved_bytes += row.saved_bytes
 
-        self.has_uncounted_rows = scanned_count == max_keys
+        self.has_uncounted_rows = scanned_count == max_keys  # the scan has stopped at its limit
 
     def find_newest_records(
         self, catalog_keys: Sequence[bytes], versions: Collection[str]
@@ -238,6 +238,8 @@ class ListedFunction:
     def read_stats(self) -> Procedure[FunctionStats]:
         """Combine the totals that have been counted with the function's stored hit counters."""
         counters = yield from self.catalog.read_hit_counters()
+
+        # The space that older versions of the code take up is shown separately.
         earlier_versions = self._bytes_by_version.keys() - self.current_versions
 
         # Say why the function runs uncached, unless it has stored a result since then.

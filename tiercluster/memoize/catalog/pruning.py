@@ -90,7 +90,8 @@ class Pruning:
         self, api: Api, prefix: str, versions: Collection[str], *, is_dry: bool
     ) -> Procedure[int]:
         """Delete and count the keys under ``prefix`` that belong to one of these code versions."""
-        # If an outage began during the previous scan, that scan may have missed a recent use.
+        # Raise during an outage. The earlier scan may have missed a recent use of these versions,
+        # and we would then delete results that are still needed.
         yield from api.store.check_listable()
 
         count = 0

@@ -203,7 +203,7 @@ def _find_entries(objects: Sequence[Any], keys: Collection[Any]) -> Iterator[tup
             # An HTTP header may be a triple, with two spellings of its name before the value.
             is_pair_or_header = 2 <= len(item) <= 3 and type(item[0]) in (str, bytes)
             if is_pair_or_header and item[0] in keys:
-                yield item[0], item[-1]
+                yield item[0], item[-1]  # the name and the value
         elif cls is not str and issubclass(cls, dict):
             # Call the methods of `dict` itself, since a subclass may override them.
             for key in dict.keys(item) & keys:

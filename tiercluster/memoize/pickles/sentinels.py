@@ -72,7 +72,7 @@ class SentinelFinder:
         """
         cls: Any = type(item)
         if id(item) not in self._global_ids:
-            return None
+            return None  # no global refers to it
         if cls.__eq__ is not object.__eq__:
             return None  # it is compared by value, so a copy will do
 
