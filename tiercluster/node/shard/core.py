@@ -138,14 +138,18 @@ class ShardCore:
 
         self._build_components(process_id, now)
 
-        self.has_work = False
+        # A turn is one iteration of the event loop.
+        self.has_work = False  # whether anything is left to do at the end of this turn
         self.next_turn_at = 0.0
-        self._is_dismissed = False
-        self._was_working = False  # background work was under way at the end of the last turn
-        self._may_continue_work = False  # this turn has brought what background work may wait for
+        self._had_background_work = False  # at the end of the previous turn
+        self._has_input_for_jobs = False  # whether this turn has brought a message for a job
+        self._may_exit = False  # when the whole cluster stops, this node waits to be dismissed
 
+        # A longer gap between two events means that the process was paused.
         self._last_event_at = now
         self._longest_normal_gap_s = settings.detector.longest_gap_s
+
+        # The timers of the periodic work.
         self._last_tick_at = 0.0
         self._last_full_tick_at = 0.0
         self._next_stats_at = 0.0
@@ -197,13 +201,17 @@ class ShardCore:
         In a stop of the whole cluster, this node goes on passing maps and proposals to others until
         it is dismissed.
         """
-        return self.engine.shutdown.is_over and (self._is_dismissed or not self.view.map.is_stopped)
+        return self.engine.shutdown.is_over and (self._may_exit or not self.view.map.is_stopped)
 
     def step(self, event: Event, now: float) -> list[Effect]:
-        """Handle one event. Its effects must be carried out in order, before the next event."""
+        """Handle one event, and return its effects, such as messages to send.
+
+        The effects must be carried out in order, before the next event. A "turn" is one iteration
+        of the event loop, and may handle many requests between its beginning and its end.
+        """
         idle_s = now - self._last_event_at
         self._last_event_at = now
-        if idle_s > self._longest_normal_gap_s:
+        if idle_s > self._longest_normal_gap_s:  # The process was paused.
             self._extend_timeouts_after_pause(idle_s, now)
 
         # Hot path: the frequent events are told by their exact type, which is faster than `match`.
@@ -219,7 +227,7 @@ class ShardCore:
             self._handle_peer_reply(event.node, event.reply, now)
         else:
             self.has_work = True
-            self._may_continue_work = True
+            self._has_input_for_jobs = True
             self._handle_other_event(event, now)
 
         return self._take_effects(now)
@@ -253,24 +261,22 @@ class ShardCore:
         self._jobs.extend_timeouts(pause_s - self._longest_normal_gap_s)
 
     def _end_turn(self, turn: events.TurnEnded, now: float) -> None:
-        """End an iteration of the event loop: run due timers, flush writes, and plan the next.
-
-        If the turn has already taken long (``turn.is_long``), its tick is postponed to the next
-        turn, so that waiting requests are served first.
-        """
+        """End a turn (one iteration of the event loop): run the timers, and send pending writes."""
         self.has_work = False
 
-        # Run the timers if they are due. An answer from the disk or a peer also lets background
-        # work continue at once.
-        can_continue_now = self._was_working and turn.is_answered and self._may_continue_work
-        self._may_continue_work = False
-        is_tick_due = now >= self.next_turn_at or can_continue_now
-        if is_tick_due and not turn.is_long:
+        # Run the timers and the background jobs (a tick) if they are due. If the disk or a peer has
+        # just answered, the jobs can continue at once.
+        can_jobs_continue = (
+            self._had_background_work and turn.is_answered and self._has_input_for_jobs
+        )
+        self._has_input_for_jobs = False
+        is_tick_due = now >= self.next_turn_at or can_jobs_continue
+        if is_tick_due and not turn.is_long:  # After a long turn, waiting requests come first.
             self._tick(now)
 
-        # Send what this turn has gathered: pings with news, and the writes to replicate.
-        if self._heartbeats.has_news:
-            self._heartbeats.send_news(now, self._is_fully_synced(now))
+        # Send what this turn has gathered: urgent pings, and the writes to replicate.
+        if self._heartbeats.are_extra_pings_due:
+            self._heartbeats.send_extra_pings(now, self._is_fully_synced(now))
         self._sender.flush(now)
 
         # Commit the changes of persistent entries, if that is due.
@@ -279,17 +285,17 @@ class ShardCore:
         if has_ledger and (now >= self.next_turn_at or ledger_writer.is_urgent):
             ledger_writer.tick(now)
 
-        # A busy shard ticks frequently. An idle one sleeps until its next heartbeat or job.
+        # Plan the next turn: soon if work is under way, else at the next heartbeat or job.
         work_due_at = self.engine.work_due_at
-        self._was_working = now >= work_due_at
-        if self._was_working or self._sender.is_busy or self._replies.deferred:
+        self._had_background_work = now >= work_due_at
+        if self._had_background_work or self._sender.is_busy or self._replies.deferred:
             self.next_turn_at = self._last_tick_at + TICK_S
         else:
             self.next_turn_at = min(self._heartbeat_schedule.due, work_due_at)
 
-        # Do not sleep at all if this turn was too long for its tick, or a job can continue at once.
+        # Do not sleep at all if the tick was postponed, or a job can continue at once.
         is_tick_postponed = is_tick_due and turn.is_long
-        if is_tick_postponed or (self._was_working and self._jobs.is_ready(now)):
+        if is_tick_postponed or (self._had_background_work and self._jobs.is_ready(now)):
             self.next_turn_at = now
 
     def _tick(self, now: float) -> None:
@@ -326,14 +332,14 @@ class ShardCore:
         self.engine.replica_reads.use_timeout_multiplier(self._lease.timeout_multiplier)
         self._report_turn(now)
 
-        # Record when the previous owners of our slots have stopped serving. That time decides
-        # whether a retried write could have been applied by one of them.
+        # Until the previous owners of our slots have stopped, one of them could apply a write
+        # without our knowledge. The handling of retried writes needs to know when that ended.
         have_previous_owners_stopped = now >= self._ownership.old_owners_stopped_at
         if have_previous_owners_stopped:
             self.engine.replica_state.dedup_window.note_old_owners_stopped(now)
         self._report_serving(now)
 
-        # In a stop of the whole cluster the leases end too, but that is no loss of quorum.
+        # Tell the clients if the quorum is lost. A planned stop of the cluster does not count.
         is_planned_stop = self.view.map.is_stopped and self.engine.shutdown.is_begun
         has_lost_quorum = self._lease.has_lost_quorum(now) and not is_planned_stop
         self._subscribers.push_quorum(has_lost_quorum, now)
@@ -353,13 +359,14 @@ class ShardCore:
     def _run_jobs(self, now: float, *, must_run_all: bool) -> None:
         """Advance the background jobs, but only as many as necessary, since clients wait meanwhile.
 
-        A full tick runs all jobs, and a brief tick only those for deadlines and repairs. Even idle
-        jobs are run now and then (``must_run_all``), so that they can check their timers.
+        A full tick runs all jobs. A brief tick runs only those that check deadlines or restore
+        missing copies. The caller sets ``must_run_all`` now and then, so that even idle jobs can
+        check their timers.
         """
         if not must_run_all:
             has_background_work = self.engine.work_due_at != inf
             if not has_background_work:
-                self._sender.tick(now)
+                self._sender.tick(now)  # Lost replication messages must still be resent.
                 return
 
             is_full_tick_recent = now < self._last_full_tick_at + FULL_TICK_S
@@ -385,16 +392,17 @@ class ShardCore:
     def _handle_request(
         self, identity: bytes, request: Request, now: float, has_room: bool
     ) -> None:
-        """Serve a request, and note whether it leaves work for the end of this turn.
+        """Serve a request, and note whether it leaves work for the end of this loop iteration.
 
         ``identity`` identifies the connection. ``has_room`` is False for a connection beyond the
-        limit, which can get the map but no data.
+        node's limit, which can get the tier map but no data.
         """
         kind = request.kind
         deadline = request.deadline_ms / 1000
         is_data_request = kind in DATA_KINDS
         keys = keys_of(request) if is_data_request else ()
-        # Hot path: keyword arguments would be slower. The client id is None until a write sets it.
+        # The origin says where to send the answer. Its client id is None until a write sets it.
+        # Hot path: keyword arguments would be slower.
         origin = Origin(identity, request.rid, kind, deadline, None, keys, self.view.version)
 
         if is_data_request:
@@ -424,7 +432,7 @@ class ShardCore:
     def _serve_non_data_request(self, origin: Origin, request: Request, now: float) -> None:
         """Pass a request that needs no lease, such as a peer's or an operator's, to its handler."""
         match KINDS[request.kind].handler:
-            case Handler.ENGINE:
+            case Handler.ENGINE:  # replication, large values and upkeep
                 answer = self.engine.handle(request, origin, now)
                 if answer is not None:
                     self._replies.send(origin, *answer, now)
@@ -545,7 +553,7 @@ class ShardCore:
                 # A replica confirms every write, and a tick for each would slow all writes during a
                 # repair. So background work continues at once only while a replica is behind.
                 if self._sender.is_any_replica_behind:
-                    self._may_continue_work = True
+                    self._has_input_for_jobs = True
                 self._sender.confirmed(node, confirmation, now)
             case Refusal() if reply.status is Status.WAITING:
                 self.engine.peers.note_waiting(reply.rid, now)
@@ -553,7 +561,7 @@ class ShardCore:
                 # Data that is still flowing shows that the node is busy, and not unreachable.
                 if reply.body or reply.kind is Kind.RECEIVING:
                     self._sender.contact.note_transfer(node, now)
-                self._may_continue_work = True
+                self._has_input_for_jobs = True
                 self.engine.peers.finish(reply.rid, reply, now)
 
     def _handle_unsent(self, effect: Effect, now: float) -> None:
@@ -582,7 +590,7 @@ class ShardCore:
         match order:
             case UseMap(state) if state.map.version >= self.view.version:
                 self.map_steps.apply(state, now)
-            case Withhold():
+            case Withhold():  # leases from members that seem dead
                 self._withhold_leases(order, now)
             case UseCredentials(admitted):
                 self._subscribers.keep_only(admitted)
@@ -596,18 +604,18 @@ class ShardCore:
             case ConsensusReport():
                 self.reports.leader_status = order
                 self._lease.use_quorum(order.quorum, now)
-            case LendDisk(max_bytes):
+            case LendDisk(max_bytes):  # The disk tier may use more space for a while.
                 self.engine.parts.room.allow_growth_to(max_bytes)
             case ControlHung(is_hung):
                 self._heartbeats.note_control(is_hung=is_hung)
                 self._update_gate()
-            case HandOver():
+            case HandOver():  # This node is about to stop.
                 self._heartbeats.hand_over()
                 self._heartbeats.ping_all(now, self._is_fully_synced(now))
             case StopServing(grace_s):
                 self._stop(grace_s, now)
             case Dismiss():
-                self._is_dismissed = True
+                self._may_exit = True
 
     def _withhold_leases(self, order: Withhold, now: float) -> None:
         """Stop granting leases to the nodes that the order names, and report that at once."""
@@ -733,22 +741,27 @@ class ShardCore:
         )
 
     def _report_turn(self, now: float) -> None:
-        """Tell the control worker that the shard is alive, and how its replication and disk are."""
+        """Send the periodic report that tells the control worker how the shard is doing.
+
+        The control worker is the thread that manages this node's membership. The report covers
+        replication and the disk, and also shows that the shard is alive.
+        """
         engine = self.engine
         report = self._build_turn_report(now)
 
+        # Flag the report as news if anything has changed on which the control worker must act.
         essentials = _essentials_of(report)
         report = replace(report, is_news=essentials != self._reported_essentials)
         self._reported_essentials = essentials
 
-        # Our pings pass the report on to the peers. They also say whether this node has entries
-        # that are hidden or were skipped, which it may still have to offer them.
+        # Our pings pass parts of the report on to the peers. They also say whether this node has
+        # entries that the peers may lack, but that it cannot offer yet.
         has_suspended = (
             bool(engine.store.ledger_index.suspended_slots) or engine.returns.has_skipped_entries
         )
         self._heartbeats.report(report, has_suspended=has_suspended)
 
-        # Only the control worker needs these two fields.
+        # For the control worker, add whether a stopping node had all its entries, and any losses.
         if engine.store.is_frozen_for_shutdown:
             report = replace(report, complete_version=engine.shutdown.snapshot.complete_version)
         losses_by_cause = engine.store.missing.lost

@@ -212,7 +212,7 @@ class ShardEngine:
         """Build the components that copy entries to the nodes that are missing them."""
         store = self.store
         self.peering = Peering(self.view, store, self.replica_state, self.sender)
-        self._checks = DiskComparisons(
+        self._disk_comparisons = DiskComparisons(
             store=store,
             versions=self._versions,
             sender=self.sender,
@@ -228,7 +228,7 @@ class ShardEngine:
             walk=self._walk,
             replica_reads=self.replica_reads,
             sender=self.sender,
-            checks=self._checks,
+            comparisons=self._disk_comparisons,
             background=self.background,
             intake=self._intake,
         )
@@ -256,7 +256,7 @@ class ShardEngine:
             purge=self._purge,
             contact=self.sender.contact,
             uncommitted=self.sender.uncommitted,
-            checks=self._checks,
+            comparisons=self._disk_comparisons,
             intake=self._intake,
             background=self.background,
             peering=self.peering,
@@ -498,7 +498,7 @@ class ShardEngine:
                 return self._replica_answers.keys(fields, map_version, origin, now)
             case ReplicaVersions():
                 may_answer = self.receiver.may_answer
-                return self._checks.answer_version_request(
+                return self._disk_comparisons.answer_version_request(
                     fields, map_version, origin, may_answer, now
                 )
             case StartBackfill(has_more=True):  # a returning node has entries to offer
@@ -556,13 +556,14 @@ class ShardEngine:
         return ACK
 
     def cold_answer(self, answer: ColdAnswer, now: float) -> None:
-        """Take an answer of the cold process, and continue the work that has waited for it."""
-        if isinstance(answer, ColdDelayed):
+        """Handle an answer from the process that does the disk's I/O, and continue waiting work."""
+        if isinstance(answer, ColdDelayed):  # only a measurement of the disk's speed
             self._slow_disk.record(answer.timing, now)
             return
 
-        # After most answers, entries may be able to move down a tier. An ordinary read frees no
-        # room, so skip that work for it, unless writers are waiting.
+        # After most answers, such as that to a write, more entries can move from memory to disk. An
+        # ordinary read frees no room, so skip that work for it, unless writers are waiting. A read
+        # for a "second chance" is not ordinary: it rescues entries that are about to be evicted.
         is_ordinary_read = isinstance(answer, ColdBlocks) and not self._second_chance.is_reading
         self.cold_queue.receive(answer, now)
 
@@ -760,7 +761,9 @@ class ShardEngine:
     def _last_copy_counters(self) -> Counters:
         """Return the counters of values that have too few copies, small and large ones together.
 
-        See `cluster/protocol/last_copies.py`.
+        A value is "at risk" if it has fewer copies than it should. It is a "last copy" if it may
+        exist only on this node. Small values are tracked by the reconciler, and large ones by the
+        replicator of their parts.
         """
         part_replicator = self.parts.replicator
 
@@ -800,7 +803,7 @@ class ShardEngine:
         return (
             *self.jobs.counters(),
             *self.verbs.counters(),
-            *self._checks.counters(),
+            *self._disk_comparisons.counters(),
             *self._last_copy_counters(),
             ("scrub_hurries", int(is_scrub_hurrying)),
         )

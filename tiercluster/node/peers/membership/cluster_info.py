@@ -132,6 +132,7 @@ class ClusterInfoExchange:
         their_history = History(other.recovery_version, other.recovery, other.version)
         is_foreign = are_different_clusters(other.cluster_id, our_map.cluster_id)
         is_our_cluster = not is_foreign and self._may_belong_to(other)
+        # A more recent set of voters counts for more than a higher version.
         is_newer = (other.voters_since, other.version) > (our_map.voters_since, our_map.version)
 
         # In a split brain, two parts of one cluster have competing histories of the map. The two

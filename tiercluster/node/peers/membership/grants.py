@@ -7,6 +7,9 @@ using its lease.
     confirms --a new ring, other grantors, or a new incarnation of this node--> awaits
        ^--each member has applied that map, or is out and has no lease from us----'
 
+A grantor that starts afresh assumes that each member holds an *unknown lease*. With etcd, that also
+covers a lone node, which serves without a lease until it notices that it receives no new maps.
+
 Times are monotonic seconds.
 """
 
@@ -42,13 +45,13 @@ class _LeaseRecord:
 
     Attributes:
         address: Where the process listens.
-        version: The newest tier map version that the process has applied.
+        applied_version: The newest tier map version that the process has applied.
         granted_until: When this node's last grant to the process ends.
         unknown_lease_until: Until when it may have a lease that this incarnation did not grant.
     """
 
     address: str
-    version: int = 0
+    applied_version: int = 0
     granted_until: float = -math.inf
     unknown_lease_until: float = -math.inf
 
@@ -66,45 +69,49 @@ class Grants:
         self._longest_lease_s = max(
             MAX_MULTIPLIER * settings.lease_s + DRIFT_S, ETCD_LOSS_DETECTION_S
         )
-        self._records: dict[_Process, _LeaseRecord] = {}
-        # Members that were removed or replaced while UP, each with the latest end of its lease.
+        self._leases: dict[_Process, _LeaseRecord] = {}
+        # Members that were removed while running, each with the time by which its lease has ended.
         self._removed_while_up: list[tuple[Member, float]] = []
 
+        # Only a few nodes, the grantors, give out leases.
         self.is_grantor = False
-        self._incarnation: str | None = None  # the last one with which this process was a grantor
-        self._grantors_changed_at = now  # initially, when this process started
-        self._granting_since_version = 0  # the map version at the last `_begin_granting`
+        self._granting_incarnation: str | None = None  # None until this process first grants any
+        self._granting_since_version = 0  # the version of the tier map when it last began to
+        self._grantors_changed_at = now
 
+        # When a new tier map moves slots, their old owners serve them until they apply that map. So
+        # a grantor waits for all processes to apply `_required_version`. It then confirms the map,
+        # which lets the new owners start.
+        self._required_version = 0
+        self._awaited_processes: set[_Process] = set()
         self.is_map_confirmed = False
-        # The processes that may still serve under an earlier ring. Empty whenever
-        # `is_map_confirmed`.
-        self._awaited: set[_Process] = set()
-        self._required_version = 0  # the map version that the awaited processes must apply
 
     def use_map(self, now: float) -> None:
         """Update the records of the leases that this node has granted, for a new tier map.
 
-        If slots may have moved, the map is confirmed only after every process that may hold a lease
-        has applied it, or has lost its lease.
+        The map may give slots to new owners, who must not serve while the old owners still do. So a
+        node that grants leases (a grantor) waits until every process has applied the map or lost
+        its lease. Only then does it confirm the map to the new owners.
         """
         view = self._view
         if view.has_new_grantors:
             self._grantors_changed_at = now
-        # Only a process that has been a grantor keeps track of removed members.
-        if self._incarnation is not None:
+        has_granted_before = self._granting_incarnation is not None
+        if has_granted_before:
             self._note_removed_members(now)
 
         self.is_grantor = bool(view.incarnation) and view.node in view.lease_grantors
         if not self.is_grantor:
             self.is_map_confirmed = False
-            self._awaited.clear()
+            self._awaited_processes.clear()
             return
 
         for node in view.others_up:
             self._record_for(view.members[node])  # Creates the record if it is missing.
 
         # After a rejoin or a change of the grantors, there may be leases that we know nothing of.
-        is_starting_afresh = view.has_new_grantors or view.incarnation != self._incarnation
+        has_rejoined = view.incarnation != self._granting_incarnation
+        is_starting_afresh = has_rejoined or view.has_new_grantors
         if is_starting_afresh:
             self._begin_granting(now)
         self._forget_ended_leases(now)
@@ -118,72 +125,67 @@ class Grants:
 
     def _forget_ended_leases(self, now: float) -> None:
         """Drop the records of processes that are no longer UP, and whose leases have ended."""
-        self._records = {
+        self._leases = {
             process: record
-            for process, record in self._records.items()
+            for process, record in self._leases.items()
             if self._is_up(process) or not self._has_lease_ended(process, record, now)
         }
 
     def _await_all(self, version: int) -> None:
         """Withhold this node's confirmation until all known processes have applied this map."""
         self._required_version = version
-        self._awaited = set(self._records)
+        self._awaited_processes = set(self._leases)
         self.is_map_confirmed = False
 
     def _update_awaited(self, now: float) -> None:
-        self._awaited = {process for process in self._awaited if self._must_wait_for(process, now)}
+        self._awaited_processes = {
+            process for process in self._awaited_processes if self._must_wait_for(process, now)
+        }
 
     def _note_removed_members(self, now: float) -> None:
-        """Remember each member that was running when the new map removed or replaced it.
+        """Remember each member that was running when the new tier map removed or replaced it.
 
-        Such a member may not know of its removal, and can go on serving until the leases from other
-        grantors run out. So it stays in `_removed_while_up` for the longest possible lease. If
-        those grantors are replaced meanwhile, this node waits for the member in their place
-        (`_begin_granting`). Otherwise the member and its successor could serve the same keys.
+        The member may not know of its removal. It can go on serving with leases from other nodes,
+        so it is remembered for as long as the longest lease lasts. If those nodes stop granting
+        leases, this node takes over the wait for the member.
         """
         # Forget the members whose leases have certainly ended.
         self._removed_while_up = [
             (member, lease_end) for member, lease_end in self._removed_while_up if now < lease_end
         ]
 
-        # Add the newly removed members. This is the race that the list prevents:
-        # 1. Node A no longer receives maps, and is removed by force. It has leases from the
-        #    grantors B and C, but none from us.
-        # 2. We report that no previous owner is serving. A's successor needs such reports from half
-        #    of the three grantors, so it keeps waiting.
-        # 3. C stops being a grantor. Our report is now enough, and the successor serves while A
-        #    still does.
+        # Without that, two nodes could serve the same keys:
+        # 1. Node A is cut off and removed. It has leases from B and C, but none from us.
+        # 2. We tell A's successor that it may start. It still waits for B or C to agree.
+        # 3. C stops granting leases. Our word is now enough, although A is still serving.
         for old_member in self._view.previous.up:
             member = self._view.members.get(old_member.id)
-            if member is None or member.state is NodeState.LEFT:
-                is_gone = True
-            else:
-                is_gone = member.process != old_member.process
-            if is_gone:
+            is_removed = member is None or member.state is NodeState.LEFT
+            is_replaced = member is not None and member.process != old_member.process
+            if is_removed or is_replaced:
                 self._removed_while_up.append((old_member, now + self._longest_lease_s))
 
     def _record_for(self, member: Member) -> _LeaseRecord:
         """Return the lease record of the member's process, creating it on first use."""
         process = _Process(member.id, member.process)
-        return self._records.setdefault(process, _LeaseRecord(member.address))
+        return self._leases.setdefault(process, _LeaseRecord(member.address))
 
     def _begin_granting(self, now: float) -> None:
         """Start granting leases, after this node has rejoined or the set of grantors has changed.
 
-        Each process is assumed to hold the longest possible lease, until it reports that it has
-        applied the current map.
+        This node does not know which leases were granted before, by its previous process or by
+        other nodes. So it assumes that every member holds the longest possible lease. The
+        assumption ends when the member reports that it has applied the current tier map.
         """
-        # Without that assumption, two nodes could serve the same keys:
+        # Otherwise two nodes could serve the same keys:
         # 1. This node grants node A a long lease, and then restarts, which erases the record.
         # 2. A is cut off. We report it as dead after the usual, much shorter, timeout.
         # 3. A is voted out, and its successor serves while A's lease is still running.
-        # We know equally little about leases from nodes that no longer grant any. And with etcd, a
-        # lone node serves without a lease until it notices that it receives no new maps.
         view = self._view
         for member in self._possible_lease_holders():
-            # Our previous process may have been granted a lease until it ended, just now.
-            is_own_predecessor = member.id == view.node
-            last_grant_at = now if is_own_predecessor else self._grantors_changed_at
+            # This node's previous process may have had its lease renewed until it ended, just now.
+            is_our_previous_process = member.id == view.node
+            last_grant_at = now if is_our_previous_process else self._grantors_changed_at
 
             record = self._record_for(member)
             record.unknown_lease_until = max(
@@ -192,7 +194,7 @@ class Grants:
                 record.unknown_lease_until,
             )
 
-        self._incarnation = view.incarnation
+        self._granting_incarnation = view.incarnation
         self._granting_since_version = view.version
 
     def _possible_lease_holders(self) -> list[Member]:
@@ -210,10 +212,10 @@ class Grants:
         return [member for member in candidates if self._may_hold_unknown_lease(member)]
 
     def _may_hold_unknown_lease(self, member: Member) -> bool:
-        """Return whether a member may be serving on a lease that this process has not granted.
+        """Return whether a member may be serving with a lease of which this process has no record.
 
-        ``member`` comes from the current tier map or from an earlier one, so it may describe this
-        node's previous process.
+        ``member`` may come from an earlier tier map. If it has this node's id, it may therefore
+        describe the process that ran here before the last restart.
         """
         view = self._view
         if member.id == view.node:
@@ -227,10 +229,9 @@ class Grants:
         if member.state is NodeState.UP:
             return True
 
-        # A member that was removed by force may still have its lease. If this process was granting
-        # leases then, it has recorded the removal (`_note_removed_members`). Otherwise it must
-        # assume that the lease is still running.
-        has_granted_before = self._incarnation is not None
+        # A member that an operator removed by force may still be running, and have its lease. If
+        # this process was already granting leases then, it has a record of that member.
+        has_granted_before = self._granting_incarnation is not None
         return not has_granted_before and member.reason_code is ReasonCode.REMOVED_BY_FORCE
 
     def _is_up(self, process: _Process) -> bool:
@@ -265,13 +266,13 @@ class Grants:
         The slots' new owners must wait until the process has applied that map, or until it is out
         of the cluster and its lease has ended.
         """
-        record = self._records.get(process)
+        record = self._leases.get(process)
         if record is None:
             return False
 
-        has_applied_map = record.version >= self._required_version
+        has_applied_map = record.applied_version >= self._required_version
         # A map that is newer than ours may have given the process its slots back.
-        is_ahead_of_us = record.version > self._view.version
+        is_ahead_of_us = record.applied_version > self._view.version
         if has_applied_map and not is_ahead_of_us:
             return False
 
@@ -289,17 +290,17 @@ class Grants:
     def note_applied_map(self, node: str, incarnation: str, version: int, now: float) -> None:
         """Record that a process has applied map ``version``, which may end the wait for it."""
         process = _Process(node, process_of(incarnation))
-        record = self._records.get(process)
+        record = self._leases.get(process)
         if record is None:
             return
 
-        record.version = max(record.version, version)
+        record.applied_version = max(record.applied_version, version)
         if version >= self._granting_since_version:
-            # Under this map, the process no longer relies on grants from before we began.
+            # The process has caught up, and no longer uses leases from before we began to grant.
             record.unknown_lease_until = -math.inf
 
-        if process in self._awaited and not self._must_wait_for(process, now):
-            self._awaited.remove(process)
+        if process in self._awaited_processes and not self._must_wait_for(process, now):
+            self._awaited_processes.remove(process)
 
     def record_grant(self, member: Member, until: float) -> None:
         """Record that this node has granted the member a lease that ends at ``until``.
@@ -322,12 +323,14 @@ class Grants:
         Returns:
             True only from the call that makes this change, so that the members are told once.
         """
-        is_newly_confirmed = self.is_grantor and not self.is_map_confirmed and not self._awaited
+        is_newly_confirmed = (
+            self.is_grantor and not self.is_map_confirmed and not self._awaited_processes
+        )
         if is_newly_confirmed:
             self.is_map_confirmed = True
 
         require(
-            not self.is_map_confirmed or (self.is_grantor and not self._awaited),
+            not self.is_map_confirmed or (self.is_grantor and not self._awaited_processes),
             "only a grantor that awaits nobody confirms a map",
         )
         return is_newly_confirmed
@@ -335,7 +338,7 @@ class Grants:
     @property
     def awaited_members(self) -> list[str]:
         """The live members that have not yet reported applying the new tier map, and need pings."""
-        return sorted(process.node for process in self._awaited if self._is_up(process))
+        return sorted(process.node for process in self._awaited_processes if self._is_up(process))
 
     def may_have_unknown_lease(self, node: str, now: float) -> bool:
         """Return whether the member may hold a lease that this process has not granted.
@@ -347,5 +350,5 @@ class Grants:
         if member is None:
             return False
 
-        record = self._records.get(_Process(node, member.process))
+        record = self._leases.get(_Process(node, member.process))
         return record is not None and now < record.unknown_lease_until

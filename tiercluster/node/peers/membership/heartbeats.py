@@ -84,7 +84,7 @@ class Heartbeats:
     - ``suspected_members``: members that get no grant, because the failure detector suspects them.
     - ``may_grant``: False until this node has joined and caught up with the map.
     - ``is_control_hung``: no pings are sent, so that the lease ends and the others take over.
-    - ``has_news``: `send_news` is due at the end of this turn.
+    - ``are_extra_pings_due``: `send_extra_pings` is due at the end of this turn.
     - ``is_leaving``: this node has stopped serving, and is about to exit.
     - ``hands_over``: this node wants to stop, as soon as the others are fully synced.
     """
@@ -112,27 +112,29 @@ class Heartbeats:
         self.cluster_info = ClusterInfoExchange(settings, view, outbox, lease)
 
         # Whom to ping, from the current tier map.
-        self._grantors: list[str] = []  # the other grantors that are UP
-        self._out_of_sync: list[str] = []  # members that are out of sync with this node
-        self._neighbours: list[str] = []  # all others that are UP, the nearest first
-        self._absent_members: list[str] = []  # the others that are not UP, but may come back
-        self._missing_offset = 0  # rotates through the missing members, if they are too many
-        self._is_leading_planned_work = False
+        self._grantors: list[str] = []  # the running members that renew this node's lease
+        self._out_of_sync: list[str] = []  # replicas that have missed writes of this node
+        self._neighbours: list[str] = []  # all other running members, the nearest first
+        self._absent_members: list[str] = []  # members that are down, but may come back
+        self._next_missing_index = 0  # members that do not answer are contacted in turns
+        self._is_leading_planned_work = False  # a drain or a rebalance
 
         # Pings outside the regular ones.
-        self.has_news = False
-        self._must_ping_all = False  # whether the news is for all members, not only the grantors
+        self.are_extra_pings_due = False
+        self._must_ping_all = False  # whether they go to all members, or only to the grantors
         self._next_rotation_at = now + ROTATION_INTERVAL_S
 
-        # Leases.
+        # Timeouts and leases are lengthened by a multiplier when the host is busy.
         self._round_trips = defaultdict[str, RoundTrip](RoundTrip)
         self._timeout_multiplier = 1.0
         self._timeout_multiplier_of: dict[str, float] = {}  # by grantor, from its last grant
+
+        # Reasons to withhold leases and pings, as told by the node's control thread.
         self.suspected_members: frozenset[str] = frozenset()
         self.may_grant = False
         self.is_control_hung = False
 
-        # What each ping reports about this node; see the fields of `Ping`.
+        # The state of this node, which each ping reports in the `Ping` fields of the same names.
         self.is_leaving = False
         self.hands_over = False
         self._sole_parts = 0
@@ -165,32 +167,32 @@ class Heartbeats:
         self._has_suspended = has_suspended
 
     def update_members(self, now: float) -> None:
-        """Update, for a new tier map, whom to ping and who must renew this node's lease.
+        """Update whom to ping, and who must renew this node's lease, for a new tier map.
 
-        See `MapSteps.in_order` for the order of the calls.
-
-        A member that has rejoined is treated as new: its earlier timings and grants no longer
-        count. If this node is a grantor, it may also be able to confirm the map at once, which
-        allows the new owners of moved slots to serve.
+        A few members, the grantors, renew the leases of all others. They also tell a slot's new
+        owner when the old owner has stopped serving, which is called confirming the map.
         """
         view = self._view
         rejoined = self._members_with_new_incarnation()
         self._update_ping_targets()
         self._forget_old_measurements(rejoined)
 
+        # A member that has rejoined has forgotten the leases that it granted, so they are void.
         for member in rejoined:
             self._lease.joined(member.id, member.since_version)
         needed_count = self._count_grants_needed()
         self._lease.use_map(view.version, self._grantors, needed_count, now, view.map.is_on_etcd)
 
+        # If this node is a grantor itself, it may be able to confirm the new map at once.
         self._grants.use_map(now)
         self._confirm_map_if_safe(now)
 
-        # The grantors should hear at once that we have applied such a map.
+        # After any of these changes, the grantors wait to hear that this node has applied the map.
+        # So do not make them wait for the next heartbeat.
         has_new_ring = view.map.ring_version != view.previous.ring_version
         has_grantor_rejoined = any(member.id in self._grantors for member in rejoined)
         if has_new_ring or view.has_new_grantors or has_grantor_rejoined:
-            self.has_news = True
+            self.are_extra_pings_due = True
 
     def _members_with_new_incarnation(self) -> list[Member]:
         """Return the members that have joined, or joined again, since the previous tier map."""
@@ -244,9 +246,10 @@ class Heartbeats:
         return grants_needed(len(grantors), is_grantor=self._settings.id in grantors)
 
     def _leads_planned_work(self) -> bool:
-        """Return whether this node leads planned work that needs all other members fully synced.
+        """Return whether this node is in charge of a drain or a rebalance.
 
-        Such work is a drain of one of its tiers, or the move to a new ring.
+        Both give up copies of entries. So the node in charge must first hear from all other members
+        that they have their copies.
         """
         me = self._view.me
         if me is None or not me.serves:
@@ -255,7 +258,7 @@ class Heartbeats:
         if any(record.admin is AdminState.DRAINING for record in me.tiers):
             return True
 
-        # A move to a new ring is led by the first serving member.
+        # The first serving member is in charge of a rebalance.
         tier_map = self._view.map
         is_rebalancing = bool(tier_map.old_ring)
         return is_rebalancing and tier_map.serving[0] is me
@@ -291,7 +294,7 @@ class Heartbeats:
         This node's `SlotOwnership` is told at once, and the other members with the next pings.
         """
         if self._grants.confirm_if_safe():
-            self.has_news = True
+            self.are_extra_pings_due = True
             self._must_ping_all = True
 
         if self._grants.is_map_confirmed:
@@ -304,7 +307,7 @@ class Heartbeats:
         """Ping all UP members now, so that they learn of this node's handover or exit at once."""
         self._ping(self._view.others_up, now, is_fully_synced)
 
-    def send_news(self, now: float, is_fully_synced: bool) -> None:
+    def send_extra_pings(self, now: float, is_fully_synced: bool) -> None:
         """Send extra pings between heartbeats, so that new slot owners can start serving sooner.
 
         The pings tell the grantors that this node has applied the new tier map. If this node is a
@@ -313,14 +316,14 @@ class Heartbeats:
         recipients = self._view.others_up if self._must_ping_all else self._grantors
         self._ping(recipients, now, is_fully_synced)
 
-        self.has_news = False
+        self.are_extra_pings_due = False
         self._must_ping_all = False
 
     def ping_due(self, now: float, next_beat: float, is_fully_synced: bool) -> None:
         """Send the pings of one heartbeat.
 
-        They go to the grantors whose grants need renewal, to the members that this node is waiting
-        for, and to a few others in rotation.
+        They go to the nodes that must soon renew this node's lease, and to members that this node
+        is waiting for. A few other members are pinged in rotation.
 
         Args:
             now: Monotonic seconds.
@@ -344,33 +347,33 @@ class Heartbeats:
         self._contact_missing_members(now)
 
     def _members_to_watch(self, now: float) -> list[str]:
-        """Return the members to ping regularly: the grantors, and those that we wait for.
+        """Return the members to ping regularly.
 
-        We wait for replicas that are out of sync or late with confirming writes, and, as a grantor,
-        for members that have not applied the newest map.
+        These are the grantors, which renew this node's lease, and the members from which this node
+        is waiting to hear.
         """
         heartbeat_s = self._settings.detector.heartbeat_s * self._lease.timeout_multiplier
         late_replicas = self._sender.late_replicas(now - heartbeat_s)
         members = [
             *self._grantors,
-            *self._out_of_sync,
-            *late_replicas,
-            *self._grants.awaited_members,
+            *self._out_of_sync,  # replicas that have missed writes
+            *late_replicas,  # replicas that are slow to confirm writes
+            *self._grants.awaited_members,  # members that have not applied the newest tier map
         ]
 
-        # A silent member may be starting, and must learn that the cluster is running.
+        # A member that seems dead may be starting, and must learn that the cluster is running.
         if self.suspected_members:
             members.extend(sorted(self.suspected_members.intersection(self._view.others_up)))
 
-        # To recognize retried writes, a replica must have heard from their owner. An owner without
-        # writes sends nothing by itself.
+        # A new replica knows that it gets all writes of a slot only once it has heard from the
+        # owner. An idle owner sends nothing by itself, so ask it.
         owners_not_heard_from = self._replica_state.dedup_window.unheard_slots_by_owner()
         members.extend(islice(owners_not_heard_from, MAX_AWAITED_PER_BEAT))
 
         return self._sender.contact.update_watched_members(members)
 
     @property
-    def _needs_sync_reports(self) -> bool:
+    def _waits_for_others_to_sync(self) -> bool:
         """Whether this node needs to know if all other members have all their entries.
 
         It does before it hands over its slots, drains a tier or completes a rebalance. So does a
@@ -384,20 +387,19 @@ class Heartbeats:
     def _choose_rotation(self, now: float) -> _Rotation:
         """Choose the extra members to ping at this heartbeat, so that all are pinged in turn.
 
-        Regular pings go mainly to the grantors. The extra pings keep the estimates of the other
-        members' clocks fresh. If this node needs to know whether the members are fully synced, it
-        asks them to ping back.
+        Regular pings go mainly to the few nodes that grant leases (the grantors). The other members
+        need a ping now and then, to keep the estimates of their clocks fresh.
         """
-        # Ask members to ping back, since a ping says whether its sender has all its entries. A
-        # grantor need not ask, because all members ping it anyway.
-        if self._needs_sync_reports and not self._grants.is_grantor:
+        # A member's own ping says whether it has all its entries. If this node is waiting for that,
+        # it asks the members to ping back. A grantor is pinged by all members anyway.
+        if self._waits_for_others_to_sync and not self._grants.is_grantor:
             is_urgent = self.hands_over or self._is_leading_planned_work
             count = MAX_AWAITED_PER_BEAT if is_urgent else 1
             members = self._least_recently_pinged(count, wants_ping_back=True)
             return _Rotation(members, wants_ping_back=True)
 
-        # Otherwise, ping one extra member now and then. Do so at every heartbeat while grants are
-        # missing: our list of grantors may be outdated, and any member may have a newer map.
+        # Otherwise, ping one extra member now and then. If too few grantors answer, do so at every
+        # heartbeat: any member may have a newer tier map, with other grantors.
         if now >= self._next_rotation_at or self._lease.is_missing_grantors(now):
             self._next_rotation_at = now + ROTATION_INTERVAL_S
             members = self._least_recently_pinged(1, wants_ping_back=False)
@@ -408,8 +410,8 @@ class Heartbeats:
     def _least_recently_pinged(self, count: int, *, wants_ping_back: bool) -> list[str]:
         """Return the ``count`` members that were pinged the longest ago.
 
-        If this node wants pings back, members that have not yet reported having all their entries
-        come first. Otherwise the grantors are left out, because they are pinged regularly.
+        With ``wants_ping_back``, the pings will ask whether the members have all their entries.
+        Members that have not said so yet then come first.
         """
         fully_synced_version = self._sender.contact.fully_synced_version
 
@@ -422,30 +424,32 @@ class Heartbeats:
         if wants_ping_back:
             candidates = self._neighbours
         else:
+            # The nodes that grant our lease are pinged regularly anyway.
             candidates = [node for node in self._neighbours if node not in self._grantors]
         return nsmallest(count, candidates, key=priority)
 
     def _contact_missing_members(self, now: float) -> None:
-        """Tell whoever listens at the address of a missing member which cluster expects it there.
+        """Send a description of this cluster to the addresses of members that do not answer.
 
-        Such a node may run a cluster of its own, and would then never contact us. That can happen
-        if its data directory is empty or an old copy, or if the Raft voters were replaced by force
-        without it.
+        A missing member may be running a cluster of its own, and would then never contact us. That
+        can happen if its data directory was emptied or restored from an old copy, or if an operator
+        has recovered our cluster by force without it.
         """
         missing: list[str] = []
+        # This is normally the job of the grantors, the few nodes that monitor all others.
         if self._grants.is_grantor:
             silent_members = sorted(self.suspected_members)
             missing.extend(self._absent_members + silent_members)
         if self._lease.is_missing_grantors(now):
-            # No grantor may be left to do this, so we contact the grantors ourselves.
+            # The grantors themselves are missing, so this node has to contact them.
             missing.extend(node for node in self._view.lease_grantors if node != self._settings.id)
 
         if len(missing) > MAX_MISSING_PER_BEAT:
             # Contact only some now, and continue with the next ones at the next heartbeat.
-            start = self._missing_offset % len(missing)
+            start = self._next_missing_index % len(missing)
             rotated = missing[start:] + missing[:start]
             missing = rotated[:MAX_MISSING_PER_BEAT]
-            self._missing_offset += MAX_MISSING_PER_BEAT
+            self._next_missing_index += MAX_MISSING_PER_BEAT
 
         for node in dict.fromkeys(missing):  # without duplicates
             self.cluster_info.send(node, now)
@@ -533,10 +537,13 @@ class Heartbeats:
         return member
 
     def _record_ping(self, ping: Ping, now: float, *, leased_until: float) -> None:
-        """Pass what a member's ping reports to the failure detector and to replication."""
-        # Believe that the sender is fully synced only if it pings us regularly. That report could
-        # otherwise be long out of date by the time that we rely on it to hand over our slots.
-        hears_regularly = self._grants.is_grantor or self._needs_sync_reports
+        """Pass the contents of a member's ping to the failure detector and to replication.
+
+        ``leased_until`` is the end of the lease that this node has just granted to the member.
+        """
+        # "Fully synced" means that the sender has all its entries. Believe that only if it pings us
+        # regularly, or the news could be long out of date when we rely on it.
+        hears_regularly = self._grants.is_grantor or self._waits_for_others_to_sync
         is_fully_synced = ping.fully_synced and hears_regularly
 
         report = PingReceived(
@@ -555,9 +562,10 @@ class Heartbeats:
         )
         self._outbox.append(ToControl(report))
 
+        # Tell replication under which map the sender's copies can be relied on, if under any.
         contact = self._sender.contact
         can_be_relied_on = is_fully_synced and not ping.leaving
-        fully_synced_version = ping.map_version if can_be_relied_on else 0  # 0: under no map
+        fully_synced_version = ping.map_version if can_be_relied_on else 0
         contact.ping_received(ping.node, fully_synced_version, ping.hands_over)
         contact.note_commit(ping.node, ping.commit)
         contact.has_suspended[ping.node] = ping.has_suspended
@@ -579,21 +587,21 @@ class Heartbeats:
     def _note_peer_map(self, message: Ping | Pong, now: float) -> None:
         """Record which version of the tier map the sender of a ping or pong has applied.
 
-        This can end three waits: for the sender to replicate its writes to this node, for it to
-        stop serving the slots that it has lost, and for permission to serve the slots that this
-        node has gained.
+        Nodes apply a new map at different times, so this node may have been waiting for the sender
+        to catch up, for three reasons.
         """
-        # If the sender agrees with us on who holds which slot, it now replicates every write to us,
-        # so we can recognize retries of those writes.
+        # 1. Once the sender has the same replicas in its map, it sends us all its writes. From then
+        #    on, we can recognize retries of those writes.
         is_known = self._known_sender(message) is not None
         if is_known and self._replica_state.has_same_holders_as(message.map_version):
             self._replica_state.dedup_window.note_message_from(message.node, now)
 
-        # If we are a grantor, the sender may be the last node for which our confirmation waits.
+        # 2. If we grant leases, we must tell new owners when all old owners have applied the map.
         self._grants.note_applied_map(message.node, message.incarnation, message.map_version, now)
         self._confirm_map_if_safe(now)
 
-        # If the sender is a grantor, it may be confirming the map to us.
+        # 3. If the sender grants leases, it may be telling us the same, so that we may serve the
+        #    slots that we have gained.
         confirms_map = not message.withholds_confirmation
         if confirms_map and message.node in self._view.members:
             self._ownership.confirm(message.node, message.incarnation, message.map_version, now)
@@ -635,8 +643,8 @@ class Heartbeats:
     def _use_grant(self, node: str, pong: Pong, sent_at: float, now: float) -> None:
         """Extend this node's lease by the time that a pong grants, and pace the next pings.
 
-        The longer a grant is, the less often its grantor needs to be pinged. ``sent_at`` is when
-        the ping was sent.
+        Only a few nodes, the grantors, renew leases. The longer a grant is, the less often its
+        grantor needs to be pinged. The grant counts from ``sent_at``, when the ping was sent.
         """
         usual_lease_s = self._settings.detector.lease_s
         longest_lease_s = MAX_MULTIPLIER * usual_lease_s
@@ -653,9 +661,9 @@ class Heartbeats:
         self._lease.pong(node, sent_at, lease_s, pong.map_version, now, is_trusted)
 
         if is_grantor and lease_s != 0:
-            # A longer grant shows that the grantor has lengthened its timeouts.
+            # A grantor on a busy host lengthens its grants and timeouts. Lengthen ours to match.
             self._timeout_multiplier_of[node] = round(lease_s / usual_lease_s, 1)
-            self.set_timeout_multiplier(self._timeout_multiplier)  # Recomputes our timeouts.
+            self.set_timeout_multiplier(self._timeout_multiplier)  # Recomputes the maximum.
 
 
 def _is_worth_contacting(member: Member, tier_map: TierMap) -> bool:

@@ -65,26 +65,26 @@ class ServingLease:
     def __init__(self, settings: DetectorSettings) -> None:
         self._settings = settings
         self.timeout_multiplier = 1.0  # how many times longer than usual an answer may take
-        self.held_until = math.inf
+        self.held_until = math.inf  # when the lease ends
 
-        # From the current tier map.
+        # The grantors are the few nodes that renew leases. The current tier map names them.
         self._version = 0
         self._other_grantors: frozenset[str] = frozenset()
         self._grants_needed = 1
         self._is_on_etcd = False
         self._joined_in_version: dict[str, int] = {}  # by node; its earlier grants are invalid
 
-        # By grantor.
+        # What each grantor has sent. A grant is its permission to serve for a few more seconds.
         self._grant_ends: dict[str, float] = {}
-        self._early_grants: dict[str, _EarlyGrant] = {}
+        self._early_grants: dict[str, _EarlyGrant] = {}  # made under a map that we do not have yet
         self._renewing_until: dict[str, float] = {}  # its last grant's arrival plus its length
-        self._answered_at: dict[str, float] = {}  # its last pong, with or without a grant
+        self._answered_at: dict[str, float] = {}  # its last answer, with or without a grant
 
-        # For telling a short delay from being cut off.
+        # If the lease has ended, these tell a short delay from being cut off from the cluster.
         self.has_quorum = False
         self._no_quorum_since = math.inf
-        self._newest_peer_version = 0  # the highest map version in any pong
-        self._waiting_since = -math.inf
+        self._newest_peer_version = 0  # the highest map version in any answer
+        self._waiting_since = -math.inf  # the start of the grace period for answers
         self._pinged_at = math.inf  # nobody has been pinged yet
 
     def use_timeout_multiplier(self, factor: float) -> None:
@@ -107,9 +107,8 @@ class ServingLease:
         self._grants_needed = needed
         self._is_on_etcd = is_on_etcd
 
-        # If other nodes must now grant the lease, restart the grace period in which this node waits
-        # for their answers. A new member's grant is never assumed: by the time that we apply this
-        # map, that member may already have helped to vote us out.
+        # New grantors need time to answer, so restart the grace period for their answers. The lease
+        # itself is not extended: they may already have voted this node out.
         other_grantors = frozenset(others)
         is_first_map = self._version == 0
         if is_first_map or other_grantors != self._other_grantors:
@@ -248,15 +247,15 @@ class ServingLease:
         return is_election_overdue or self.state(now) is LeaseState.MINORITY
 
     def state(self, now: float) -> LeaseState:
-        """Return the state of the lease at ``now``.
+        """Return whether this node holds its lease, waits for a renewal, or is cut off.
 
-        A node without a lease is in the MINORITY only if too few nodes have answered it for a
-        while. It is WAITING as long as a short delay, its own stall or an outdated tier map could
-        be the cause.
+        A node without a lease counts as cut off (in the MINORITY) only if too few nodes have
+        answered it for a while. It is WAITING as long as there may be a harmless cause.
         """
         if now < self.held_until:
             return LeaseState.HELD
 
+        # The harmless causes are a short delay, a stall of this node, and an outdated tier map.
         grace_s = self._settings.quorum_grace_s * self.timeout_multiplier
         is_within_grace = now < max(self.held_until, self._waiting_since) + grace_s
         are_own_pings_late = now - self._pinged_at > self._settings.longest_gap_s

@@ -90,21 +90,23 @@ class SlotOwnership:
         self._process_id = process_id
         self.incarnation = ""
         self._map = TierMap()
-        # By slot: its `SlotState`, and the version of the ring in which this node last gained it.
+        # By slot: its `SlotState`, and the map version in which this node last became its owner.
         self.slots = bytearray(SLOTS)
         self.gained_in_version = [0] * SLOTS
 
+        # The grantors are the nodes that give out leases. A grantor "confirms" a tier map once no
+        # previous owner of a slot can still be serving it.
         self._grantors: tuple[str, ...] = ()
         self._grantors_up: list[Member] = []
         self._confirmations: dict[str, _Confirmation] = {}  # by grantor
         self._early_confirmations: dict[str, _Confirmation] = {}  # of maps newer than ours
 
-        # The map version that the grantors must confirm before we serve the slots we have gained.
-        self._handoff_version: int | None = None
+        # The handoff is the wait for that confirmation before serving newly gained slots.
+        self._handoff_version: int | None = None  # the map to be confirmed; None without a handoff
         self._handoff_began = 0.0
-        # The version that they must confirm before `old_owners_stopped_at` is set, even if we gain
-        # no slot.
-        self._agreement_version: int | None = None
+
+        # Even a node that gains no slot needs to know when the previous owners have stopped.
+        self._version_to_confirm: int | None = None
         self.old_owners_stopped_at = math.inf
 
     @property
@@ -131,7 +133,8 @@ class SlotOwnership:
     def use_map(self, new: TierMap, now: float) -> bool:
         """Apply a newer tier map: stop serving the lost slots, and prepare the gained ones.
 
-        A gained slot is served only once its previous owner is known to have stopped.
+        A gained slot is not served at once, because its previous owner may still have the old map.
+        The nodes that grant leases must first confirm that the previous owner has stopped.
 
         Returns:
             Whether the slots or this node's incarnation may have changed.
@@ -143,9 +146,10 @@ class SlotOwnership:
 
         me = new.member(self._node)
         has_new_ring = new.ring_version != old.ring_version
-        # Until the grantors have confirmed this map, a previous owner may still be serving.
+        # If owners have changed, or this node begins to copy its future slots, it needs a new
+        # confirmation that no previous owner is serving.
         if has_new_ring or _begins_to_backfill(old.member(self._node), me):
-            self._agreement_version = new.version
+            self._version_to_confirm = new.version
             self.old_owners_stopped_at = math.inf
 
         is_first_map = old.version == 0
@@ -154,12 +158,14 @@ class SlotOwnership:
             return True
 
         self._complete_handoff_if_confirmed(now)
+        # The owners are the same, but this node may have rejoined without getting any slot.
         return self._adopt_incarnation_without_slots(me)
 
     def _use_new_ring(self, me: Member | None, now: float) -> None:
         """Recompute which slots this node owns, because the hash ring has changed.
 
-        Newly gained slots are not served until their previous owners have stopped.
+        A newly gained slot is not served until its previous owner is confirmed to have stopped.
+        That wait is the handoff. ``me`` is this node's record in the new tier map.
         """
         if me is None or not self._is_this_process(me):
             self._drop_all()
@@ -176,7 +182,7 @@ class SlotOwnership:
         if is_serving:
             self._assign_slots(self._map)
 
-        # The confirmations may all have arrived before the map, even if this node does not serve.
+        # The confirmations may have arrived before the map did.
         self._complete_handoff_if_confirmed(now)
 
     def _adopt_incarnation_without_slots(self, me: Member | None) -> bool:
@@ -220,8 +226,8 @@ class SlotOwnership:
     def _assign_slots(self, new: TierMap) -> None:
         """Work out from a new hash ring which slots this node owns.
 
-        Gained slots, including those still waiting from earlier maps, are served only after the
-        grantors have confirmed this ring.
+        A gained slot enters the state HANDOFF. It is served once the nodes that grant leases have
+        confirmed that all previous owners have applied this ring.
         """
         # Each table gives a slot's next state, indexed by its current state.
         state_if_assigned = _TRANSLATION_TABLES[SlotEvent.ASSIGNED]
@@ -243,19 +249,19 @@ class SlotOwnership:
                 has_gained_slots = True
 
         if self._handoff_version is not None:
-            # Slots that were already waiting must now wait for the newest ring. Otherwise two nodes
-            # could serve the same slot:
+            # Slots that were already waiting must now wait for the newest ring. Otherwise:
             # 1. Map 5 moves a slot from node A to us, map 6 moves it back, and map 7 to us again.
             # 2. We apply map 5, and skip to map 7. A is at map 6, and serves the slot.
-            # 3. A confirms map 6. If we were still waiting for map 5, we would start serving too.
+            # 3. Map 6 is confirmed. If that were enough, we would serve the slot while A does.
             self._handoff_version = max(self._handoff_version, new.ring_version)
         elif has_gained_slots and new.ring_version > 0:
             self._handoff_version = new.ring_version
 
     def confirm(self, node: str, incarnation: str, version: int, now: float) -> None:
-        """Record a grantor's promise that no owner from before map ``version`` still serves.
+        """Record a promise that all owners from before map ``version`` have stopped serving.
 
-        With enough such promises, this node starts serving the slots that it has gained.
+        The promise comes from ``node``, one of the nodes that grant leases. With enough such
+        promises, this node starts serving the slots that it has gained.
         """
         previous = self._confirmations.get(node)
         is_already_known = (
@@ -284,20 +290,19 @@ class SlotOwnership:
     def _complete_handoff_if_confirmed(self, now: float) -> None:
         """Start serving the gained slots, if their previous owners have certainly stopped.
 
-        That is certain once half of the grantors have confirmed the tier map.
+        Nodes apply a tier map at different times. A previous owner serves the old values until it
+        applies the map, or its lease ends. The nodes that grant leases (the grantors) confirm when
+        one of the two has happened, and half of them must have done so.
         """
-        if self._handoff_version is None and self._agreement_version is None:
-            return
+        if self._handoff_version is None and self._version_to_confirm is None:
+            return  # No confirmation is awaited.
 
-        # Nodes apply a map at different times. If we accepted writes at once, a previous owner that
-        # still has the old map would go on serving the old values. It stops when it applies the map
-        # or its lease ends, and a confirmation says that one of the two has happened.
         confirmed_by = [member for member in self._grantors_up if self._has_confirmed(member)]
         if len(confirmed_by) < half_of(len(self._grantors)):
             return
 
         self._handoff_version = None
-        self._agreement_version = None
+        self._version_to_confirm = None
         self.old_owners_stopped_at = now
         self._apply_to_all_slots(SlotEvent.CONFIRMED)
 
@@ -311,7 +316,7 @@ class SlotOwnership:
         if confirmation is None or confirmation.incarnation != member.incarnation:
             return False
 
-        awaited_versions = (self._handoff_version, self._agreement_version)
+        awaited_versions = (self._handoff_version, self._version_to_confirm)
         return all(
             confirmation.map_version >= version
             for version in awaited_versions

@@ -64,8 +64,8 @@ from .sender import ReplicationSender
 MAX_AHEAD_BYTES = 4 * 2**20  # unconfirmed in the stream, so that writes do not wait long
 # How long to wait for a tier that is out of service, because it may have the only copies.
 OUTAGE_S = 30.0
-# The time between two scans of this node's incomplete slots, unless it loses more entries.
-OWN_SCAN_INTERVAL_S = 0.25
+# The time between two searches for this node's incomplete slots, unless it loses more entries.
+SEARCH_INTERVAL_S = 0.25
 PAGE_OVERHEAD_S = 0.0005  # the work of listing a page, beside that for each key
 PAUSE_S = 0.05  # after a page that could not be read
 PAUSE_AFTER_REPAIR_S = 0.2  # for which a backfill waits after a repair, as more are likely to come
@@ -88,11 +88,11 @@ class _BackfillJob:
         keys: The keys of the current page that are still to be copied.
         prefetched: Records that the listing has read from disk, and that need not be read again.
         requested_keys: In a repair, which has no slots, the keys that are still to be copied.
-        check: What the replica already has of this page, and perhaps of the next ones.
+        comparison: What the replica already has of this page, and perhaps of the next ones.
         is_busy: Whether a step is in progress.
         next_step_at: The earliest time for the next step.
-        unpaid_s: The estimated seconds of work in the current step that have not yet been charged
-            to the time budget for background work.
+        uncharged_work_s: The estimated seconds of work in the current step that have not yet been
+            charged to the time budget for background work.
     """
 
     node: str
@@ -103,10 +103,10 @@ class _BackfillJob:
     keys: Keys = field(default_factory=list)
     prefetched: Fetched = field(default_factory=dict)
     requested_keys: dict[bytes, None] = field(default_factory=dict)
-    check: DiskComparison | None = None
+    comparison: DiskComparison | None = None
     is_busy: bool = False
     next_step_at: float = 0.0
-    unpaid_s: float = 0.0
+    uncharged_work_s: float = 0.0
 
 
 def _start_of(slot: int) -> int:
@@ -121,8 +121,8 @@ class Backfill(Job):
     At most one backfill runs for each receiving node.
 
     Attributes:
-        entries: How many entries were copied, in either direction.
-        bytes: The total size of their values.
+        copied_entries: How many entries were copied, in either direction.
+        copied_bytes: The total size of their values.
     """
 
     store: EntryStore
@@ -131,41 +131,49 @@ class Backfill(Job):
     walk: Walk
     replica_reads: ReplicaReads
     sender: ReplicationSender
-    checks: DiskComparisons
+    comparisons: DiskComparisons
     background: BackgroundBudget
     intake: CopyAdmission
 
     def __post_init__(self) -> None:
         self._completeness = self.store.completeness
         self._throttle = self.background.throttle()
-        # By receiving node. A repair copies single keys, and a backfill job copies whole slots.
+
+        # The running jobs, by receiving node. A backfill copies whole slots, and a repair copies
+        # single keys that the node has asked for.
+        self._backfills: dict[str, _BackfillJob] = {}
         self._repairs: dict[str, _BackfillJob] = {}
-        self._jobs: dict[str, _BackfillJob] = {}
-        # The last time at which all tiers that contain entries were in service.
-        self._no_outage_at = 0.0
-        self._next_own_scan_at = 0.0
-        # The loss number at the last scan of this node's own incomplete slots.
-        self._loss_number_at_own_scan = 0
-        self.entries = 0
-        self.bytes = 0
+
+        # A backfill waits for a failed storage tier, but only for a limited time after this.
+        self._all_tiers_readable_at = 0.0
+
+        # This node searches for its own incomplete slots periodically, and whenever it loses
+        # entries. The store's loss number counts those losses.
+        self._next_search_at = 0.0
+        self._loss_number_at_last_search = 0
+
+        # Totals for the node's metrics.
+        self.copied_entries = 0
+        self.copied_bytes = 0
 
     def begin(self, node: str, slots: tuple[int, ...], loss_number: int) -> None:
         """Schedule the copying of these slots to ``node``; `tick` does the work.
 
-        ``loss_number`` counts how often the receiver had lost entries when it made the request. It
-        is sent back at the end, so that the receiver can tell whether it has lost more meanwhile.
+        The receiver counts how often it has lost entries, and sends that count as ``loss_number``.
+        The number is sent back when a slot is finished. If the count has risen by then, the
+        receiver knows that it needs another backfill.
         """
         stream_epoch = self.sender.epoch(node)
-        job = self._jobs.get(node)
+        job = self._backfills.get(node)
         if job is None or job.epoch != stream_epoch:  # A job ends with its replication stream.
             job = _BackfillJob(node, stream_epoch)
-            self._jobs[node] = job
+            self._backfills[node] = job
 
-        # A slot whose copying has already started keeps its earlier loss number. Otherwise:
+        # A slot whose copying has already started keeps its earlier number. Otherwise:
         # 1. We send half of the slot. The receiver loses those entries, and asks again.
-        # 2. We send the other half, and report the slot as copied under the new loss number.
+        # 2. We send the other half, and report the slot as copied under the new number.
         # 3. The receiver takes the slot for complete, although the first half is missing.
-        slots_being_compared = job.check.replica_versions if job.check else ()
+        slots_being_compared = job.comparison.replica_versions if job.comparison else ()
         unstarted_slots = set(slots).difference(job.page_slots, slots_being_compared)
         for slot in unstarted_slots:
             job.loss_numbers[slot] = loss_number
@@ -189,17 +197,17 @@ class Backfill(Job):
 
         Nodes that still lack entries will ask again.
         """
-        self._jobs.clear()
+        self._backfills.clear()
         self._repairs.clear()
-        self._next_own_scan_at = 0.0
+        self._next_search_at = 0.0
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._jobs or self._repairs)
+        return bool(self._backfills or self._repairs)
 
     def is_ready(self, now: float) -> bool:
         """Whether a backfill can take a step now, so that the shard should not sleep."""
-        jobs = [*self._jobs.values(), *self._repairs.values()]
+        jobs = [*self._backfills.values(), *self._repairs.values()]
         return any(self._can_take_step(job, now) for job in jobs)
 
     def skips_failed_tiers(self, now: float) -> bool:
@@ -208,7 +216,9 @@ class Backfill(Job):
         They do after waiting OUTAGE_S for those tiers, or once other members hold the copies in
         place of this node's disk.
         """
-        return self.store.tier_health.is_disk_excluded or now > self._no_outage_at + OUTAGE_S
+        return (
+            self.store.tier_health.is_disk_excluded or now > self._all_tiers_readable_at + OUTAGE_S
+        )
 
     def _receiver_pressure(self, job: _BackfillJob) -> int:
         """Return the back-pressure flags (busy, no room) of the node that receives the copies."""
@@ -241,20 +251,20 @@ class Backfill(Job):
 
     def _charge_for_step(self, job: _BackfillJob, now: float) -> None:
         """Charge the job's last step to the background time budget, and delay the next step."""
-        job.next_step_at = max(job.next_step_at, self._throttle.spend(job.unpaid_s, now))
-        job.unpaid_s = 0.0
+        job.next_step_at = max(job.next_step_at, self._throttle.spend(job.uncharged_work_s, now))
+        job.uncharged_work_s = 0.0
 
     def tick(self, now: float) -> None:
         """Advance each backfill and each repair by one step, and drop the finished ones."""
         if not self.store.has_entries_out:
-            self._no_outage_at = now
+            self._all_tiers_readable_at = now
 
-        if self._completeness.incomplete and _THIS_NODE not in self._jobs:
+        if self._completeness.incomplete and _THIS_NODE not in self._backfills:
             self._begin_own_backfill(now)
 
         for job in list(self._repairs.values()):
             self._advance_repair(job, now)
-        for job in list(self._jobs.values()):
+        for job in list(self._backfills.values()):
             self._advance_backfill(job, now)
 
     def _advance_backfill(self, job: _BackfillJob, now: float) -> None:
@@ -266,7 +276,7 @@ class Backfill(Job):
         is_finished = not remaining_slots
         is_receiver_full = self._receiver_pressure(job) & Pressure.NO_ROOM
         if is_finished or is_receiver_full or self._has_lost_its_stream(job):
-            del self._jobs[job.node]
+            del self._backfills[job.node]
             return
 
         if not self._can_take_step(job, now):
@@ -285,15 +295,17 @@ class Backfill(Job):
         return job.epoch <= 0 or job.epoch != self.sender.epoch(job.node)
 
     def _advance_repair(self, job: _BackfillJob, now: float) -> None:
-        """Start the next step of a repair, which copies individual keys that a node has requested.
+        """Read the next batch of keys for a repair, or drop the repair if it is over.
 
-        These keys are valuable, so they have priority over a backfill of whole slots.
+        A repair copies single keys that a node has requested. Those keys are valuable, so they have
+        priority over a backfill of whole slots to the same node.
         """
-        backfill = self._jobs.get(job.node)
+        backfill = self._backfills.get(job.node)
         if backfill is not None:
-            # Pause the backfill. Afterwards it must ask again which entries the node has.
+            # The repair changes which entries the node has, so the backfill must ask for that
+            # again.
             backfill.next_step_at = now + PAUSE_AFTER_REPAIR_S
-            backfill.check = None
+            backfill.comparison = None
 
         is_no_longer_replica = job.node != _THIS_NODE and not self.sender.epoch(job.node)
         is_finished = not job.requested_keys and not job.is_busy and now >= job.next_step_at
@@ -321,16 +333,17 @@ class Backfill(Job):
     def _on_repair_read(
         self, job: _BackfillJob, keys: Keys, outcomes: list[Outcome], now: float
     ) -> None:
-        """Copy the entries that a node has requested by key (a repair), once they have been read.
+        """Copy the entries that a node has requested by key, once they have been read.
 
-        ``outcomes`` has the result of the lookup for each of ``keys``. Keys that it has deferred
-        (TRY_LATER) stay queued for the next step. If it has deferred all, they are dropped instead.
+        ``outcomes`` has the result of the lookup for each of ``keys``.
         """
         job.is_busy = False
         if self._repairs.get(job.node) is not job:
             return  # The repair has been cancelled.
 
         keys_in_flight = self._keys_in_flight()
+        # A key that could not be read yet (TRY_LATER) stays queued for the next step. But if no key
+        # could be read, all are dropped, and the receiver has to ask again.
         are_all_deferred = all(outcome is TRY_LATER for outcome in outcomes)
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
             should_retry = outcome is TRY_LATER and not are_all_deferred
@@ -355,16 +368,16 @@ class Backfill(Job):
     def _begin_own_backfill(self, now: float) -> None:
         """Start to fetch from the replicas what is missing in the slots that this node owns.
 
-        The search for such slots is slow. While there are clients, it therefore runs only every
-        OWN_SCAN_INTERVAL_S, or after a new loss.
+        The search for such slots is slow. While clients are being served, it therefore runs only
+        periodically, or when this node has just lost entries.
         """
         loss_number = self._completeness.loss_number  # rises whenever this node loses entries
-        has_new_loss = loss_number != self._loss_number_at_own_scan
-        can_scan_wait = now < self._next_own_scan_at and not has_new_loss
-        if can_scan_wait and self.background.has_clients(now):
+        has_new_loss = loss_number != self._loss_number_at_last_search
+        can_search_wait = now < self._next_search_at and not has_new_loss
+        if can_search_wait and self.background.has_clients(now):
             return
-        self._next_own_scan_at = now + OWN_SCAN_INTERVAL_S
-        self._loss_number_at_own_scan = loss_number
+        self._next_search_at = now + SEARCH_INTERVAL_S
+        self._loss_number_at_last_search = loss_number
 
         incomplete_slots = [
             slot for slot in self._completeness.incomplete if self.store.owned[slot]
@@ -387,15 +400,12 @@ class Backfill(Job):
     def _list_next_keys(self, job: _BackfillJob, now: float) -> None:
         """Take the next step in finding out which keys to copy.
 
-        To backfill this node, ask the replicas for a page of their keys. A replica may still have
-        many entries on its disk, so its backfill takes three steps, tracked in ``job.check``:
-
-        1. Ask the replica which versions of the entries it has.
-        2. Compare those with the local disk.
-        3. List the local keys that the replica does not have.
+        If this node is filling its own slots, it asks the replicas for a page of their keys. If it
+        is filling a replica, that replica may still have many entries on its disk. So the two nodes
+        first compare the versions of their entries.
         """
         self._choose_page_slots(job)
-        check = job.check
+        comparison = job.comparison
         limits = self._step_limits(job, now)
 
         if job.node == _THIS_NODE:
@@ -407,14 +417,17 @@ class Backfill(Job):
                 now=now,
                 max_entries=limits.entries,
             )
-        elif check is None or not check.slots.issuperset(job.page_slots):
-            # The replica has not yet said which versions it has in these slots.
-            on_offer = partial(self._on_versions_offered, job)
-            self.checks.request_versions(job.node, job.page_slots, job.position, on_offer, now)
-        elif check.position < check.end:  # Some of its versions have yet to be compared.
-            self.checks.compare(check, partial(self._on_versions_compared, job, check), now)
+        elif comparison is None or not comparison.slots.issuperset(job.page_slots):
+            # Step 1: ask the replica which versions it has in these slots.
+            on_reply = partial(self._on_versions_offered, job)
+            self.comparisons.request_versions(job.node, job.page_slots, job.position, on_reply, now)
+        elif comparison.position < comparison.end:
+            # Step 2: compare those versions with the local disk, a part at a time.
+            on_compared = partial(self._on_versions_compared, job, comparison)
+            self.comparisons.compare(comparison, on_compared, now)
         else:
-            self._list_local_keys(job, check, limits, now)
+            # Step 3: list the local keys that the replica does not have.
+            self._list_local_keys(job, comparison, limits, now)
 
     def _choose_page_slots(self, job: _BackfillJob) -> None:
         """Select the slots that are still to be copied, from the job's position onwards."""
@@ -424,56 +437,60 @@ class Backfill(Job):
         if not job.page_slots:
             # All the remaining slots lie before the position, so start from the beginning.
             job.position = 0
-            job.check = None
+            job.comparison = None
             job.page_slots = sorted(job.loss_numbers)
 
     def _list_local_keys(
-        self, job: _BackfillJob, check: DiskComparison, limits: BatchLimits, now: float
+        self, job: _BackfillJob, comparison: DiskComparison, limits: BatchLimits, now: float
     ) -> None:
         """List the next page of this node's keys, except those that the replica already has.
 
-        ``check`` is the finished comparison with the replica's disk, and ``limits`` bounds the
-        page.
+        The two nodes have just compared a range of their disks. The page stays within that range,
+        and leaves out the entries that were found to be the same.
         """
         listing = Listing(
             prefix=b"",
             slots=job.page_slots,
-            first=job.position,
+            first=job.position,  # where the previous page ended
+            until=comparison.end,
+            skips=comparison.entries_to_skip,
             metadata_only=False,
             max_entries=limits.entries,
-            may_skip_failed_tiers=self.skips_failed_tiers(now),
-            until=check.end,
             max_bytes=limits.size_bytes,
-            skips=check.shared,
+            may_skip_failed_tiers=self.skips_failed_tiers(now),
         )
-        self.walk.keys(listing, partial(self._on_keys_listed, job, listing.fetched), now)
+
+        # The listing keeps the records that it reads from disk, so they need not be read twice.
+        records_read = listing.fetched
+        on_listed = partial(self._on_keys_listed, job, records_read)
+        self.walk.keys(listing, on_listed, now)
 
     def _on_versions_offered(
-        self, job: _BackfillJob, check: DiskComparison | None, now: float
+        self, job: _BackfillJob, comparison: DiskComparison | None, now: float
     ) -> None:
         """Save the list of versions on the replica's disk, so that those entries are not sent.
 
         If no list came, ask again after a pause.
         """
-        job.check = check
+        job.comparison = comparison
         job.is_busy = False
-        job.next_step_at = now if check else now + PAUSE_S
+        job.next_step_at = now if comparison else now + PAUSE_S
 
     def _on_versions_compared(
         self,
         job: _BackfillJob,
-        check: DiskComparison,
+        comparison: DiskComparison,
         shared_entries: list[SharedEntry],
         now: float,
     ) -> None:
         """Tell the replica which entries on its disk are still current, and so will not be sent."""
         job.is_busy = False
-        if self._jobs.get(job.node) is not job:
+        if self._backfills.get(job.node) is not job:
             return  # The backfill has been cancelled.
 
-        self.checks.confirm_current_entries(check, shared_entries)
-        job.unpaid_s += estimate_work_s(checks=len(shared_entries))
-        self.background.progress.advance(("check", job.node), END_OF_SCAN - check.position)
+        self.comparisons.confirm_current_entries(comparison, shared_entries)
+        job.uncharged_work_s += estimate_work_s(checks=len(shared_entries))
+        self.background.progress.advance(("check", job.node), END_OF_SCAN - comparison.position)
         self._charge_for_step(job, now)
 
     def _on_keys_listed(
@@ -487,7 +504,7 @@ class Backfill(Job):
             page: The keys and the position of the next page, or None if the listing failed.
             now: Monotonic seconds.
         """
-        is_cancelled = self._jobs.get(job.node) is not job
+        is_cancelled = self._backfills.get(job.node) is not job
         if page is None or is_cancelled:
             job.is_busy = False
             job.next_step_at = now + PAUSE_S
@@ -496,11 +513,12 @@ class Backfill(Job):
         keys, next_position = page
         job.position = next_position
         # The work is charged to the budget for background work at the end of the step.
-        job.unpaid_s += PAGE_OVERHEAD_S + estimate_work_s(checks=len(keys))
+        job.uncharged_work_s += PAGE_OVERHEAD_S + estimate_work_s(checks=len(keys))
 
         # The page may have filled up before it reached all the slots that were chosen for it.
         job.page_slots = [slot for slot in job.page_slots if _start_of(slot) < next_position]
         job.keys = [(key, slot_of(key)) for key in keys]
+        # Keep the records that were read successfully, so that they need not be read again.
         job.prefetched = {
             address: record for address, record in fetched.items() if isinstance(record, Record)
         }
@@ -512,6 +530,7 @@ class Backfill(Job):
         if job.node == _THIS_NODE:
             job.keys = [(key, slot) for key, slot in job.keys if self._is_missing(key, slot, now)]
 
+        # The listing of the keys has already read some records. They are used only this once.
         prefetched = job.prefetched
         job.prefetched = {}
 
@@ -535,15 +554,14 @@ class Backfill(Job):
     def _on_values_read(self, job: _BackfillJob, outcomes: list[Outcome], now: float) -> None:
         """Finish a step of a backfill, given the outcome of the lookup for each of its keys."""
         job.is_busy = False
-        if self._jobs.get(job.node) is not job:
+        if self._backfills.get(job.node) is not job:
             return  # The backfill has been cancelled.
 
-        # If a tier has failed since the keys were listed, its entries must not count as absent, or
-        # the slot would be completed without them. So abandon the backfill. The next one either
-        # waits for the tier, or records that it was skipped.
+        # If a storage tier has failed since the keys were listed, give up, or the slot would count
+        # as complete without that tier's entries. The receiver will ask for a new backfill.
         is_tier_out_of_service = TIER_OUT_OF_SERVICE in outcomes
         if is_tier_out_of_service:
-            del self._jobs[job.node]
+            del self._backfills[job.node]
             return
 
         key_count = len(job.keys)
@@ -568,7 +586,7 @@ class Backfill(Job):
         """
         keys = job.keys
         job.keys = []
-        check = job.check
+        comparison = job.comparison
         shared_entries: list[SharedEntry] = []
         keys_in_flight = self._keys_in_flight()
 
@@ -576,18 +594,18 @@ class Backfill(Job):
             if outcome is None:
                 continue  # The key no longer exists.
 
-            if isinstance(outcome, Unknown):
+            if isinstance(outcome, Unknown):  # It could not be read yet.
                 job.keys.append((key, slot))
-            elif check and check.replica_has(slot, outcome.version):
-                # Instead of sending the value, tell the replica below to keep its own copy.
+            elif comparison and comparison.replica_has(slot, outcome.version):
+                # The replica has the same version, so it only needs to be told that it is current.
                 shared_entries.append((slot, outcome.version, outcome.expires))
-                job.unpaid_s += estimate_work_s(len(outcome.value))
+                job.uncharged_work_s += estimate_work_s(len(outcome.value))
             elif job.node != _THIS_NODE or outcome.tier_index == REMOTE:
                 # When this node backfills itself, only values from a replica are new to it.
                 self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
 
-        if check:
-            self.checks.confirm_current_entries(check, shared_entries)
+        if comparison:
+            self.comparisons.confirm_current_entries(comparison, shared_entries)
 
     def _note_progress(self, job: _BackfillJob) -> None:
         """Report the progress within each slot, because finishing a slot may take minutes."""
@@ -608,25 +626,25 @@ class Backfill(Job):
     ) -> None:
         """Send one entry to the job's replica, or store it here if this node is the receiver.
 
-        ``keys_in_flight`` are the keys whose last change may not be safe on every holder yet.
+        ``keys_in_flight`` are the keys whose last write some replica or disk may still be missing.
         """
-        self.entries += 1
-        self.bytes += len(entry.value)
+        self.copied_entries += 1
+        self.copied_bytes += len(entry.value)
         self.background.copied.add(len(key) + len(entry.value), now)
-        job.unpaid_s += estimate_work_s(len(entry.value), entries=1)
+        job.uncharged_work_s += estimate_work_s(len(entry.value), entries=1)
 
         if job.node == _THIS_NODE:
             self.intake.store_or_decline(entry.record(key), slot, entry.expires, now)
             return
 
-        # A replica with a full disk may decline an optional copy. It can rank persistent entries
-        # itself, so those are always optional. Other entries are optional unless they are popular,
-        # which only the owner knows.
+        # A replica with a full disk may decline an "optional" entry. It knows the value of
+        # persistent entries, so it can decide about those. Of the other entries, it must take the
+        # popular ones, because only the owner sees the reads.
         is_popular = entry.tier_index == HOT and self.store.hot_index.was_read(key, slot)
         is_optional = bool(entry.flags & PERSISTENT) or not is_popular
 
-        # A change that is not yet safe everywhere is sent as an ordinary write, so that the replica
-        # keeps it for resending after a failover.
+        # A write that is not yet safe everywhere must not be declined. The replica also has to
+        # remember it, to resend it if this node dies.
         if key in keys_in_flight or key in self.store.ledger_index.dirty_keys:
             is_optional = False
 
@@ -638,19 +656,20 @@ class Backfill(Job):
     def _end_page(self, job: _BackfillJob) -> None:
         """Finish a page of keys, and tell the receiver which slots are now completely copied.
 
-        A slot is complete once the job's position in the listing of keys has passed its end.
+        Keys are listed slot by slot, so a slot is finished once the listing has passed its end.
         """
         finished_slots = tuple(
             slot for slot in job.page_slots if _start_of(slot + 1) <= job.position
         )
         job.page_slots = job.page_slots[len(finished_slots) :]
 
-        if job.check and job.position >= job.check.end:
-            job.check = None
+        # The next page needs a new comparison with the replica's disk if it lies beyond this one.
+        if job.comparison and job.position >= job.comparison.end:
+            job.comparison = None
         job.position %= END_OF_SCAN  # After the last slot, wrap around to the first.
 
-        # The receiver numbers its losses of entries, and each request names the latest one. Report
-        # the oldest of those numbers: whatever the receiver has lost since may still be missing.
+        # Each request said how often the receiver had lost entries so far. Send the lowest of those
+        # numbers back, so that it can tell whether it has lost more during the copying.
         loss_numbers = [job.loss_numbers.pop(slot) for slot in finished_slots]
         oldest_loss_number = min(loss_numbers, default=0)
         if job.node == _THIS_NODE:
@@ -660,7 +679,10 @@ class Backfill(Job):
 
     def counters(self) -> Counters:
         return (
-            ("backfilled_entries", self.entries),
-            ("backfilled_bytes", self.bytes),
-            ("slots_being_backfilled", sum(len(job.loss_numbers) for job in self._jobs.values())),
+            ("backfilled_entries", self.copied_entries),
+            ("backfilled_bytes", self.copied_bytes),
+            (
+                "slots_being_backfilled",
+                sum(len(job.loss_numbers) for job in self._backfills.values()),
+            ),
         )

@@ -77,7 +77,8 @@ class BackfillRequests(Job):
         if now < self._request_at:
             return
 
-        # Repeat the request less often while messages are arriving.
+        # Requests can get lost, so they are repeated. If messages are arriving, a backfill is
+        # probably running already, and the next request can wait longer.
         are_messages_arriving = self.receiver.applied_messages > self._messages_at_last_request
         interval_s = REQUEST_AGAIN_S if are_messages_arriving else REQUEST_SOON_S
         self._request_at = now + interval_s

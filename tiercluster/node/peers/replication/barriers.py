@@ -71,13 +71,15 @@ class Barriers:
     def await_commit(self, stream: Stream, message: Message, lag: LedgerLag) -> None:
         """Delay answers about a message's keys until the replica has committed them to its disk.
 
-        Only keys that have an older value in the replica's ledger need to wait. The replica says
-        which keys those are when it confirms the message. If that confirmation was lost, all the
-        keys wait.
+        The replica has applied the message in memory, but its disk may still have older values of
+        the keys. A crash would bring those back, so no client may see the new values yet.
         """
-        are_rows_known = message.seq == lag.seq and len(message.ops) == len(lag.has_row)
-        if are_rows_known:
-            ops = list(compress(message.ops, lag.has_row))
+        # In `lag`, the replica says which changes have an older value on its disk, but only for one
+        # message. For any other message, all changes have to wait.
+        has_older_value = lag.has_row
+        describes_message = message.seq == lag.seq and len(message.ops) == len(has_older_value)
+        if describes_message:
+            ops = list(compress(message.ops, has_older_value))
         else:
             ops = message.ops
 
@@ -99,21 +101,22 @@ class Barriers:
         self.active.append(barrier)
 
     def _must_delay(self, barrier: ReplicaBarrier, keys: Sequence[bytes]) -> bool:
-        """Return whether the barrier must delay an answer about these keys.
+        """Return whether an answer about these keys has to wait for this barrier.
 
-        A barrier covers single keys, a prefix delete (``clear``), or the slots whose logs of
-        changed keys the replica has yet to receive.
+        A barrier stands for something that a replica does not safely have yet. That is either
+        writes to single keys and a prefix delete, or the logs of the keys that have changed in some
+        slots while a node was away.
         """
         if not keys:
             return True  # An answer without keys, such as a listing, may concern any key.
         if not barrier.keys.isdisjoint(keys):
             return True
-        if barrier.clear:
+        if barrier.clear:  # a prefix delete
             return any(selects(barrier.clear.selector, key) for key in keys)
         if not barrier.slots:
             return False
 
-        # The barrier waits for change logs, so it delays the keys that those logs may list.
+        # The replica has not received the logs of these slots, so delay the keys that they list.
         return any(
             slot in barrier.slots and self._change_log.may_have_changed(key, slot)
             for key, slot in zip(keys, slots_of(keys), strict=True)

@@ -51,7 +51,7 @@ class DiskComparison:
     - ``first``, ``end``: the positions in ``slots`` between which the page lies.
     - ``replica_versions``: by slot, the versions that the replica ``node`` has.
     - ``position``: how far the owner's disk has been compared with those versions.
-    - ``shared``: the entries that need not be sent: their addresses on the owner's disk, and the
+    - ``entries_to_skip``: those that need not be sent: their addresses on the owner's disk, and the
       keys of those that also have a copy in its hot tier.
     """
 
@@ -61,7 +61,7 @@ class DiskComparison:
     end: int
     replica_versions: dict[int, set[int]]
     position: int
-    shared: set[int | bytes] = field(default_factory=set)
+    entries_to_skip: set[int | bytes] = field(default_factory=set)
 
     def replica_has(self, slot: int, version: int) -> bool:
         return version in self.replica_versions.get(slot, ())
@@ -113,7 +113,7 @@ class DiskComparisons:
             if reply is None or not isinstance(reply.fields, VersionsPage):
                 on_done(None, now)
             else:
-                on_done(self._begin_check(node, slots, start, reply.fields), now)
+                on_done(self._begin_comparison(node, slots, start, reply.fields), now)
 
         first_slot, first_hash = split_position(start)
         request = ReplicaVersions(tuple(slots), slot=first_slot, key_hash=first_hash)
@@ -129,15 +129,16 @@ class DiskComparisons:
         if not is_sent:
             on_done(None, now)
 
-    def _begin_check(
+    def _begin_comparison(
         self, node: str, slots: Sequence[int], start: int, page: VersionsPage
     ) -> DiskComparison:
         """Prepare to compare the local disk with a page of versions that a replica has listed.
 
-        ``node`` is the replica, and ``start`` is where the page begins in the listing of ``slots``.
+        ``node`` is the replica. The page covers its entries in ``slots``, in a fixed order, from
+        the position ``start`` onwards.
         """
-        # An unconfirmed change is sent even if this replica has it, so that the replica keeps the
-        # change for resending after a failover.
+        # A recent write that not all replicas have confirmed is sent even if this replica has it.
+        # The replica then remembers the write, and can resend it if this node dies.
         unconfirmed_versions = self.sender.unconfirmed_versions() if page.versions else set()
 
         # The page has one flat list of versions, of which each slot takes the next `count`.
@@ -160,35 +161,38 @@ class DiskComparisons:
         )
 
     def compare(
-        self, check: DiskComparison, on_done: Callable[[list[SharedEntry], float], None], now: float
+        self,
+        comparison: DiskComparison,
+        on_done: Callable[[list[SharedEntry], float], None],
+        now: float,
     ) -> None:
-        """Find the entries in the next range of this node's disk that the replica has too.
+        """Compare the next part of this node's disk with the versions that a replica has listed.
 
-        ``on_done`` is called with the entries that both nodes have at that moment, whose values
-        need not be sent. The backfill looks up all other entries by their keys.
+        This reads from the disk, and later calls ``on_done`` with the entries that both nodes have.
+        The values of those entries need not be sent.
         """
-        slots = sorted(check.replica_versions)
+        slots = sorted(comparison.replica_versions)
 
         def on_versions_read(end: int, now: float) -> None:
             shared_entries: list[SharedEntry] = []
-            for slot, key_hashes in spans(slots, check.position, end):
-                shared_entries += self._compare_slot(check, slot, key_hashes, now)
+            for slot, key_hashes in spans(slots, comparison.position, end):
+                shared_entries += self._compare_slot(comparison, slot, key_hashes, now)
 
-            check.position = end
+            comparison.position = end  # The next call continues here.
             on_done(shared_entries, now)
 
-        self.versions.read(slots, check.position, check.end, on_versions_read, now)
+        self.versions.read(slots, comparison.position, comparison.end, on_versions_read, now)
 
     def _compare_slot(
-        self, check: DiskComparison, slot: int, key_hashes: range, now: float
+        self, comparison: DiskComparison, slot: int, key_hashes: range, now: float
     ) -> list[SharedEntry]:
         """Return the live entries in part of a slot that the replica has in the same version.
 
-        They are also added to ``check.shared``, which the backfill skips.
+        Each is also added to ``comparison.entries_to_skip``, so that the backfill does not send it.
         """
-        # Only an entry's key can show whether a prefix delete has removed it, and keys are not read
-        # here. So leave out every entry whose hash is in the range of a prefix delete.
-        cleared_ranges = {
+        # An entry may have been removed by a prefix delete, which leaves only a tombstone. We have
+        # just the hashes of the keys here, so leave out each entry that a tombstone may cover.
+        deleted_hash_ranges = {
             self.store.hashes.hash_range_of(tombstone.prefix)
             for tombstone in self.store.tombstones
             if tombstone.slots[slot]
@@ -197,22 +201,24 @@ class DiskComparisons:
         ledger = self.store.ledger_index
         shared_entries: list[SharedEntry] = []
         for key_hash, address, expires, version in self.versions.entries(slot, key_hashes):
-            is_live = expires > now and not any(key_hash in hashes for hashes in cleared_ranges)
-            if is_live and check.replica_has(slot, version):
+            is_live = expires > now and not any(
+                key_hash in hashes for hashes in deleted_hash_ranges
+            )
+            if is_live and comparison.replica_has(slot, version):
                 shared_entries.append((slot, version, expires))
-                check.shared.add(address)
+                comparison.entries_to_skip.add(address)
 
-                # A persistent entry, which has a negative address, may also be cached in memory.
-                # The backfill lists that copy by its key, and must skip it too.
+                # A persistent entry (in the ledger) may have a second copy in memory. The backfill
+                # finds that copy by its key, so it must skip the key too.
                 is_in_ledger = address < 0
-                key_in_hot = ledger.key_of_hot_copy(row_id_at(address)) if is_in_ledger else None
-                if key_in_hot is not None:
-                    check.shared.add(key_in_hot)
+                key_in_memory = ledger.key_of_hot_copy(row_id_at(address)) if is_in_ledger else None
+                if key_in_memory is not None:
+                    comparison.entries_to_skip.add(key_in_memory)
 
         return shared_entries
 
     def confirm_current_entries(
-        self, check: DiskComparison, shared_entries: Iterable[SharedEntry]
+        self, comparison: DiskComparison, shared_entries: Iterable[SharedEntry]
     ) -> None:
         """Tell the replica that its copies of these entries are current, so it may use them."""
         expiries_by_slot = defaultdict[int, dict[int, float]](dict)
@@ -221,9 +227,9 @@ class DiskComparisons:
 
         keeps = [
             Keep(slot, key_hashes, expiries_by_slot[slot])
-            for slot, key_hashes in spans(expiries_by_slot, check.first, check.end)
+            for slot, key_hashes in spans(expiries_by_slot, comparison.first, comparison.end)
         ]
-        self.sender.send_keeps(check.node, keeps)
+        self.sender.send_keeps(comparison.node, keeps)
 
     # --- the replica ------------------------------------------------------------------------------
 
@@ -235,7 +241,9 @@ class DiskComparisons:
         may_answer: Callable[[Sequence[int], int], bool],
         now: float,
     ) -> Answer | None:
-        """Tell an owner which versions are on a page of this disk, so its backfill can skip them.
+        """As a replica, tell an owner which versions of the entries are on this node's disk.
+
+        The owner then does not have to send those entries. Each answer lists one page.
 
         Args:
             request: The owner's request.
@@ -251,9 +259,9 @@ class DiskComparisons:
         if not may_answer(sorted(requested_slots), version) or self.store.is_loading:
             return RETRY_LATER_ANSWER
 
-        # Leave out the slots with divergent writes, which a previous owner sent here but not to the
-        # current owner. The end of the backfill deletes such keys here unless the owner has sent
-        # their values, so the owner must not skip them.
+        # A previous owner may have sent us writes that the current owner never got. Claim to have
+        # nothing in those slots, so that the owner sends all their values. We delete such a write
+        # at the end of the backfill, unless the owner has sent a value for its key.
         divergent_slots = self.sender.uncommitted.slots_of_divergent_writes()
         slots = sorted(requested_slots - divergent_slots)
         start = join_position(request.slot, request.key_hash)

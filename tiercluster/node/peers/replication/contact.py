@@ -39,22 +39,25 @@ class Contact:
     """
 
     def __init__(self) -> None:
-        self._silent_since: dict[str, float] = {}  # by watched member: when its silence began
-        self._awaiting_pong: set[str] = set()  # members whose answer to a ping is outstanding
+        # All dictionaries are keyed by the id of a member.
         self._incarnations: dict[str, str] = {}
-        self._reported_maps: dict[str, _ReportedMap] = {}  # by member
-        self._transfer_progress_at: dict[str, float] = {}  # by member (`note_transfer`)
-        self._clock_offsets: dict[str, float] = {}  # by member: its clock minus ours
-        # This node's tier map version, and when that map was applied.
-        self._map_version = 0
+        self._clock_offsets: dict[str, float] = {}  # its clock minus ours
+
+        # For telling whether a member is unreachable.
+        self._silent_since: dict[str, float] = {}  # only for members that we are waiting for
+        self._awaiting_pong: set[str] = set()  # the members that have not answered a ping
+
+        # A member gets more time while it receives a large message, or the tier map is changing.
+        self._transfer_progress_at: dict[str, float] = {}
+        self._reported_maps: dict[str, _ReportedMap] = {}
+        self._map_version = 0  # of this node's own map
         self._map_applied_at = -math.inf
-        # By member: the map version under which it has reported itself fully synced, or 0.
-        self.fully_synced_version: dict[str, int] = {}
-        # By member, the last commit number that it has reported for its ledger.
-        self.commits: dict[str, int] = {}
-        # By member, whether its last ping said that it has suspended rows.
-        self.has_suspended: dict[str, bool] = {}
-        self.handing_over: set[str] = set()  # members that stop once all are fully synced
+
+        # What the members have reported about themselves.
+        self.fully_synced_version: dict[str, int] = {}  # the map under which it has all its entries
+        self.commits: dict[str, int] = {}  # the number of the last commit to its disk
+        self.has_suspended: dict[str, bool] = {}  # whether it has hidden entries to restore
+        self.handing_over: set[str] = set()  # members that wait to hand over their slots and stop
 
     def use_members(self, incarnations: dict[str, str], version: int, now: float) -> None:
         """Start tracking the other members that are UP in a new map, and forget the rest.

@@ -32,19 +32,21 @@ class DeduplicationWindow:
 
     def __init__(self, node: str) -> None:
         self._node = node
-        # By slot, the time since which this node would recognize the retry of any write.
+        self._holders_by_slot: Choices = ((),) * SLOTS  # each slot's owner, and then its replicas
+        self.written_at = -math.inf  # when a client's write was last replicated to this node
+
+        # By slot, since when every write has reached this node. The time is infinite until the
+        # slot's owner has been heard from.
         self.sees_all_writes_since = [math.inf] * SLOTS
-        self._holders_by_slot: Choices = ((),) * SLOTS
-        self._owner_changed_at = [-math.inf] * SLOTS  # by slot
-        # The cached result of `unheard_slots_by_owner`; None if it must be recomputed.
-        self._unheard_slots: dict[str, list[int]] | None = None
-        # By slot, since when no node other than the current owner can be serving it.
-        self._sole_owner_since = [math.inf] * SLOTS
-        # By slot, since when the previous owner was the only node serving it, and was replicating
-        # every write to this node.
+        self._unheard_slots: dict[str, list[int]] | None = None  # a cache of those slots, by owner
+
+        # When a slot changes its owner, the old owner may go on serving it for a moment.
+        self._owner_changed_at = [-math.inf] * SLOTS
+        self._have_old_owners_stopped = False
+        self._sole_owner_since = [math.inf] * SLOTS  # since when only the current owner can serve
+
+        # By slot, since when the previous owner served alone, and sent every write to this node.
         self._saw_last_owner_since = [math.inf] * SLOTS
-        self._have_old_owners_stopped = False  # reset when a slot changes its owner
-        self.written_at = -math.inf  # when a client's write last came in a stream
 
     def ready_at(self, old_owners_stopped_at: float) -> float:
         """Return when a joining member may take over its slots without making retries fail.

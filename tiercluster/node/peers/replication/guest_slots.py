@@ -89,9 +89,10 @@ class GuestSlots(Job):
         self.slots_to_share.update(slots)
 
     def use_holders(self) -> None:
-        """Restart the sharing of this node's values, because slots have new owners or replicas.
+        """Start over with passing on this node's values, because slots have moved again.
 
-        The new owner of a guest slot does not know yet that this node has values for it to fetch.
+        A node that returns may have values of slots that have moved to other nodes. It joins those
+        slots as an extra replica, a guest. A slot's new owner has to be told of the values.
         """
         completeness = self.store.completeness
         previous_owners = self._owner_by_guest_slot
@@ -104,23 +105,23 @@ class GuestSlots(Job):
         for slot, _owner in slots_with_new_owner:
             self.slots_to_share.add(slot)
 
-            is_suspended = slot in self.store.ledger_index.suspended_slots
-            if not is_suspended:  # Suspended rows are announced when they are restored.
-                # Marking the values as never sent makes `ReturnNotices` notify the new owner.
+            # Values that are still hidden as possibly stale are announced once they are restored.
+            are_values_hidden = slot in self.store.ledger_index.suspended_slots
+            if not are_values_hidden:
+                # A slot that is marked like this is announced to its owner at the next tick.
                 completeness.note_unshared_entries((slot,))
 
     def tick(self, now: float) -> None:
-        """Take the next step in handing over the values that this node returned with.
+        """Take the next step in handing over the values that this node has returned with.
 
-        1. Wait until the values are readable here, and the holders have been told of them.
-        2. Ask the holders, one at a time, whether they have fetched the values.
-        3. Once all have, stop being a guest of those slots.
+        Their slots have moved to other nodes meanwhile. This node stays in those slots as an extra
+        replica (a guest) until all the other nodes have fetched the values.
         """
         if not self.slots_to_share:
             return
 
         store = self.store
-        # Forget the slots in which there is nothing left to share.
+        # Keep the slots whose values are still hidden as possibly stale, or are being handed over.
         suspended_slots = store.ledger_index.suspended_slots.keys()
         guest_slots = self._owner_by_guest_slot.keys()
         self.slots_to_share &= suspended_slots | guest_slots
@@ -129,7 +130,7 @@ class GuestSlots(Job):
         if not active_slots:
             return
 
-        # The values must first be restored here, and the holders must have been told of them.
+        # First, the values must be readable here, and the other nodes must know of them.
         unfinished_slots = (
             *store.ledger_index.restoring_slots,
             *store.completeness.slots_with_unshared_entries,
@@ -139,28 +140,28 @@ class GuestSlots(Job):
             self._questions = None  # Earlier answers do not cover the values that are yet to come.
             return
 
+        # Then ask those nodes, one at a time, whether they have fetched the values.
         if self._questions is None:
             self._questions = self._build_questions(active_slots)
-        elif not self._questions:  # Every holder has said yes.
+        elif not self._questions:  # Every node has said yes.
             self._leave(active_slots)
         elif not self._is_asking and now >= self._ask_at:
             self._ask_next_question(self._questions, now)
 
     def _leave(self, slots: set[int]) -> None:
-        """Stop being a guest of these slots, now that the holders have fetched our values.
+        """Stop being an extra replica (a guest) of these slots, now that our values are fetched.
 
-        There are two exceptions, which ensure that every lost value is counted:
-
-        - A slot whose rows could not be restored, because nobody knows which keys have changed.
-          This node stays until a backfill from the owner has shown which of its values are lost.
-        - A slot that is complete, but whose lost values have not been counted yet.
+        Every lost value must be counted, so this node stays in a slot until that has been done.
         """
         store = self.store
+        # If nobody knows which keys changed while we were away, our values cannot be restored. Only
+        # a backfill from the owner can then show which of them are lost.
         unrestorable_slots = {
             slot
             for slot, suspension in store.ledger_index.suspended_slots.items()
             if suspension.is_unverifiable
         }
+        # In these slots the backfill has finished, but the counting has not.
         slots_with_uncounted_losses = store.missing.slots.keys() - store.completeness.incomplete
 
         # Guest slots are never backfilled, so removing a slot from that set requests a backfill.
@@ -171,8 +172,8 @@ class GuestSlots(Job):
     def _build_questions(self, slots: set[int]) -> _Questions:
         """List the nodes to ask whether they have fetched this node's values of these slots.
 
-        Each item is a node and the request to send to it. The owners come first, because they tell
-        their replicas that there is more to fetch.
+        Each item is a node and the request to send to it. The owners come first, because a replica
+        learns of the values only through its owner.
         """
         # A replica whose disk is out of service may never fetch everything, so it is not asked.
         nodes_with_disk = {member.id for member in members_that_must_sync(self.view.map.serving)}
@@ -211,7 +212,9 @@ class GuestSlots(Job):
             self._ask_next_question(questions, now)
 
     def answer(self, question: HasFetched, version: int) -> Answer:
-        """Tell a guest whether this node has fetched all its entries.
+        """Tell a returning node whether we have fetched the values that it has brought back.
+
+        That node is a guest: an extra replica, which leaves once all others have its values.
 
         Args:
             question: The slots that the guest wants to leave.
@@ -224,8 +227,8 @@ class GuestSlots(Job):
         if not self.replica_state.has_same_holders_as(version):
             return RETRY_LATER_ANSWER
 
-        # Our replicas must first know that there is more to fetch. They learn that from the slots'
-        # logs of changed keys, and from our notices.
+        # Our own replicas must first know that there is more to fetch. We tell them through
+        # notices, and through the logs of the keys that changed while the guest was away.
         have_replicas_got_logs = slots.isdisjoint(self.sender.slots_awaiting_logs())
         if not have_replicas_got_logs or not self.returns.are_notices_acknowledged(slots):
             return RETRY_LATER_ANSWER

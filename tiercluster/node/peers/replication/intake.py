@@ -73,16 +73,19 @@ class CopyAdmission:
         self._view = view
         self._store = store
         self._tiering = tiering
-        self._second_copies = second_copies
+        self._second_copies = second_copies  # the rules for what may be evicted for a copy
         self._log = store.log
         self._budget = store.budget
-        # The entries of which a copy is expected, oldest first; at most MAX_WANTED.
+        self.declined = 0  # how many copies were refused for lack of room
+
+        # The entries that other nodes have offered, and that this node wants; the oldest first.
         self._expected_copies = OrderedDict[bytes, _ExpectedCopy]()
         self._keys_to_request: list[bytes] = []
-        self._postponed_slots: set[int] = set()  # waiting for the end of a short outage
-        # The map version and the absent members when `_postponed_slots` was last examined.
+
+        # While another member is briefly down, nothing is evicted for copies, so these slots wait.
+        # They are examined again when the tier map's version or the absent members change.
+        self._postponed_slots: set[int] = set()
         self._last_examined: tuple[int, set[str]] = 0, set()
-        self.declined = 0
 
     # --- copies -----------------------------------------------------------------------------------
 
@@ -93,8 +96,8 @@ class CopyAdmission:
     def store_or_decline(self, record: Record, slot: int, expires: float, now: float) -> None:
         """Store a copy of another node's entry, unless the disk has no room for it.
 
-        A full disk may evict other entries for the copy. The level ``may_evict`` says how valuable
-        those may be.
+        A full disk may evict other entries for the copy. ``may_evict`` is a level that says how
+        valuable the evicted entries may be.
         """
         store = self._store
         key = record.key
@@ -111,7 +114,7 @@ class CopyAdmission:
             hits = expected.hits
 
         # A copy that replaces an entry which is already here is always accepted.
-        is_on_disk = bool(store.ledger_index.worth(key, slot))
+        is_on_disk = bool(store.ledger_index.worth(key, slot))  # A missing entry's worth is 0.
         is_accepted = (
             is_on_disk
             or self._has_room_for(record, slot, hits, may_evict)
@@ -121,7 +124,8 @@ class CopyAdmission:
             self._decline(record, slot, may_evict, now)
             return
 
-        # If the copy is due to a fault or a rebalance, what it evicts is not ordinary eviction.
+        # If the copy is needed because of a fault or a rebalance, so are the evictions that it
+        # causes. Record its size, so that they are not taken for ordinary evictions.
         if is_persistent and not is_on_disk and self._second_copies.is_repair(may_evict):
             store.missing.note_copy(bytes_of_worth(worth_of(record)), now)
         self.place(record, slot, expires, now)
@@ -129,8 +133,7 @@ class CopyAdmission:
     def _decline(self, record: Record, slot: int, may_evict: Evicts, now: float) -> None:
         """Discard a copy for which there is no room, and record what that means for its slot.
 
-        The slot is either copied again later, or marked as partly stored, so that a miss here asks
-        the other nodes. ``may_evict`` says what this node was allowed to evict for the copy.
+        ``may_evict`` says what this node was allowed to evict for the copy.
         """
         store = self._store
         self._expected_copies.pop(record.key, None)
@@ -143,8 +146,9 @@ class CopyAdmission:
             store.completeness.postpone((slot,), now + SHORT_OUTAGE_S)
             return
 
-        # Mark the slot if the entry may be needed here: it was expensive to compute, another holder
-        # is stopping, or this node owns the slot or may be about to.
+        # A miss in a "partly stored" slot asks the other nodes. Mark the slot so if the entry may
+        # be needed here: it took long to compute, another node with a copy is stopping, or this
+        # node owns the slot or may be about to.
         is_persistent = record.flags & PERSISTENT
         is_costly = record.flags & COST
         is_wanted_later = is_costly or (
@@ -196,8 +200,8 @@ class CopyAdmission:
     def _has_room_for(self, record: Record, slot: int, hits: int, may_evict: Evicts) -> bool:
         """Return whether there is room for a copy of an entry that has been read ``hits`` times.
 
-        ``may_evict`` says what may be evicted for it. LESSER allows only entries that are worth
-        much less. At any higher level, the copy is always accepted.
+        ``may_evict`` says what may be evicted for the copy. At the level LESSER, that is only
+        entries which are worth much less. At any higher level, there is always room.
         """
         if may_evict > Evicts.LESSER or not self._store.is_disk_writable:
             return True
@@ -208,8 +212,8 @@ class CopyAdmission:
         if not self._log.must_evict_live_entries:
             return True
 
-        # Other entries go to the log, which evicts its oldest entries. Those count as worth much
-        # less than the copy only if the copy was costly to compute.
+        # Non-persistent entries go to a log on disk, which evicts its oldest entries. That is
+        # worthwhile only for a copy that took long to compute.
         is_costly = bool(record.flags & COST)
         return may_evict == Evicts.LESSER and is_costly
 
@@ -269,13 +273,10 @@ class CopyAdmission:
     ) -> RowState:
         """Decide whether to fetch one entry that another node has offered.
 
-        If it is wanted but does not fit, its slot may be marked as partly stored, so that reads and
-        returning members know that values are missing here.
-
         Args:
             key: The entry's key.
             slot: The key's slot.
-            worth: The entry's worth, which also gives its size and hit count.
+            worth: How valuable the entry is. The number also encodes its size and hit count.
             offer: The message that contains the entry.
             postponed_slots: The slots that this node holds only while another member restarts.
             now: Monotonic seconds.
@@ -292,10 +293,11 @@ class CopyAdmission:
 
         state = self._answer_offer(key, slot, worth, may_evict, postponed_slots, now)
 
-        # A returning member restores its entries only in slots that are known to be missing some.
-        stays_with_sender = will_sender_return and state in NO_ROOM
+        # A miss in a "partly stored" slot asks the other nodes. The mark also tells a sender that
+        # returns later that its entries are needed.
+        must_stay_on_sender = will_sender_return and state in NO_ROOM
         is_missing_on_owner = state == RowState.FULL and self._store.owned[slot]
-        if stays_with_sender or is_missing_on_owner:
+        if must_stay_on_sender or is_missing_on_owner:
             self._store.completeness.note_partly_stored((slot,))
 
         return state
@@ -314,7 +316,7 @@ class CopyAdmission:
         Args:
             key: The entry's key.
             slot: The key's slot.
-            worth: The entry's worth, which also gives its size and hit count.
+            worth: How valuable the entry is. The number also encodes its size and hit count.
             may_evict: What may be evicted to make room for the entry.
             postponed_slots: The slots that this node holds only while another member restarts.
             now: Monotonic seconds.
@@ -328,14 +330,14 @@ class CopyAdmission:
         if reason_not_to_fetch is not None:
             return reason_not_to_fetch
 
+        # If the whole slot is going to be copied here (a backfill), do not fetch single entries.
         me = self._view.me
         is_backfilling = me is not None and me.is_backfilling
-        has_possibly_stale_row = store.ledger_index.worth(key, slot)
-        # If the whole slot is going to be copied here (a backfill), do not fetch single entries.
-        is_left_to_backfill = has_possibly_stale_row or is_backfilling or slot in postponed_slots
+        has_hidden_copy = store.ledger_index.worth(key, slot) != 0
+        is_left_to_backfill = has_hidden_copy or is_backfilling or slot in postponed_slots
         if slot in store.completeness.incomplete and is_left_to_backfill:
-            # The backfill will bring the entry without its hit count, so remember the count now.
-            # Otherwise the entry would seem unread, and could be evicted before the next offer.
+            # A backfill does not send hit counts, so remember this one. Otherwise the entry would
+            # seem unread, and could be evicted.
             expected = self._expected_copies.get(key)
             if expected is None:
                 expected = _ExpectedCopy(hits_of_worth(worth), Evicts.NEVER, asked_at=-inf)

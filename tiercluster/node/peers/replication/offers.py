@@ -104,7 +104,7 @@ class Offers:
         under_replicated_slots: The slots of this node that have too few working disks for their
             copies.
         slots_without_other_disk: The slots whose rows no other member can have.
-        too_large: How many rows were too large for another holder in the last pass.
+        too_large_count: How many rows were too large for another holder in the last pass.
         keeps_last_copies: Whether this node is stopping with a valuable row for which no other
             node had room.
     """
@@ -120,26 +120,29 @@ class Offers:
     def __post_init__(self) -> None:
         self._ledger_index = self.store.ledger_index
         self._throttle = self.background.throttle()
-        # By row id, when to offer a row that is to be evicted if refused (`evict_if_refused`).
-        self._eviction_candidates: dict[int, float] = {}
-        # The absent members that were expected back soon, when the last pass began.
-        self._members_expected_back: set[str] = set()
-        # By slot, the disks of the other members that should have its rows.
+
+        # By slot, the disks of the other members that should have copies of its rows.
         self._other_disks: list[tuple[_Disk, ...]] = [()] * SLOTS
-        self.is_leaving = False
-        # Whether a row must reach all of those disks. Otherwise one is enough.
-        self._needs_all_disks = True
-        self.copies = CopyStatus.COMPLETE
+        self.is_leaving = False  # whether this node is stopping, or giving up its disk
+        self._needs_all_disks = True  # False if a copy on one other disk is enough
+        self._slots_to_recheck: set[int] = set()  # slots with a new disk, which may lack any row
+
+        # A pass offers every row that may lack a copy once. It is spread over many ticks.
+        self._current_pass = Task()
+        self._now = -inf  # the time of the current tick
+        self._next_pass_at = -inf
+        self._members_expected_back: set[str] = set()  # who was briefly away when the pass began
+        self._settled_row_count = 0  # rows that have got their copies, or were evicted here too
+
+        # Rows to evict here if a full peer refuses them: by row id, when to offer each.
+        self._eviction_candidates: dict[int, float] = {}
+
+        # What the node's status reports about the copies.
+        self.copy_status = CopyStatus.COMPLETE
         self.under_replicated_slots: set[int] = set()
         self.slots_without_other_disk: set[int] = set()
-        self.too_large = 0
+        self.too_large_count = 0
         self.keeps_last_copies = False
-        # The slots with a new holder, whose rows have yet to be marked as missing a copy.
-        self._slots_to_recheck: set[int] = set()
-        self._pass = Task()  # one round of offers, through all the rows that may be missing a copy
-        self._now = -inf
-        self._next_pass_at = -inf
-        self._resolved_count = 0  # rows that have got their copies, or were evicted here too
 
     @property
     def _will_return(self) -> bool:
@@ -161,7 +164,7 @@ class Offers:
 
     @property
     def is_busy(self) -> bool:
-        return not self._pass.is_idle or bool(self._slots_to_recheck and self._can_offer)
+        return not self._current_pass.is_idle or bool(self._slots_to_recheck and self._can_offer)
 
     def evict_if_refused(self, row_id: int) -> None:
         """Schedule a recently written value to be offered to peers, and evicted if one is full.
@@ -178,14 +181,15 @@ class Offers:
             self._eviction_candidates[row_id] = self._now + RECENT_WRITE_S
 
     def use_holders(self, holders_by_slot: Sequence[tuple[str, ...]]) -> None:
-        """Update which other disks should store each slot, and start over if that has changed.
+        """Update which other disks should have copies of each slot's rows, for a new tier map.
 
-        ``holders_by_slot`` lists the nodes that store each slot. Starting over cancels the current
-        pass of offers, and checks again which values the other disks are missing.
+        ``holders_by_slot`` lists the nodes that store each slot. If the disks have changed, the
+        offers start over, because a new disk may be missing any row.
         """
         me = self.view.me
         is_leaving = me is None or not takes_parts(me)  # It stops, or its disk is not usable.
-        # A leaving node needs only one copy on a member that stays, which then makes the others.
+        # Normally each row must reach all the other disks. For a leaving node, one disk is enough,
+        # because that member then makes the remaining copies.
         needs_all = me is not None and counts_as_copy(me)
 
         previous_disks = self._other_disks
@@ -203,9 +207,9 @@ class Offers:
 
         self.is_leaving = is_leaving
         self._needs_all_disks = needs_all
-        self.copies = CopyStatus.CHECKING
-        self._eviction_candidates.clear()  # A new holder that has no room has evicted nothing.
-        self._pass.cancel()
+        self.copy_status = CopyStatus.CHECKING
+        self._eviction_candidates.clear()  # They were chosen for the previous disks.
+        self._current_pass.cancel()
         self._next_pass_at = -inf
 
     def _other_disks_by_slot(
@@ -242,10 +246,9 @@ class Offers:
                 self._slots_to_recheck.add(slot)
 
     def _find_slots_short_of_disks(self, holders_by_slot: Sequence[tuple[str, ...]]) -> None:
-        """Work out which of this node's slots have too few other disks, or none at all.
+        """Work out which of this node's slots have too few copies on other disks, or none at all.
 
-        ``holders_by_slot`` lists the nodes that store each slot. The results are kept in
-        `under_replicated_slots` and `slots_without_other_disk`.
+        ``holders_by_slot`` lists the nodes that store each slot.
         """
         view = self.view
         held_slots = [slot for slot, holders in enumerate(holders_by_slot) if view.node in holders]
@@ -255,17 +258,17 @@ class Offers:
             slot for slot in held_slots if len(self._other_disks[slot]) < needed_disks
         }
 
-        # If our disk has failed in a cluster without replicas, other disks are assigned to its
-        # slots, but they could not copy its rows. So they do not count.
-        has_only_copies = view.map.copies == 1 and not self.store.is_disk_readable
+        # In a cluster without replicas, other disks take over the slots of a failed disk. But they
+        # cannot copy its rows while it is unreadable, so they do not count.
+        are_rows_stranded = view.map.copies == 1 and not self.store.is_disk_readable
         self.slots_without_other_disk = {
-            slot for slot in held_slots if has_only_copies or not self._other_disks[slot]
+            slot for slot in held_slots if are_rows_stranded or not self._other_disks[slot]
         }
 
     def tick(self, now: float) -> None:
         """Keep offering the rows that may be missing a copy on another node.
 
-        This continues the current pass through those rows, or starts a new pass when one is due.
+        A pass offers each such row once. This continues the current pass, or starts a new one.
         """
         self._now = now
         ledger = self._ledger_index
@@ -275,32 +278,53 @@ class Offers:
         rows_lacking_copies = ledger.worths.lacking.count
         has_nothing_to_offer = not self._slots_to_recheck and not rows_lacking_copies
         if has_nothing_to_offer:
-            self.copies = CopyStatus.COMPLETE
+            self.copy_status = CopyStatus.COMPLETE
             self._eviction_candidates.clear()
             self._next_pass_at = min(self._next_pass_at, now + MIN_PAUSE_S)
 
-        is_pass_running = not self._pass.is_idle
+        is_pass_running = not self._current_pass.is_idle
         if not self._can_offer or ledger.unloaded_slots:
-            self._pass.cancel()
+            self._current_pass.cancel()
         elif is_pass_running:
-            self._pass.tick(now)
+            self._current_pass.tick(now)
         elif self.rows_to_copy:
-            # Peers evict nothing for copies while an absent member is expected back soon. So start
-            # early if the set of such members has changed.
+            # While a member is briefly away, full peers refuse copies. So do not wait for the next
+            # pass if such a member has come or gone.
             expected_back = self.second_copies.members_expected_back(now)
             if now >= self._next_pass_at or expected_back != self._members_expected_back:
                 self._members_expected_back = expected_back
-                self._pass.start(self._offer_all(), now)
+                self._current_pass.start(self._offer_all(), now)
 
     def _offer_all(self) -> Steps[None]:
-        """Offer the other nodes each row of which they may be missing a copy.
+        """Offer the other nodes each row that they may be missing, the most valuable rows first.
 
-        The most valuable rows go first. This generator is one pass, and is spread over many ticks.
+        This generator is one pass through the rows. It yields whenever it has to wait, for the disk
+        or for a reply, and is resumed at a later tick.
         """
         started_at = self._now
-        resolved_before = self._resolved_count
+        settled_before = self._settled_row_count
+        self._forget_vanished_candidates()
 
-        # Forget the candidates for eviction whose rows no longer exist.
+        row_ids = yield from self._find_rows_to_offer()
+        failures = Counter[int]()  # how many rows still lack a copy, by the reason (a `RowState`)
+        for batch in self._split_into_batches(row_ids):
+            yield from self._current_pass.until(lambda: self._throttle.allows(self._now))
+            row_ids_by_key = yield from self._read_keys(batch)
+            reasons = yield from self._offer_batch(row_ids_by_key)
+            failures.update(reasons)
+            if failures:  # Report this at once, because a pass can take long.
+                self.copy_status = CopyStatus.LACKING
+
+        self.copy_status = CopyStatus.LACKING if failures else CopyStatus.COMPLETE
+        self.too_large_count = failures[RowState.TOO_LARGE]
+        self._schedule_next_pass(
+            duration_s=self._now - started_at,
+            settled_count=self._settled_row_count - settled_before,
+            failures=failures,
+        )
+
+    def _forget_vanished_candidates(self) -> None:
+        """Forget the candidates for eviction whose rows no longer exist."""
         worths = self._ledger_index.worths
         self._eviction_candidates = {
             row_id: offer_at
@@ -308,36 +332,19 @@ class Offers:
             if worths.get(row_id)
         }
 
-        row_ids = yield from self._find_rows_to_offer()
-        failures = Counter[int]()  # by `RowState`, the number of rows that still have no copy
-        for batch in self._split_into_batches(row_ids):
-            yield from self._pass.until(lambda: self._throttle.allows(self._now))
-            rows = yield from self._read_keys(batch)
-            failed_states = yield from self._offer_batch(rows)
-            failures.update(failed_states)
-            if failures:
-                self.copies = CopyStatus.LACKING
-
-        self.copies = CopyStatus.LACKING if failures else CopyStatus.COMPLETE
-        self.too_large = failures[RowState.TOO_LARGE]
-        self._schedule_next_pass(
-            duration_s=self._now - started_at,
-            resolved_count=self._resolved_count - resolved_before,
-            failures=failures,
-        )
-
     def _find_rows_to_offer(self) -> Steps[Iterator[int]]:
-        """Return the ids of the rows that may be missing a copy, best first.
+        """Return the ids of the rows that may be missing a copy, the most valuable first.
 
         The scan pauses until the next tick after about ROWS_PER_TICK rows, to let requests through.
         """
         worths = self._ledger_index.worths
-        # Group the rows by band, a logarithmic grade of worth. Arrays keep the many ids compact.
+        # Sorting all rows would be slow, so group them by band, a rough grade of their value.
+        # Arrays keep the many ids compact.
         ids_by_band = defaultdict[int, "array[int]"](lambda: array("Q"))
         rows_since_pause = 0
 
         for slot in range(SLOTS):
-            if slot in self._slots_to_recheck:
+            if slot in self._slots_to_recheck:  # It has a new replica, which may lack any row.
                 self._slots_to_recheck.remove(slot)
                 worths.mark_slot_lacking(slot)
 
@@ -348,14 +355,14 @@ class Offers:
             rows_since_pause += examined_count
             if rows_since_pause >= ROWS_PER_TICK:
                 rows_since_pause = 0
-                yield [self._pass.next_tick]
+                yield [self._current_pass.next_tick]
 
         return (
             row_id for band in sorted(ids_by_band, reverse=True) for row_id in ids_by_band[band]
         )
 
     def _schedule_next_pass(
-        self, *, duration_s: float, resolved_count: int, failures: Counter[int]
+        self, *, duration_s: float, settled_count: int, failures: Counter[int]
     ) -> None:
         """Schedule the next pass of offers: the more rows were refused, the later.
 
@@ -363,14 +370,14 @@ class Offers:
 
         Args:
             duration_s: How long this pass took.
-            resolved_count: How many rows no longer need a copy.
+            settled_count: How many rows no longer need a copy.
             failures: By `RowState`, how many rows are still missing a copy.
         """
-        if resolved_count:
+        if settled_count:
             # Under writes, even a full disk takes a few rows in each pass. So look at the share of
             # the rows that were refused, and not only at whether any row was taken.
             refused_count = failures[RowState.FULL] + failures[RowState.TOO_LARGE]
-            wasted_share = refused_count / (resolved_count + failures.total())
+            wasted_share = refused_count / (settled_count + failures.total())
         else:
             wasted_share = 1.0
 
@@ -423,11 +430,7 @@ class Offers:
         return ids_by_key
 
     def _locate_rows(self, row_ids: list[int]) -> dict[int, NeedsFetch]:
-        """Return, by id, where on disk each of these rows is.
-
-        Rows are left out if they no longer exist, or if their offer is scheduled for later. A row
-        that no other disk could take is not offered again.
-        """
+        """Return, by id, where on disk each of these rows is, if it should be offered now."""
         locations: dict[int, NeedsFetch] = {}
         for row_id in row_ids:
             slot = _slot_of_row(row_id)
@@ -435,6 +438,7 @@ class Offers:
                 self._stop_offering(row_id)  # No other disk could take a copy.
                 continue
 
+            # The offer of a row that may be evicted is delayed for a moment.
             still_exists = bool(self._ledger_index.worths.get(row_id))
             offer_at = self._eviction_candidates.get(row_id, -inf)
             if still_exists and offer_at <= self._now:
@@ -455,8 +459,8 @@ class Offers:
         )
         self.block_reads.start(reading, self._now)
 
-        yield [self._pass.next_tick]
-        yield from self._pass.until(lambda: bool(finish_times))
+        yield [self._current_pass.next_tick]
+        yield from self._current_pass.until(lambda: bool(finish_times))
         return fetched
 
     def _is_current(self, record: Record, slot: int, row_id: int) -> bool:
@@ -472,23 +476,23 @@ class Offers:
     def _offer_batch(self, rows: dict[bytes, int]) -> Steps[list[int]]:
         """Offer a batch of rows to the other nodes that should have copies.
 
-        Rows that a peer had evicted earlier are evicted here too if it refuses them. A node that is
-        leaving offers refused rows a second time, as their last copies.
-
         Args:
             rows: The rows' ids, by key.
 
         Returns:
             The peers' reply (a `RowState`) for each row that is still missing a copy.
         """
+        # A peer has reported evicting the keys of these rows. If it now refuses them for lack of
+        # room, they are evicted here too, so that a value has all its copies or none.
         eviction_candidates = {
             key: row_id
             for key, row_id in rows.items()
             if self._eviction_candidates.get(row_id, inf) <= self._now
         }
-        failures = yield from self._offer_until_fetched(rows, is_last=False)
+        failures = yield from self._offer_until_fetched(rows, are_last_copies=False)
         self._evict_refused(eviction_candidates, failures)
 
+        # A node that is leaving tries again, and tells the peers that no other copy will remain.
         if failures and self.is_leaving:
             failed_rows = {key: rows[key] for key in failures}
             failures = yield from self._offer_last_copies(failed_rows)
@@ -496,20 +500,20 @@ class Offers:
         return list(failures.values())
 
     def _offer_last_copies(self, rows: dict[bytes, int]) -> Steps[dict[bytes, int]]:
-        """As a leaving node, offer refused values a second time, flagged as their last copies.
+        """As a leaving node, offer refused rows again, and say that they are the last copies.
 
-        Unless this disk is going to return, the receiver then makes room for them as it would for a
-        client's write.
+        The receiver then evicts other values to make room, unless this node is only restarting.
+        ``rows`` has the rows' ids by key.
 
         Returns:
-            By key, the `RowState` of each value that is worth offering again later.
+            By key, the peer's reply (a `RowState`) for each row that is worth offering again later.
         """
-        failures = yield from self._offer_until_fetched(rows, is_last=True)
+        failures = yield from self._offer_until_fetched(rows, are_last_copies=True)
 
-        # Give up on the values for which waiting would not help. If this disk will return, refused
-        # values can stay on it. Otherwise keep trying, unless a value can never fit.
-        final_states = NO_ROOM if self._will_return else (RowState.TOO_LARGE,)
-        hopeless_keys = [key for key, state in failures.items() if state in final_states]
+        # If this node is only restarting, rows that found no room can wait on its disk. If it is
+        # leaving for good, it keeps trying, except with rows that are too large ever to fit.
+        hopeless_states = NO_ROOM if self._will_return else (RowState.TOO_LARGE,)
+        hopeless_keys = [key for key, state in failures.items() if state in hopeless_states]
         for key in hopeless_keys:
             del failures[key]
             self._stop_offering(rows[key])
@@ -532,7 +536,7 @@ class Offers:
         for key, row_id in row_ids.items():
             if failures.get(key) == RowState.FULL and ledger.is_open:
                 del failures[key]
-                self._resolved_count += 1
+                self._settled_row_count += 1
                 self._evict_unless_rewritten(key, row_id)
 
             if key not in failures:
@@ -550,13 +554,16 @@ class Offers:
             self.evict(key, slot)
 
     def _offer_until_fetched(
-        self, rows: dict[bytes, int], is_last: bool
+        self, rows: dict[bytes, int], are_last_copies: bool
     ) -> Steps[dict[bytes, int]]:
-        """Offer values repeatedly, until the peers have fetched those they want, or stall.
+        """Offer rows repeatedly, until the peers have fetched those that they want.
+
+        A peer that lacks a row replies WANTED, and fetches the row in the background. Repeating the
+        offer shows whether the row has arrived. This gives up after a time without progress.
 
         Args:
             rows: The rows' ids, by key.
-            is_last: Whether these are the last copies of a node that is leaving.
+            are_last_copies: Whether these are the last copies of a node that is leaving.
 
         Returns:
             By key, the peers' reply (a `RowState`) for each value that is still missing a copy.
@@ -565,7 +572,7 @@ class Offers:
         give_up_at = self._now + OFFER_TIMEOUT_S
 
         while rows and self._now < give_up_at:
-            replies = yield from self._offer_once(rows, is_last)
+            replies = yield from self._offer_once(rows, are_last_copies)
             self._record_replies(rows, replies, failures)
 
             rows_in_transit = {
@@ -579,7 +586,7 @@ class Offers:
             # Give the peers time to fetch. This also keeps the next batch from starting too early.
             ask_again_at = self._now + self._poll_interval_s(rows)
             while rows and self._now < max(ask_again_at, self._throttle.next_batch_at):
-                yield [self._pass.next_tick]
+                yield [self._current_pass.next_tick]
 
         return failures
 
@@ -587,6 +594,8 @@ class Offers:
         self, rows: dict[bytes, int], replies: dict[bytes, set[int]], failures: dict[bytes, int]
     ) -> None:
         """Stop offering the rows that now have enough copies, and list the rest in ``failures``.
+
+        A peer replies HELD if it has the row. Any other reply is a reason why it does not.
 
         Args:
             rows: The ids of the rows that were offered, by key.
@@ -596,16 +605,16 @@ class Offers:
         for key, row_id in rows.items():
             failures.pop(key, None)
             is_held_by_any = RowState.HELD in replies[key]
-            other_states = replies[key] - {RowState.HELD}
-            is_held_by_all = is_held_by_any and not other_states
+            reasons_not_held = replies[key] - {RowState.HELD}
+            is_held_by_all = is_held_by_any and not reasons_not_held
 
             has_enough_copies = is_held_by_all if self._needs_all_disks else is_held_by_any
             if has_enough_copies:
                 self._stop_offering(row_id)
-                self._resolved_count += 1
+                self._settled_row_count += 1
             elif self._ledger_index.worths.get(row_id):  # The row still exists.
-                # The lowest state is the one that is likely to change soonest.
-                failures[key] = min(other_states, default=RowState.LACKING)
+                # Of several reasons, keep the lowest, which is likely to go away soonest.
+                failures[key] = min(reasons_not_held, default=RowState.LACKING)
 
     def _poll_interval_s(self, rows: dict[bytes, int]) -> float:
         """Return the seconds to wait before asking again whether peers have fetched these values.
@@ -617,25 +626,30 @@ class Offers:
         transfer_s = self._throttle.pause_s(estimate_work_s(size_bytes, len(rows)), self._now)
         return max(min(transfer_s, OFFER_TIMEOUT_S) / 2, POLL_S)
 
-    def _offer_once(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
+    def _offer_once(
+        self, rows: dict[bytes, int], are_last_copies: bool
+    ) -> Steps[dict[bytes, set[int]]]:
         """Offer rows to the peers once, and return their replies (`RowState`) by key.
 
         An offer names each key and its worth, but not its value. ``rows`` has the rows' ids by key.
-        ``is_last`` says that this node is leaving and may have the only copies.
+        With ``are_last_copies``, this node is leaving and may have the only copies.
         """
         worths = self._ledger_index.worths
-        keys_by_node = self._group_by_recipient(rows, is_last)
+        keys_by_node = self._group_by_recipient(rows, are_last_copies)
 
         requests = []
         for node, keys in keys_by_node.items():
             offered_worths = tuple(worths.get(rows[key]) for key in keys)
-            offer = OfferRows(tuple(keys), offered_worths, is_last, returns=self._will_return)
+            offer = OfferRows(
+                tuple(keys), offered_worths, are_last_copies, returns=self._will_return
+            )
             requests.append(ask(self.peers, node, Kind.OFFER_ROWS, offer))
             self._throttle.spend(estimate_work_s(checks=len(keys)), self._now)
 
         replies = yield requests
-        # The replies may evict rows, so `tick` must first check that the ledger is still usable.
-        yield [self._pass.next_tick]
+        # Wait for the next tick, which cancels this pass if the disk has failed meanwhile. Acting
+        # on the replies may evict rows.
+        yield [self._current_pass.next_tick]
 
         # Each reply has one `RowState` byte for each key that was offered to that peer.
         states_by_key = defaultdict[bytes, set[int]](set)
@@ -649,7 +663,9 @@ class Offers:
 
         return states_by_key
 
-    def _group_by_recipient(self, rows: dict[bytes, int], is_last: bool) -> dict[str, list[bytes]]:
+    def _group_by_recipient(
+        self, rows: dict[bytes, int], are_last_copies: bool
+    ) -> dict[str, list[bytes]]:
         """Return the keys to offer to each peer. A last copy is offered to only one peer."""
         keys_by_node = defaultdict[str, list[bytes]](list)
         for key, row_id in rows.items():
@@ -657,7 +673,7 @@ class Offers:
                 continue  # The row no longer exists.
 
             disks = self._other_disks[_slot_of_row(row_id)]
-            if is_last:
+            if are_last_copies:
                 disks = disks[:1]
             for disk in disks:
                 keys_by_node[disk.node].append(key)

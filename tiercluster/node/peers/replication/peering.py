@@ -49,7 +49,7 @@ class _HolderChange:
     Attributes:
         old: The previous map.
         new: The new map.
-        is_direct: No map with yet other holders can have been skipped in between.
+        may_have_skipped_maps: A map with yet other holders may have been skipped in between.
         continuing: The members that have neither left nor restarted.
         without_disk: The members whose disk may have entries that could not be copied.
         changes_in_flight: By slot, the changes that may not be on every holder's disk.
@@ -57,7 +57,7 @@ class _HolderChange:
 
     old: TierMap
     new: TierMap
-    is_direct: bool
+    may_have_skipped_maps: bool
     continuing: set[str]
     without_disk: set[str]
     changes_in_flight: Mapping[int, ChangedKeys]
@@ -71,31 +71,31 @@ class Peering(Job):
     ) -> None:
         self._view = view
         self._store = store
-        self._logs = store.change_log.slots
         self._replica_state = state
         self._sender = sender
-        # The last tier map that was applied.
-        self._map = TierMap()
-        # By slot, an upper bound on the map version with which its current interval began.
-        self._interval_began = [0] * SLOTS
+        self._map = TierMap()  # the last tier map that was applied
         self._last_held_version = 0  # the version of the last map in which this node held slots
-        # By slot, the changes that were in flight when this node or its predecessor stopped.
+
+        # By slot, the log of changed keys. A log is divided into intervals: a new one begins
+        # whenever the slot changes its owner or loses a replica.
+        self._logs = store.change_log.slots
+        self._interval_start_versions = [0] * SLOTS  # an upper bound for the current interval
+        self._saved_logs: dict[int, SlotHistory] = {}  # left by the previous process
+        self._discard_logs_at = inf  # infinite while a member is away
+
+        # The store counts how often it has lost entries. The logs have recorded losses up to here.
+        self._last_logged_loss_number = 0
+
+        # By slot, changes that may have reached only some nodes: those from the time of the last
+        # stop, and those in logs that the replicas have not received yet.
         self._in_flight_at_stop: Mapping[int, ChangedKeys] = {}
-        # The change logs that the previous process saved, kept until the next tier map is applied.
-        self._saved_logs: dict[int, SlotHistory] = {}
-        # By slot, the changes that other nodes may not know of until they have received the slot's
-        # log.
         self._changes_in_unconfirmed_logs: Mapping[int, ChangedKeys] = {}
-        # The store's loss number when the logs were last updated with its losses.
-        self._loss_number = 0
-        # When the logs may be discarded; infinite while a member is away.
-        self._discard_logs_at = inf
 
     def changes_in_flight(self, *, only_persistent: bool = False) -> defaultdict[int, ChangedKeys]:
-        """Return, by slot, the changes that may not have reached every copy or its disk.
+        """Return, by slot, the changes that may not have reached every replica and its disk.
 
-        These are the changes that a replica has not confirmed, and those that were unconfirmed at
-        the last stop. Nobody knows which copies have them, so their keys must never be restored.
+        Nobody knows which nodes have these changes. So a node that returns must not restore its old
+        values of these keys.
 
         Args:
             only_persistent: Include only the keys that have a value in this node's ledger.
@@ -103,6 +103,7 @@ class Peering(Job):
         store = self._store
         changes_by_slot = defaultdict[int, ChangedKeys](ChangedKeys)
 
+        # The writes and prefix deletes that a replica has not confirmed.
         keys, clears = self._sender.changes_in_flight()
         for key, slot in zip(keys, slots_of(keys), strict=True):
             if not only_persistent or store.ledger_index.find(key, slot):
@@ -111,11 +112,11 @@ class Peering(Job):
             for slot in clear.slots:
                 changes_by_slot[slot].add_prefix(clear.selector, clear.version)
 
+        # Those that were unconfirmed when this node last stopped.
         for slot, changes in self._in_flight_at_stop.items():
             changes_by_slot[slot].update(changes)
 
-        # Changes that were sent to a former replica count until the current replicas have confirmed
-        # the slot's change log. Otherwise an old value could come back:
+        # Those that were sent to a former replica, until the new one has the log. Otherwise:
         # 1. We send x = 2 to replica B, which hangs. C replaces B, and we leave before C has our
         #    log, so C does not know that x has changed.
         # 2. We return and restore x = 2, which a client reads. Then B returns and restores x = 1.
@@ -155,51 +156,57 @@ class Peering(Job):
     # --- the map ----------------------------------------------------------------------------------
 
     def suspend(self) -> None:
-        """Suspend the rows of the slots in which this node may miss writes.
+        """Set aside the rows of the slots that this node is losing, to restore them later.
 
-        The rows are about to be hidden as possibly stale. They stay on disk, so that those whose
-        keys do not change can be restored later.
+        The new tier map is about to hide those rows, because this node may miss writes to them.
+        Meanwhile the other nodes log which keys change. When this node gets a slot back, it can
+        restore each row whose key is not in the log.
         """
         store = self._store
         if not store.ledger_index.is_used:
             return
-        hidden_slots = store.slots_hidden_by(self._replica_state.min_epochs)  # by the new map
-        if not hidden_slots:
+        slots_to_hide = store.slots_hidden_by(self._replica_state.min_epochs)
+        if not slots_to_hide:
             return
 
-        # Record since which map the rows are outdated, but only in slots that others keep a log of.
-        # If a slot is hidden merely because we skipped a map, nobody has started a log. A key that
-        # is deleted meanwhile would then be restored as unchanged.
-        logged_slots = self._slots_logged_by_others() | store.ledger_index.suspended_slots.keys()
-        restorable_slots = logged_slots & set(hidden_slots)
-        baselines = dict.fromkeys(restorable_slots, Baseline(self._last_held_version))
-        store.suspend(baselines, self.changes_in_flight())
+        # Without a log, nobody could tell us which keys have changed, so a deleted key could come
+        # back. Slots that were set aside earlier already have a log.
+        slots_set_aside = store.ledger_index.suspended_slots.keys()
+        slots_with_log = self._slots_logged_by_others() | slots_set_aside
+        restorable_slots = slots_with_log & set(slots_to_hide)
+
+        # Record the last map version under which the rows were up to date.
+        up_to_date_until = dict.fromkeys(restorable_slots, Baseline(self._last_held_version))
+        store.suspend(up_to_date_until, self.changes_in_flight())
 
     def _slots_logged_by_others(self) -> set[int]:
-        """Return the slots for which the new tier map surely makes other nodes log changes.
+        """Return the slots in which the other nodes surely log changes under the new tier map.
 
         Only in those slots can this node find out later which writes it has missed.
         """
         old = self._map
         me = self._view.me
-        # If this node has been without any slots since the old map, the others log all of them.
+        # `emptied_version` is the last map that took all slots from this node. If that has just
+        # happened, the others log every slot.
         has_held_nothing_meanwhile = me is None or me.emptied_version > old.version
         if has_held_nothing_meanwhile:
             return set(range(SLOTS))
 
         # Otherwise they log the slots that have changed their owner or lost a replica.
-        continuing = _continuing_members(old, self._view.map)
+        members_not_restarted = _continuing_members(old, self._view.map)
         return {
             slot
             for slot, old_holders in enumerate(_holders_in(old))
-            if _begins_interval(old_holders, self._replica_state.holders_by_slot[slot], continuing)
+            if _begins_interval(
+                old_holders, self._replica_state.holders_by_slot[slot], members_not_restarted
+            )
         }
 
     def use_map(self, now: float) -> list[SlotHistory]:
-        """Update the change logs for a new map, and return those to send to the replicas.
+        """Update the logs of changed keys for a new tier map, and return the logs to send.
 
-        The result has the logs of the owned slots that have changed their holders or lost entries.
-        This node also uses those logs to restore its own rows.
+        When one of this node's slots gets other replicas, they need its log. A replica that has
+        returned uses the log to restore its unchanged rows, and so does this node.
 
         Call this after the store has the new slots, and before the sender does.
         """
@@ -224,7 +231,7 @@ class Peering(Job):
         if new.holders_version <= old.version:
             return []  # No slot has changed its holders.
 
-        # Update the logs, and extend them backwards with those of the previous process.
+        # The logs that the previous process has saved cover the time before the new logs.
         moved_slots = self._update_logs(old, new)
         for slot in saved_logs.keys() & moved_slots:
             self._logs[slot].prepend_saved(saved_logs[slot])
@@ -236,14 +243,14 @@ class Peering(Job):
         return self._restore_and_export({*owned_slots, *slots_with_losses})
 
     def _update_logs(self, old: TierMap, new: TierMap) -> list[int]:
-        """Start, extend or drop each slot's change log, after nodes have come or gone.
+        """Start, extend or drop each slot's log of changed keys, after nodes have come or gone.
 
-        Return the slots that have a log and whose owner or replicas may have changed.
+        Return the slots that have a log and whose owner or replicas (its holders) may have changed.
         """
         change = _HolderChange(
             old=old,
             new=new,
-            is_direct=self._is_one_change(old, new),
+            may_have_skipped_maps=not self._is_one_change(old, new),
             continuing=_continuing_members(old, new),
             without_disk=self._members_without_disk(old, new),
             changes_in_flight=self.changes_in_flight(),
@@ -252,16 +259,18 @@ class Peering(Job):
         moved_slots = []
         holder_pairs = zip(_holders_in(old), _holders_in(new), strict=True)
         for slot, (old_holders, new_holders) in enumerate(holder_pairs):
-            # Equal holders prove nothing if one has restarted, or if we have skipped a map.
+            # The same holders may still have missed writes: if one of them has restarted, or if the
+            # slot was elsewhere in a map that this node has skipped.
             has_any_restarted = not change.continuing.issuperset(old_holders)
-            is_unchanged = change.is_direct and old_holders == new_holders and not has_any_restarted
-            if is_unchanged:
+            is_surely_same = old_holders == new_holders and not change.may_have_skipped_maps
+            if is_surely_same and not has_any_restarted:
                 continue
 
             self._update_log(slot, old_holders, new_holders, change)
             if slot in self._logs:
                 moved_slots.append(slot)
 
+        # The replicas learn of the unconfirmed changes only when they receive these logs.
         if moved_slots:
             self._changes_in_unconfirmed_logs = change.changes_in_flight
         return moved_slots
@@ -286,10 +295,10 @@ class Peering(Job):
         new_holders: Sequence[str],
         change: _HolderChange,
     ) -> None:
-        """Update the change log of one slot whose owner or replicas may have changed.
+        """Update the log of changed keys for one slot whose owner or replicas may have changed.
 
-        The log begins a new interval if the slot changes its owner or loses a replica, or if this
-        node has skipped maps and cannot rule that out.
+        A log is divided into intervals, so that a returning node can be told just the changes since
+        it left. A new interval begins when the slot changes its owner or loses a replica.
 
         Args:
             slot: The slot.
@@ -297,18 +306,17 @@ class Peering(Job):
             new_holders: The nodes that store it now.
             change: What the change of map means for all slots.
         """
-        previous_start = self._interval_began[slot]
-        may_have_skipped_change = not change.is_direct
-        begins_interval = may_have_skipped_change or _begins_interval(
+        previous_start = self._interval_start_versions[slot]
+        begins_interval = change.may_have_skipped_maps or _begins_interval(
             old_holders, new_holders, change.continuing
         )
         if begins_interval:
-            self._interval_began[slot] = change.new.holders_version
+            self._interval_start_versions[slot] = change.new.holders_version
 
         # Only a node that has kept its copy of the slot throughout has seen every change.
         is_holder = self._view.node in self._replica_state.holders_by_slot[slot]
-        is_copy_new = slot in self._replica_state.reset_slots
-        if not is_holder or is_copy_new:
+        has_started_from_scratch = slot in self._replica_state.reset_slots
+        if not is_holder or has_started_from_scratch:
             self._logs.pop(slot, None)
 
         is_first_map = not change.old.version
@@ -325,10 +333,10 @@ class Peering(Job):
         change: _HolderChange,
         previous_start: int,
     ) -> None:
-        """Begin a new interval in a slot's change log, and create the log if there is none.
+        """Begin a new interval in a slot's log of changed keys, creating the log if necessary.
 
-        The interval records which holders have just left, and the last disk commit of each. When
-        one of them returns, the log can then tell which changes it has missed.
+        The interval records which nodes have just left the slot, and how far their disks had got.
+        When one of them returns, the log can then tell which changes it has missed.
 
         Args:
             slot: A slot that this node stores.
@@ -345,18 +353,18 @@ class Peering(Job):
         departed = _departed_holders(old_holders, new_holders, change.continuing)
         last_commits = {node: self._sender.contact.commits.get(node, 0) for node in departed}
         log.begin_interval(
-            self._interval_began[slot], last_commits, change.changes_in_flight.get(slot)
+            self._interval_start_versions[slot], last_commits, change.changes_in_flight.get(slot)
         )
 
-        # Record whether the owner may be missing values. That includes the values on a former
-        # holder's failed disk, although the slot counts as complete without them.
+        # A returning node restores its rows only if the owner may be missing values. That includes
+        # the values that could not be copied from a node whose disk has failed.
         old_owner_and_departed = (*old_holders[:1], *departed)
         had_failed_disk = not change.without_disk.isdisjoint(old_owner_and_departed)
         if self._is_incomplete_owner(slot) or had_failed_disk:
             log.note_owner_incomplete()
 
         # If this node may not know all earlier changes, the log must not claim to list them.
-        may_have_missed_changes = is_copy_new and not change.is_direct
+        may_have_missed_changes = is_copy_new and change.may_have_skipped_maps
         if may_have_missed_changes or self._recovers_from_replica(slot, change.old):
             log.forget_until(log.began)
 
@@ -394,12 +402,7 @@ class Peering(Job):
     # --- losses -----------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """Discard the change logs once no absent member needs them, and announce new losses.
-
-        If a slot that this node owns has just lost entries, the replicas may still have them among
-        their suspended rows. So the slot's log is sent to the replicas, which then restore the rows
-        whose keys have not changed.
-        """
+        """Discard the logs of changed keys once nobody needs them, and react to lost entries."""
         if self._changes_in_unconfirmed_logs and not self._sender.slots_awaiting_logs():
             self._changes_in_unconfirmed_logs = {}  # All replicas have confirmed the logs.
 
@@ -408,6 +411,8 @@ class Peering(Job):
         if now >= self._discard_logs_at and not self._store.change_log.is_awaited:
             self._logs.clear()
 
+        # If this node has just lost entries, a replica may still have hidden rows of them from
+        # before an absence. With the slot's log, it can restore those whose keys have not changed.
         slots_with_losses = self._note_losses()
         if slots_with_losses:
             self._sender.send_logs(self._restore_and_export(slots_with_losses))
@@ -419,14 +424,16 @@ class Peering(Job):
         self._store.change_log.set_awaited(is_awaited=is_anybody_away or has_suspended)
 
     def _note_losses(self) -> list[int]:
-        """Record in the change logs which of this node's own slots have just lost entries.
+        """Record in the logs which of the slots that this node owns have just lost entries.
 
-        The store numbers its losses, and `_loss_number` is the last one that was recorded here.
-        Return the slots whose log had not recorded any loss before.
+        The store counts its losses, so the new ones are those after the last count that was seen
+        here. Return the slots whose log had not recorded any loss before.
         """
         store = self._store
-        slots_with_losses = store.completeness.lost_since(self._loss_number) if self._logs else ()
-        self._loss_number = store.completeness.loss_number
+        slots_with_losses = (
+            store.completeness.lost_since(self._last_logged_loss_number) if self._logs else ()
+        )
+        self._last_logged_loss_number = store.completeness.loss_number
 
         logged_slots = [
             slot for slot in slots_with_losses if store.owned[slot] and slot in self._logs
@@ -452,10 +459,10 @@ class Peering(Job):
         return [self._logs[slot].history(slot) for slot in slots if len(holders_by_slot[slot]) > 1]
 
     def adopt_owner_logs(self, owner: str, histories: Sequence[SlotHistory]) -> None:
-        """As a replica, adopt an owner's change logs, and restore the rows that have not changed.
+        """As a replica, take over an owner's logs of the keys that have changed in its slots.
 
-        Suspended rows are restored only if the log says that an owner of their slot has been
-        missing entries, and so may be unable to resend them.
+        If this node has hidden rows from before an absence, it can now restore the unchanged ones.
+        ``histories`` has one log for each slot.
         """
         updated_slots = []
         for history in histories:
@@ -466,21 +473,21 @@ class Peering(Job):
             if not is_held_here or self._replica_state.owner_of(slot) != owner:
                 continue
 
-            began = self._interval_began[slot]
-            log = self._logs.setdefault(slot, SlotLog(since=began, began=began))
+            interval_start = self._interval_start_versions[slot]
+            log = self._logs.setdefault(slot, SlotLog(since=interval_start, began=interval_start))
             log.follow(history)
             updated_slots.append(slot)
 
         self._restore(updated_slots)
 
     def _restore(self, slots: Iterable[int]) -> None:
-        """Make the suspended rows of these slots readable again, if they are needed.
+        """Make the rows that were hidden during an absence readable again, if they are needed.
 
-        A row is restored only if the slot's log shows that its key has not changed. The rows are
-        needed if an owner has been missing entries, or if this node may have their only copies.
+        They are needed if the owner has been missing entries, or if this node may have their only
+        copies. A row is restored only if the slot's log shows that its key has not changed.
         """
         ledger = self._store.ledger_index
-        # Ask the tier map too, because a log that was restarted has forgotten any missing entries.
+        # The tier map remembers if this node left with last copies, even if a log has forgotten.
         me = self._view.me
         may_have_last_copies = me is not None and me.keeps_last_copies
 
@@ -488,7 +495,7 @@ class Peering(Job):
             log = self._logs[slot]
             suspension = ledger.suspended_slots.get(slot)
             if suspension and (log.was_owner_incomplete or may_have_last_copies):
-                # The baseline is the last point at which the rows were up to date.
+                # The baseline says when the rows were last up to date.
                 missed_changes = log.missed_by(self._view.node, suspension.baseline)
                 ledger.decide_on_suspended_rows(
                     slot, missed_changes, are_needed=log.was_owner_incomplete

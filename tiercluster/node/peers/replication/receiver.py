@@ -85,7 +85,7 @@ class _Source:
     epoch: int
     applied: int = 0
     lag: CommitLag = field(default_factory=CommitLag)
-    waiting: Origin | None = None  # of the last message that was confirmed with a lag
+    request_to_answer: Origin | None = None  # the last message that was confirmed with a lag
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -104,7 +104,7 @@ class ReplicationReceiver(Job):
     purge: Purge
     contact: Contact
     uncommitted: UncommittedSuffix
-    checks: DiskComparisons
+    comparisons: DiskComparisons
     intake: CopyAdmission
     background: BackgroundBudget
     peering: Peering
@@ -113,11 +113,19 @@ class ReplicationReceiver(Job):
     def __post_init__(self) -> None:
         self._node = self.view.node
         self._throttle = self.background.throttle()
-        self._min_epochs = list(self.replica_state.min_epochs)  # as of the last `use_min_epochs`
-        # By owner, how far its stream has been applied. Only current incarnations are listed.
+
+        # By owner, how far its stream of changes has been applied.
         self._sources: dict[str, _Source] = {}
-        # The last commit for which an owner waited when the holders last changed.
+
+        # A slot's minimum epoch rises when its entries are hidden as possibly stale. This copy of
+        # the epochs shows, at the next tier map, in which slots that has happened.
+        self._min_epochs = list(self.replica_state.min_epochs)
+
+        # The disk commit that an old owner was waiting for when the owners last changed. This node
+        # does not answer a new owner's reads before that commit is done.
         self._commit_awaited_at_holder_change = 0
+
+        # Totals since the process started.
         self.applied_messages = 0
         self._applied_ops = 0
         self._refused = 0
@@ -232,7 +240,7 @@ class ReplicationReceiver(Job):
             source = self._sources[message.node]
             if source.lag.required_commit:
                 lag = source.lag.report(self.store.ledger_index)
-                source.waiting = origin
+                source.request_to_answer = origin
 
         is_query = message.seq == QUERY_SEQ
         durable = self.store.ledger_index.durable_commit
@@ -251,15 +259,15 @@ class ReplicationReceiver(Job):
         return OK, confirmed, b""
 
     def report_commit(self) -> None:
-        """Send another confirmation to the owners that are waiting for this node's disk.
+        """Tell the owners that are waiting for this node's disk how far it has got.
 
-        Call this when the ledger has completed a commit, or has become invalid.
+        An owner may be holding back answers until its changes are on this disk. So its last message
+        is answered a second time, whenever the ledger completes a commit or fails.
         """
         ledger = self.store.ledger_index
         for source in self._sources.values():
-            # `source.waiting` is the owner's request, to which the confirmation is a second answer.
-            if not source.lag.required_commit or source.waiting is None:
-                continue
+            if not source.lag.required_commit or source.request_to_answer is None:
+                continue  # This owner is not waiting for our disk.
 
             confirmed = Confirmed(
                 incarnation=self.replica_state.incarnation,
@@ -270,7 +278,7 @@ class ReplicationReceiver(Job):
                 lag=source.lag.report(ledger),
                 durable=ledger.durable_commit,
             )
-            self.outbox.answer(source.waiting, (OK, confirmed, b""))
+            self.outbox.answer(source.request_to_answer, (OK, confirmed, b""))
 
     def _charge_copies_to_budget(self, message: Replicate, now: float) -> int:
         """Charge the entries copied in this message to the time budget for background work.
@@ -336,11 +344,7 @@ class ReplicationReceiver(Job):
         return ""
 
     def _apply(self, message: Replicate, body: bytes, now: float) -> None:
-        """Apply an accepted message atomically.
-
-        Its contents are applied in the order in which the owner queued them: changes of keys,
-        entries to keep, a prefix delete, and the end of a backfill.
-        """
+        """Apply the next message of an owner's stream, in the order in which it was filled."""
         # Hot path: the steps that every message needs are written out, to save calls.
         source = self._sources.get(message.node)
         if source is None or source.epoch != message.epoch:
@@ -350,7 +354,7 @@ class ReplicationReceiver(Job):
         source.applied = message.seq
         self.applied_messages += 1
 
-        if message.durable:
+        if message.durable:  # the number of the last commit to the owner's disk
             self.contact.note_commit(message.node, message.durable)
         self.replica_state.dedup_window.note_message_from(message.node, now)
 
@@ -364,12 +368,11 @@ class ReplicationReceiver(Job):
         # TTLs count from the time of sending, if known, so that a delay does not lengthen them.
         sent_at = min(message.sent_ms / 1000, now) if message.sent_ms else now
 
-        if message.logs:
+        if message.logs:  # of the keys that changed while a node was away
             self.peering.adopt_owner_logs(message.node, message.logs)
         batch = self._apply_ops(message, body, sent_at, now)
-        if message.kept:
+        if message.kept:  # entries on this disk that the owner declares current
             self._apply_keeps(message, sent_at)
-        # The backfill is making progress, so keep waiting for it to validate the hidden entries.
         if message.kept or message.backfilled:
             self.unchecked_entries.note_backfill_progress(now)
         clear = None
@@ -382,7 +385,7 @@ class ReplicationReceiver(Job):
         if message.position > message.replicated or message.lag or self.uncommitted:
             self._add_to_uncommitted(message, batch, clear)
 
-        if message.backfilled:
+        if message.backfilled:  # slots that are now completely copied
             self._finish_backfill(message)
         self.tiering.make_room(now)
 
@@ -422,13 +425,13 @@ class ReplicationReceiver(Job):
         """Make visible the entries on this disk that their owner has declared current."""
         for keep in keeps_in(message, sent_at):
             if 0 <= keep.slot < SLOTS and self.replica_state.owner_of(keep.slot) == message.node:
-                self.checks.unhide_confirmed_entries(keep)
+                self.comparisons.unhide_confirmed_entries(keep)
 
     def _note_lag(self, lag: CommitLag, message: Replicate) -> None:
         """Record which disk commit will make a message's changes durable on this replica.
 
-        Until that commit, a crash could bring older values back. So the owner delays its answers
-        about the keys that have an older value in this node's ledger.
+        Until that commit, a crash could bring back the older values on this disk. ``lag`` is
+        reported to the owner, which delays its answers about those keys.
         """
         ledger = self.store.ledger_index
 
@@ -449,29 +452,23 @@ class ReplicationReceiver(Job):
         ledger.note_awaited(required_commit)
 
     def _add_to_uncommitted(self, message: Replicate, batch: Batch, clear: Clear | None) -> None:
-        """Remember a message's changes, so that they can be resent if the owner dies.
+        """Remember a message's changes, so that this replica can resend them if the owner dies.
 
-        Another replica, or the owner's disk, may still be missing them. Each message also says up
-        to which position of the stream all replicas have confirmed (``replicated``), and which
-        commit the owner's disk has completed (``durable``). Changes that are covered by both are
-        forgotten.
-
-        Args:
-            message: The owner's message. Its ``lag`` is set if the owner's disk is behind.
-            batch: The message's changes of single keys.
-            clear: The message's prefix delete, if any.
+        Another replica, or the owner's own disk, may still be missing them. ``batch`` has the
+        message's changes of single keys, and ``clear`` its prefix delete.
         """
         # Hot path: this turns the batch's columns into one `Op` for each key.
         ops = [*map(Op._make, zip(message.kinds, *batch, repeat(NO_IDEMPOTENCY_KEY)))]
 
-        # The changes must also be remembered until the owner has committed them to its disk.
+        # If the owner's disk is behind, the changes are kept until that disk completes a commit.
         owner_lag = message.lag
         required_commit = 0
         if owner_lag and message.seq <= owner_lag.seq:
             required_commit = owner_lag.required_commit
         self.uncommitted.add(message.incarnation, message.position, ops, clear, required_commit)
 
-        # If the owner's disk is not behind, every commit counts as completed.
+        # Each message also says how much of the stream all replicas have, and how far the owner's
+        # disk has got. Forget the earlier changes that are safe in both respects.
         completed_commit = message.durable if owner_lag else math.inf
         self.uncommitted.mark_replicated(message.incarnation, message.replicated, completed_commit)
 
@@ -498,7 +495,7 @@ class ReplicationReceiver(Job):
         self._applied_ops += len(slots)
 
         kinds = message.kinds  # one byte for each change: a put, a backfill's copy, a delete, ...
-        if self.store.change_log.slots:
+        if self.store.change_log.slots:  # Changes are being logged for an absent node.
             self._log_changed_keys(kinds, batch)
         if OP_COPY in kinds and self.intake.accepts_all(message.flags):
             # No copy will be declined, so the copies can be stored like ordinary writes.
@@ -510,9 +507,9 @@ class ReplicationReceiver(Job):
         if not is_stored:
             self._apply_one_by_one(kinds, batch, now)
 
-        # Remember the writes, so that this node recognizes their retries if it becomes the owner.
-        # The slice takes one marker byte from each write's idempotency key. Plain `set` calls are
-        # marked PER_KEY_RETRY_FLAG and recorded by key. For all other writes, the result is saved.
+        # Remember the writes, to recognize their retries if this node becomes the owner. A marker
+        # byte in each write's id says whether it is a plain `set`, which is remembered by key. For
+        # any other write, the result is saved.
         markers = message.idempotency_keys[CLIENT_ID_BYTES::IDEMPOTENCY_KEY_BYTES]
         if PER_KEY_RETRY_FLAG in markers:
             self.outbox += sets_in(message)
@@ -546,13 +543,12 @@ class ReplicationReceiver(Job):
     def _remember_results(self, message: Replicate, batch: Batch, markers: bytes) -> None:
         """Save the results of a message's writes, in case a client retries them on this node.
 
-        ``message.idempotency_keys`` has the fixed-size ids of the writes, one after the other, and
-        ``markers`` has one byte of each id. That byte is PER_KEY_RETRY_FLAG for a plain `set`,
-        which the caller has already recorded.
+        Each write has an id of a fixed size, its idempotency key. ``markers`` has one byte for each
+        write, which says whether it is a plain `set`.
         """
         for index, marker in enumerate(markers):
             if marker == PER_KEY_RETRY_FLAG:
-                continue
+                continue  # The caller has already recorded the plain `set` calls.
 
             start = index * IDEMPOTENCY_KEY_BYTES
             idempotency_key = message.idempotency_keys[start : start + IDEMPOTENCY_KEY_BYTES]

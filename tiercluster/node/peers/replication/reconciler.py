@@ -110,11 +110,12 @@ class Reconciler(Job):
             background=self.background,
         )
 
-        # Rows with a number above `_newest_old_row` were written recently. Every RECENT_WRITE_S,
-        # `tick` sets that to `_last_row`, and sets `_last_row` to the number of the newest row.
-        self._newest_old_row = 0
-        self._last_row = 0
-        self._rows_aged_at = -inf
+        # A recently written row is not evicted just because a peer has evicted its key. Rows are
+        # numbered in the order of writing, and those above `_last_old_row` count as recent. That
+        # boundary moves up once in each period of RECENT_WRITE_S.
+        self._last_old_row = 0
+        self._last_row_at_period_start = 0
+        self._period_began_at = -inf
 
     @property
     def rows_to_copy(self) -> int:
@@ -131,8 +132,8 @@ class Reconciler(Job):
     def counters(self) -> Counters:
         offers = self._offers
         return (
-            ("rows_to_copy", self.rows_to_copy if offers.copies is CopyStatus.CHECKING else 0),
-            ("rows_too_large", min(offers.too_large, self.rows_to_copy)),
+            ("rows_to_copy", self.rows_to_copy if offers.copy_status is CopyStatus.CHECKING else 0),
+            ("rows_too_large", min(offers.too_large_count, self.rows_to_copy)),
             ("copies_declined", self.intake.declined),
         )
 
@@ -141,7 +142,7 @@ class Reconciler(Job):
         """The number of valuable rows known to have too few copies."""
         offers = self._offers
         return self._amount_in(
-            offers.under_replicated_slots, with_lacking=offers.copies is CopyStatus.LACKING
+            offers.under_replicated_slots, with_lacking=offers.copy_status is CopyStatus.LACKING
         ).values
 
     @property
@@ -149,7 +150,8 @@ class Reconciler(Job):
         """The count and size of valuable rows that may be only here."""
         offers = self._offers
         rows = self._amount_in(
-            offers.slots_without_other_disk, with_lacking=offers.copies is not CopyStatus.COMPLETE
+            offers.slots_without_other_disk,
+            with_lacking=offers.copy_status is not CopyStatus.COMPLETE,
         )
         return Amount(rows.values, self.store.budget.disk_bytes_of_rows(rows.size_bytes))
 
@@ -180,18 +182,17 @@ class Reconciler(Job):
 
     def tick(self, now: float) -> None:
         """Share recent reads, report oversized values, and go on offering values to other nodes."""
-        if now >= self._rows_aged_at + RECENT_WRITE_S:
+        if now >= self._period_began_at + RECENT_WRITE_S:
             # The rows that existed one period ago no longer count as recently written.
-            self._newest_old_row = self._last_row
-            self._last_row = self._ledger_index.last_row
-            self._rows_aged_at = now
+            self._last_old_row = self._last_row_at_period_start
+            self._last_row_at_period_start = self._ledger_index.last_row
+            self._period_began_at = now
             self._mark_slots_partly_stored()
-
         if self.recent_reads.is_due(now):
             self.share_reads(now)
 
         if not self.view.map.is_replicating:
-            # No other node has the values that did not fit here, so there is nobody to ask.
+            # A miss in a "partly stored" slot asks the replicas, but there are none to ask.
             self.store.completeness.forget_partly_stored()
         self.intake.tick(now)
 
@@ -243,7 +244,8 @@ class Reconciler(Job):
     def share_reads(self, now: float) -> None:
         """Add recent client reads to the persistent values' hit counts, here and on the replicas.
 
-        Only the owner sees reads, so replicas would otherwise evict popular values.
+        A full disk evicts the values that are read least. Only the owner sees the reads, so it has
+        to tell the replicas, or they would evict popular values.
         """
         ledger = self._ledger_index
         read_counts = self.recent_reads.pop(
@@ -251,7 +253,8 @@ class Reconciler(Job):
         )
         keys_and_slots = list(zip(read_counts, slots_of(list(read_counts)), strict=True))
 
-        # A worth includes the hit count. It is 0 for a key that is not in the ledger.
+        # A row's worth is one integer that packs its hit count, size and computing time. It is 0
+        # for a key that is not in the ledger.
         worths: dict[bytes, int] = {}
         for key, slot in keys_and_slots:
             old_worth = ledger.worth(key, slot) if ledger.is_used else 0
@@ -267,13 +270,14 @@ class Reconciler(Job):
     def _note_reads(self, note: NoteReads, now: float) -> None:
         """As a replica, record the client reads that an owner reports.
 
-        If a valuable row is missing here, tell the owner. It may have become popular only after
-        this node had evicted or declined it.
+        A value may have become popular only after this node had evicted it. If a valuable row is
+        missing here, the owner is therefore asked to offer it again.
         """
         store = self.store
         missing_keys: list[bytes] = []
         for key, slot, worth in zip(note.keys, slots_of(note.keys), note.worths, strict=True):
-            # If the owner has no row for a key, the worth has a hit count but no real size.
+            # A worth packs a row's hit count, size and computing time into one integer. If the
+            # owner has no row for the key, the size is only a placeholder.
             is_persistent_on_owner = bytes_of_worth(worth) > 1
             if not is_persistent_on_owner:
                 self._note_read_without_row(key, slot, hits_of_worth(worth))
@@ -287,17 +291,18 @@ class Reconciler(Job):
                 missing_keys.append(key)
 
         if note.node in self.view.others_up:
-            # Report the keys as evicted here, so that the owner offers them again.
+            # RESEND_VALUE tells the owner to keep these rows, and to offer them again.
             self._report_evicted(note.node, missing_keys, RESEND_VALUE)
 
     def _note_read_without_row(self, key: bytes, slot: int, hits: int) -> None:
-        """Record reads of a key that the owner does not store durably, as when its disk failed.
+        """As a replica, record reads of a key that the owner has only in memory.
 
-        Such an owner cannot tell the other replicas that the value has become popular enough to
-        need all its copies. So this node marks its own copy to be offered to them.
+        That happens when the owner's disk has failed. The reads may make the value popular enough
+        to need copies on all disks. The owner cannot see to that, so this node marks its own row to
+        be offered to the other replicas.
         """
         ledger = self._ledger_index
-        previous_worth = ledger.worth(key, slot) if ledger.is_used else 0
+        previous_worth = ledger.worth(key, slot) if ledger.is_used else 0  # 0 without a row
         self.store.note_read_elsewhere(key, slot, hits)
 
         if not previous_worth or is_valuable(band_of_worth(previous_worth)):
@@ -313,8 +318,9 @@ class Reconciler(Job):
     def note_evicted(self, keys: Keys) -> None:
         """Tell the other nodes with copies that this disk has evicted these persistent entries.
 
-        Normally all copies are evicted together. If only this node is short of space, the others
-        keep theirs, and the slot is marked as partly stored here, so that a miss asks them.
+        Normally all copies of an entry are evicted together. But if only this node is short of
+        space, the others keep theirs. The slot is then marked as partly stored here, which makes a
+        miss ask the other nodes.
 
         Args:
             keys: Pairs of a key and its slot.
@@ -329,11 +335,11 @@ class Reconciler(Job):
 
         for key, slot in keys:
             if is_joining or slot in self.second_copies.extra_slots:
-                # This node's copy was an additional one, so its eviction must not spread.
+                # This node's copy was a surplus one, so the others must not evict theirs.
                 self.store.completeness.note_partly_stored((slot,))
                 others_must_keep.append((key, slot))
             elif slot in self.second_copies.kept_by_larger_disk(self.view.node):
-                # Another holder of the slot has a larger disk.
+                # Another node has a larger disk, and may well have room for the entry.
                 self.store.completeness.note_partly_stored((slot,))
                 others_may_evict.append((key, slot))
             elif self.store.owned[slot] and not budget.is_short_of_space:
@@ -380,11 +386,10 @@ class Reconciler(Job):
             self._notify(node, Kind.ROWS_EVICTED, RowsEvicted(batch, limit_bytes, is_short))
 
     def _handle_evictions(self, report: RowsEvicted, now: float) -> None:
-        """Handle values that a peer has evicted: evict each one here too, or offer it again later.
+        """Decide, for each value that a peer has evicted, whether to evict it here too.
 
-        Disks of similar size evict together, so that a value has all its copies or none. A value
-        that stays here is marked as missing a copy, and so is offered to the peer again.
-        ``report`` has the keys, and the size of the peer's disk.
+        Disks of similar size evict together, so that a value has all its copies or none. If this
+        disk has room to spare, it keeps the value, and later offers it to the peer again.
         """
         ledger = self._ledger_index
         for key, slot in zip(report.keys, slots_of(report.keys), strict=True):
@@ -395,8 +400,9 @@ class Reconciler(Job):
             if expires <= now:
                 continue
 
-            # Decide whether this disk would have evicted the value too. A token, the internal entry
-            # behind a tag, is evicted only when it is unused, so it then has the lowest worth.
+            # Would this disk have evicted the value too? That depends on the size of the peer's
+            # disk, and on the band, a rough grade of how valuable the row is. A token (the internal
+            # entry behind a tag) is evicted only once it is unused, so it gets the lowest band.
             band = band_of_worth(ledger.worths.get(row_id))
             evicted_band = 0 if is_token(key) else band
             should_evict = self.store.budget.should_also_evict(
@@ -404,7 +410,7 @@ class Reconciler(Job):
             )
 
             # A recently written value may be newer than the one that the peer has evicted.
-            is_recent = _number_of_row(row_id) > self._newest_old_row
+            is_recent = _number_of_row(row_id) > self._last_old_row
 
             if should_evict and not is_recent and ledger.is_open:
                 self._evict(key, slot)
@@ -412,10 +418,11 @@ class Reconciler(Job):
                 # Keep the value, and offer it to the peer again.
                 ledger.worths.note_copies(row_id, is_lacking=True)
                 if should_evict and is_valuable(band):
-                    # The eviction is only postponed, until the peer has said that it has no room.
+                    # Evict it after all, if the peer then says that it has no room.
                     self._offers.evict_if_refused(row_id)
             elif is_valuable(band):
-                # This node is leaving. Handing the value over again would only displace another.
+                # This node is leaving, so the value is lost. Offering it again would only make the
+                # peer evict another one.
                 ledger.counts["lost_in_handover"] += 1
 
     def _evict(self, key: bytes, slot: int) -> None:

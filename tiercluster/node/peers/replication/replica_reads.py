@@ -183,13 +183,14 @@ class ReplicaReads:
         now: float,
     ) -> None:
         """Ask one replica for these keys. ``on_reply`` gets None if sending fails or times out."""
-        # These flags keep the replica from reporting an entry in a failed tier as absent: the first
-        # while backfills wait for that tier, and the second even afterwards.
+        # An entry may be in a storage tier that has failed on the replica. For a backfill, the
+        # replica reports that instead of a miss, but only until it gives up waiting for the tier.
+        # With `must_be_sure`, it does so even afterwards.
         is_backfill = query.reports_out_of_service
         must_be_sure = is_backfill and query.asks_replicas_if_absent
         request = ReplicaGet(
             keys=tuple(keys),
-            heads=query.metadata_only,
+            heads=query.metadata_only,  # only the metadata, without the values
             is_backfill=is_backfill,
             must_be_sure=must_be_sure,
             step_bytes=query.max_bytes if query.is_background else 0,
@@ -229,16 +230,15 @@ class ReplicaReads:
     def _record_outcomes(
         self, results: ReplicaEntries, keys: list[bytes], outcomes: list[Outcome], now: float
     ) -> None:
-        """Merge one replica's outcomes into ``results``, where the first value found wins.
-
-        A divergent write is stored here instead, and its key is looked up again.
-        """
+        """Merge one replica's outcomes into ``results``, where the first value found wins."""
         for key, outcome in zip(keys, outcomes, strict=True):
             # A key that has changed since the request is no longer in `results`.
             if outcome is None or key not in results:
                 continue
 
             if isinstance(outcome, Found) and outcome.tier_index == DIVERGENT:
+                # The previous owner sent this write to the replica, but not to us. Store it as our
+                # own write, after which the key is looked up again.
                 self._adopt(key, outcome, now)
             elif isinstance(results[key], Found):
                 continue  # Another replica has already supplied the value.
@@ -329,14 +329,14 @@ class ReplicaReads:
         now: float,
     ) -> _KeyListing:
         """Prepare to collect pages of keys from the replicas in ``slots_by_node``."""
-        # The replicas' pages may omit keys whose writes are still on their way there. Note those
-        # keys now, to merge them in later, or the slot could be completed without them.
+        # Our latest writes may not have reached the replicas, so their pages may be out of date.
+        # Note those keys now, and whether each exists, to correct the pages when they arrive.
         changed_keys = self.sender.unconfirmed_keys(set(slots), now)
         unconfirmed_keys = {
             key: exists for key, exists in changed_keys.items() if key.startswith(prefix)
         }
 
-        is_backfill = not prefix
+        is_backfill = not prefix  # A client's scan always has a prefix.
         return _KeyListing(
             is_backfill=is_backfill,
             slots=slots,
@@ -371,17 +371,24 @@ class ReplicaReads:
         return keys, end
 
     def _note_completeness(self, listing: _KeyListing) -> None:
-        """Record which slots are complete on some replica, and which are incomplete on all."""
-        replica_counts = listing.replica_count_by_slot
-        incomplete_counts = Counter(slot for page in listing.pages for slot in page.lacking)
+        """Record what the replicas have said, with their pages of keys, about their own copies.
+
+        Each page names the slots in which its replica has lost entries for good (``lacking``), and
+        the slots in which it has all entries.
+        """
+        replica_count_by_slot = listing.replica_count_by_slot
+        lacking_count_by_slot = Counter(slot for page in listing.pages for slot in page.lacking)
         self.replica_state.note_lost_on_all_replicas(
-            slot for slot, count in incomplete_counts.items() if count == replica_counts[slot]
+            slot
+            for slot, lacking_count in lacking_count_by_slot.items()
+            if lacking_count == replica_count_by_slot[slot]
         )
 
+        # Replace what was known about these slots by the new reports.
         self._complete_on_replica.difference_update(listing.slots)
         for page in listing.pages:
             self._complete_on_replica.update(
-                slot for slot in page.complete_slots if slot in replica_counts
+                slot for slot in page.complete_slots if slot in replica_count_by_slot
             )
 
 
@@ -482,8 +489,8 @@ class ReplicaAnswers:
         if not self.may_answer(slots, version):
             return _NO_REPLICA
 
-        # The owner stores any divergent write, so it needs that value even if it has asked only for
-        # the metadata (`request.heads`).
+        # A "divergent" write came from a previous owner, and never reached the current one. The
+        # owner has to store it, so it needs the value even if it has asked only for metadata.
         is_divergent = [self.uncommitted.is_divergent(key) for key in request.keys]
 
         def on_lookup_done(outcomes: list[Outcome], now: float) -> Answer:
@@ -500,12 +507,13 @@ class ReplicaAnswers:
         must_report_failed_tiers = request.must_be_sure or (
             request.is_backfill and not self.skips_failed_tiers(now)
         )
+        wants_only_metadata = request.heads
         query = Query(
             keys=list(zip(request.keys, slots, strict=True)),
             on_outcomes=on_lookup_done,
             origin=origin,
             until=now + DEFAULT_READ_TIMEOUT_S / 2,
-            metadata_only=request.heads and not any(is_divergent),
+            metadata_only=wants_only_metadata and not any(is_divergent),
             max_bytes=max_bytes,
             reports_out_of_service=must_report_failed_tiers,
         )
@@ -516,10 +524,12 @@ class ReplicaAnswers:
     ) -> Answer:
         """Encode the outcomes of a lookup as the answer to an owner's request for entries.
 
-        ``is_divergent`` says for each key whether to flag its value as a divergent write.
+        ``is_divergent`` says for each key whether its value came from a previous owner, and never
+        reached the current one. Such a value is flagged, and always sent in full.
         """
         count = len(request.keys)
-        # Begin with a marker in place of each size, and then fill in the entries that were found.
+        # The answer has a size for each key. A key without a value gets a special size instead:
+        # MISS if it does not exist, or LEFT_OUT if it could not be read now.
         sizes = [MISS if outcome is None else LEFT_OUT for outcome in outcomes]
         partial_answer = PartialAnswer(
             meta=True, sizes=sizes, flags=[0] * count, values=[b""] * count

@@ -144,23 +144,29 @@ class ReplicaState:
         self._node = node
         self._process_id = process_id
         self._map = TierMap()
-        # This process's incarnation while it stores any slot; otherwise empty.
-        self.incarnation = ""
-        self._holders_signature: object = None
-        # By slot, the nodes that store it, with and without the guest replicas.
+        self._completeness = completeness or Completeness()
+        self.incarnation = ""  # empty unless this process stores any slot
+
+        # By slot, the nodes that store it, the owner first. A returning node may be added for a
+        # while as a guest, so that it can pass on its values. The regular holders exclude guests.
         self.holders_by_slot: Choices = ((),) * SLOTS
         self.regular_holders: Choices = self.holders_by_slot
-        self.holders_changed_version = 0  # the version of the map that last changed the table
+        self._holders_signature: object = None  # for telling quickly that they have not changed
+        self.holders_changed_version = 0  # the version of the map that last changed them
+
+        # Each entry is stored with the current epoch, a counter. Raising a slot's minimum epoch
+        # hides all its older entries at once.
+        self.epoch = 1
         self.min_epochs = [EPOCH_NOT_KEPT] * SLOTS
         self.states = [CopyState.NEVER_KEPT] * SLOTS
-        self.epoch = 1
-        self._completeness = completeness or Completeness()
+        self.reset_slots: set[int] = set()  # the slots that the last map has started from scratch
+        self.slots_lost = 0
+
+        # For recognizing retried writes: since when this node has seen all writes of each slot.
         self.last_event_epochs = [0] * SLOTS
-        self._epoch_began_at = OrderedDict[int, float]()  # when the newest epochs began
+        self._epoch_began_at = OrderedDict[int, float]()  # for the newest epochs only
         self._last_timed_epoch = 0
         self.dedup_window = DeduplicationWindow(node)
-        self.slots_lost = 0
-        self.reset_slots: set[int] = set()  # the slots that the last map has started from scratch
 
     @property
     def is_fully_synced(self) -> bool:
@@ -193,7 +199,7 @@ class ReplicaState:
     # --- the map --------------------------------------------------------------------------------
 
     def use_map(self, new: TierMap) -> bool:
-        """Apply a newer map: start and stop keeping slots, and hide entries that may be stale.
+        """Apply a newer tier map: start and stop storing slots, and hide possibly stale entries.
 
         Returns:
             Whether the table of holders may have changed.
@@ -203,18 +209,21 @@ class ReplicaState:
         self.reset_slots = set()
 
         me = new.member(self._node)
-        if me is None or me.process != self._process_id or not (me.serves or me.is_backfilling):
+        if me is None or me.process != self._process_id:  # This process is not a member.
+            return self._drop_all()
+        if not (me.serves or me.is_backfilling):
             return self._drop_all()
 
-        # During skipped maps, this node may have lost slots for a while, and missed their writes.
+        # A node that falls behind receives only the newest map. In one of the maps that it has
+        # skipped, it may have been without its slots, and so have missed writes.
         has_skipped_maps = not new.follows(old)
         may_have_missed_writes = has_skipped_maps and not new.has_kept_slots(self._node, old)
 
-        # A node starts empty whenever it rejoins (with a new incarnation). It must also do so if
-        # its entries became invalid in a map that it has skipped, for example because all its tiers
-        # had failed and the others accepted writes without it.
+        # A node starts empty whenever it rejoins. It must also do so if a skipped map has declared
+        # its entries invalid, for example because all its storage tiers had failed.
+        has_rejoined = me.incarnation != self.incarnation
         was_emptied = 0 < old.version < me.emptied_version
-        starts_empty = me.incarnation != self.incarnation or was_emptied
+        starts_empty = has_rejoined or was_emptied
         if starts_empty:
             self._drop_all()
             self.incarnation = me.incarnation
@@ -243,6 +252,7 @@ class ReplicaState:
         self._holders_signature = new.holders_signature
         self.holders_changed_version = new.version
 
+        # A member that has left can no longer deliver the entries that we were expecting from it.
         previously_running = {member.incarnation for member in old.up}
         now_running = {member.incarnation for member in new.up}
         has_any_member_left = not previously_running <= now_running
@@ -252,10 +262,12 @@ class ReplicaState:
         old_holders_by_slot = self.holders_by_slot
         self._use_holders(new, me.guest_slots)
 
-        # A cluster's id is its founder's incarnation. A new cluster has no entries to lose.
-        joins_existing_cluster = starts_empty and new.cluster_id not in ("", me.incarnation)
+        # Find the lost slots. A new cluster, which is named after its founder's incarnation, has no
+        # entries to lose.
+        is_new_cluster = new.cluster_id in ("", me.incarnation)
+        joins_existing_cluster = starts_empty and not is_new_cluster
         if joins_existing_cluster and me.serves and new.copies > 1:
-            # The node serves at once, which means that no member was left to backfill it.
+            # An empty node is made to serve at once only if no member is left to copy from.
             lost_slots = [slot for slot in range(SLOTS) if self.owner_of(slot) == self._node]
         else:
             lost_slots = self._find_lost_slots(
@@ -300,7 +312,8 @@ class ReplicaState:
     ) -> None:
         """Take over the slots that this node stored before a restart, and keep their entries.
 
-        Call `use_map` next.
+        Each entry carries an epoch, a counter, and is hidden if that is below its slot's minimum
+        epoch. Call `use_map` next.
 
         Args:
             saved_map: The last map before the restart, changed to name this process.
@@ -315,13 +328,14 @@ class ReplicaState:
         self._holders_signature = None  # Makes the next `use_map` compare the holders.
         self._use_holders(saved_map, me.guest_slots)
 
-        # A slot that was not saved gets the new epoch as its minimum, which hides its old entries.
+        # A slot that is no longer valid gets a new epoch as its minimum, which hides its entries.
         self.epoch += 1
         for slot, slot_holders in enumerate(self.holders_by_slot):
             if self._node in slot_holders:
                 self.min_epochs[slot] = saved_min_epochs.get(slot, self.epoch)
                 self._forget_writes(slot, CopyEvent.RESUMED)
 
+        # The slots that were not saved in full need their entries copied from other nodes.
         held_slots = {
             slot for slot, min_epoch in enumerate(self.min_epochs) if min_epoch != EPOCH_NOT_KEPT
         }
@@ -373,6 +387,7 @@ class ReplicaState:
             ):
                 continue
 
+            # The entries can come only from a node that stored the slot before, and still does.
             remaining_holders = set(old_holders) & set(self.holders_by_slot[slot])
             if remaining_holders.isdisjoint(surviving_nodes):
                 lost_slots.append(slot)
@@ -380,19 +395,22 @@ class ReplicaState:
         return lost_slots
 
     def _surviving_sources(self, old: TierMap) -> set[str]:
-        """Return the members that have run since the ``old`` map, and could supply entries."""
-        was_backfilling = any(
-            member.is_backfilling and member.id == self._node for member in old.members
-        )
+        """Return the members that have kept running since the ``old`` map, and may have entries.
 
-        # Members that were being filled at the same time as this node may miss the same entries.
-        # Members that have restarted drop out as well, because they have new incarnations.
-        incarnations = {
-            member.incarnation
-            for member in old.members
-            if not (was_backfilling and member.is_backfilling)
-        }
-        return {member.id for member in self._map.members if member.incarnation in incarnations}
+        A member that has restarted does not count, because it has a new incarnation.
+        """
+        old_members = list(old.members)
+
+        # If this node was still being filled with entries, so may others have been. They may be
+        # missing the same entries.
+        was_backfilling = any(
+            member.is_backfilling and member.id == self._node for member in old_members
+        )
+        if was_backfilling:
+            old_members = [member for member in old_members if not member.is_backfilling]
+
+        old_incarnations = {member.incarnation for member in old_members}
+        return {member.id for member in self._map.members if member.incarnation in old_incarnations}
 
     def _needs_entries(
         self, slot: int, old_holders: Sequence[str], *, may_have_missed_writes: bool
@@ -429,7 +447,10 @@ class ReplicaState:
     def _update_local_copies(
         self, old_holders_by_slot: Choices, may_have_missed_writes: bool, old: TierMap
     ) -> None:
-        """Compare each slot's old and new holders, and update this node's copy of the slot.
+        """Update this node's copy of each slot whose owner or replicas have changed.
+
+        A copy is released if the slot has moved away. It starts from scratch if it is new here, or
+        may have missed writes.
 
         Args:
             old_holders_by_slot: Each slot's previous holders.
@@ -439,7 +460,8 @@ class ReplicaState:
         if self.holders_by_slot is old_holders_by_slot and not may_have_missed_writes:
             return
 
-        next_epoch = self.epoch + 1  # All the slots that this map affects share one new epoch.
+        # The epoch is a counter by which older entries are hidden. It rises at most once per map.
+        next_epoch = self.epoch + 1
         has_skipped_maps = not self._map.follows(old)
 
         for slot, slot_holders in enumerate(self.holders_by_slot):
@@ -461,10 +483,11 @@ class ReplicaState:
 
             self.epoch = next_epoch
             if event is CopyEvent.OWNER_REPLACED:
-                # The entries stay, but the writes seen so far no longer help to recognize retries.
+                # The entries stay valid. But the new owner may have writes that we never saw, so we
+                # can no longer tell whether a retried write has been applied.
                 self._forget_writes(slot, event)
             else:
-                self._reset_copy(slot, event)  # The copy starts from scratch.
+                self._reset_copy(slot, event)
 
     def _event_for(
         self,
@@ -476,8 +499,6 @@ class ReplicaState:
         has_skipped_maps: bool,
     ) -> CopyEvent | None:
         """Return how the new map affects this node's copy of a slot, or None if it does not.
-
-        The copy may be new here, may have missed writes, or may differ from its new owner's.
 
         Args:
             slot: A slot that this node holds in the new map.
@@ -497,15 +518,16 @@ class ReplicaState:
         if is_gained:
             return self._gained_event(slot, old_holders, has_skipped_maps=has_skipped_maps)
 
-        # The copy is current, but under a new owner it may differ in the old owner's last writes.
+        # The old owner's last writes may have reached only some of its replicas.
         if owner not in old_holders:
-            # The new owner was not a replica of the old one, so it cannot resend the last changes
-            # to make the replicas equal. It takes its entries from only one of them instead.
+            # The new owner has no copy, so it takes the entries of one of those replicas. The other
+            # replicas may differ from that one, and must start from scratch.
             remaining_holders = [node for node in self.holders_by_slot[slot] if node in old_holders]
             source = _choose_source_replica(remaining_holders, slot, old_holders[0], old)
             if source != self._node:
                 return CopyEvent.WRITES_MISSED
 
+        # If another replica has become the owner, it sends us any writes that we have missed.
         if _may_differ_from_owner(self._node, old_holders, owner):
             return CopyEvent.OWNER_REPLACED
         return None
@@ -542,16 +564,15 @@ class ReplicaState:
     ) -> CopyEvent:
         """Classify a slot that this node starts to store, by whether other nodes have its entries.
 
-        The result is GAINED if entries must be copied here. If this node is the owner and there is
-        nobody to copy from, it is GAINED_EMPTY, or GAINED_UNREPLICATED in a cluster without
-        replicas.
+        The result is GAINED if entries must be copied here. If there is nobody to copy from, the
+        slot starts empty.
 
-        ``old_holders`` stored the slot in the last map that this node applied, and
+        ``old_holders`` are the nodes that stored the slot in the last map that this node applied.
         ``has_skipped_maps`` says that there were other maps in between.
         """
         owner, *replicas = self.holders_by_slot[slot]
         if owner != self._node:
-            return CopyEvent.GAINED
+            return CopyEvent.GAINED  # A replica copies from the owner.
 
         if has_skipped_maps:
             # Any of the replicas may have received entries in the meantime.
@@ -601,15 +622,15 @@ class ReplicaState:
     def _reset_copy(self, slot: int, event: CopyEvent) -> None:
         """Start this node's copy of a slot from scratch, as it is new here or has missed writes.
 
-        Old entries may be stale, so they are hidden. If other nodes may have entries, the slot is
-        marked as incomplete, so that it is backfilled.
+        Any old entries may be stale, so they are hidden by raising the slot's minimum epoch. If
+        other nodes may have entries, the slot is marked as incomplete, so that they are copied
+        here.
         """
         if self.states[slot] is CopyState.NEVER_KEPT:
             self.min_epochs[slot] = 0  # This process has stored nothing that needs to be hidden.
         else:
-            # Hide the entries that are left from when this node last stored the slot. Their keys
-            # may have been deleted since, and a backfill would not remove them, because it sends
-            # only the entries that exist.
+            # Copying alone would not do. It brings only the keys that exist, so a key that was
+            # deleted meanwhile would keep its old value here.
             self.min_epochs[slot] = self.epoch
 
         self._forget_writes(slot, event)
@@ -624,13 +645,14 @@ class ReplicaState:
     # --- what the node knows of earlier writes --------------------------------------------------
 
     def note_time(self, now: float) -> None:
-        """Record when this node's slots last changed, to check retried writes later.
+        """Record the time of the latest change of this node's slots, to judge retried writes.
 
-        Call this whenever the holders change, or the epoch rises. A write that was first sent
-        before then may have been applied without this node seeing it.
+        A write that was first sent before that change may have been applied without this node
+        seeing it. The changes are numbered in epochs. Call this whenever the epoch rises, or the
+        owners or replicas change.
         """
         self.dedup_window.use_table(self.holders_by_slot, now)
-        if self.epoch <= self._last_timed_epoch:
+        if self.epoch <= self._last_timed_epoch:  # Its time is already recorded.
             return
 
         self._last_timed_epoch = self.epoch

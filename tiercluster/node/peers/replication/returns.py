@@ -79,7 +79,7 @@ class ReturnNotices(Job):
     def _count_unreadable_as_lost(self) -> set[int]:
         """Count as lost the entries that are stuck in a failed tier when their slot moves away.
 
-        These entries were skipped when the slot was copied to other nodes.
+        These entries could not be read when the slot was copied, so its new nodes do not have them.
 
         Returns:
             The slots whose persistent entries are not lost, because this node is still serving and
@@ -87,7 +87,8 @@ class ReturnNotices(Job):
         """
         store = self._store
         skipped_slots = self._completeness.slots_with_unshared_entries
-        if not skipped_slots or not store.has_entries_out:
+        has_unreadable_entries = store.has_entries_out
+        if not skipped_slots or not has_unreadable_entries:
             return set()
 
         moved_slots = set(skipped_slots).difference(store.kept_slots)
@@ -108,14 +109,15 @@ class ReturnNotices(Job):
     def tick(self, now: float) -> None:
         """Tell the other nodes when entries that could not be copied to them are readable again.
 
-        A backfill skips the entries in a failed tier. Their slots are announced once the tier is
-        back, and again until each notice has been acknowledged.
+        When a slot is copied, the entries in a failed storage tier are skipped. Once the tier is
+        back, the slot's other nodes get a notice, so that they fetch those entries.
         """
         skipped_slots = self._completeness.slots_with_unshared_entries
         if skipped_slots:
             is_rebalancing = bool(self._view.map.old_ring)
             if is_rebalancing and self._store.has_entries_out:
-                # These slots may move away before their new holders have fetched the entries.
+                # A tier is still out of service. These slots may move away without the entries, so
+                # remember them until the rebalance ends.
                 self._skipped_in_rebalance |= skipped_slots
 
             # Once the skipped entries are readable, queue a notice for the slots still held here.
@@ -123,6 +125,7 @@ class ReturnNotices(Job):
                 self._slots_to_announce |= skipped_slots.intersection(self._store.kept_slots)
                 self._completeness.clear_unshared_entries(tuple(skipped_slots))
 
+        # Send the queued notices. One that is not acknowledged is queued again.
         is_notice_due = self._slots_to_announce and now >= self._next_notice_at
         holds_slots = bool(self._replica_state.incarnation)
         if is_notice_due and holds_slots:

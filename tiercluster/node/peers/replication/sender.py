@@ -120,30 +120,37 @@ class ReplicationSender(Job):
     def __init__(
         self, node: str, outbox: Outbox, ledger: LedgerTable, change_log: ChangeLog
     ) -> None:
-        self._ledger_index = ledger
-        self._change_log = change_log
         self._node = node
         self._outbox = outbox
+        self._ledger_index = ledger
+        self._change_log = change_log
+        self.contact = Contact()
+        self.now = 0.0
+
+        # From the current tier map.
         self._incarnation = ""
         self._ring_version = 0
         self.owned = OwnedSlots(node)
-        # By replica node. After each `use_map` there is exactly one for each of `owned.peers`.
-        self._streams: dict[str, Stream] = {}
-        self._epoch = 0  # of the newest stream; a receiver refuses messages of older ones
-        self.uncommitted = UncommittedSuffix()
-        self._position = 0  # bytes queued in slots with more than one replica
-        # The position up to which all replicas have confirmed; never above `_position`.
-        self._replicated_position = 0
-        # By replica, its last `Pressure` flags. Replicas without any are left out.
-        self._pressure: dict[str, int] = {}
-        # The members whose cold tier is readable.
         self._members_with_disk: set[str] = set()
-        self.is_any_replica_behind = False
-        self.contact = Contact()
+
+        # Each replica has a stream of messages. Streams are numbered, so that a replica can refuse
+        # the messages of an old one.
+        self._streams: dict[str, Stream] = {}
+        self._epoch = 0  # the number of the newest stream
+
+        # If a slot has several replicas, they must remember each change until all of them have it.
+        self.uncommitted = UncommittedSuffix()
+        self._position = 0  # how many bytes have been queued for such slots
+        self._replicated_position = 0  # how many of those bytes all replicas have confirmed
+
+        # Answers to clients wait for the replicas. A barrier makes them wait for a replica's disk.
         self._answers = HeldAnswers(outbox)
         self._barriers = Barriers(self._answers, change_log)
-        self.now = 0.0
-        # Numbers of messages, for `counters`.
+
+        self._pressure: dict[str, int] = {}  # by overloaded replica, its `Pressure` flags
+        self.is_any_replica_behind = False
+
+        # Numbers of messages, for the node's metrics.
         self.sent = 0
         self.resent = 0
         self.refused = 0
@@ -370,12 +377,13 @@ class ReplicationSender(Job):
         )
 
     def watch(self, entries: ReplicaEntries, keys: Sequence[bytes]) -> None:
-        """Prepare to read these keys from the replicas, so that outdated results can be recognized.
+        """Prepare to read these keys from the replicas, so that outdated results can be ignored.
 
-        Each key for which the replicas are up to date is added to ``entries``. Until `unwatch` is
-        called, a key is removed again as soon as it changes. A replica's result is therefore valid
-        for exactly the keys that are still in ``entries`` when it arrives.
+        A replica's answer is outdated if this node changes the key before the answer arrives. So
+        the keys are put into the dictionary ``entries``, and a key is removed as soon as it
+        changes. Only the answers for the keys that remain may be used.
         """
+        # Leave out the keys for which the replicas are not up to date yet.
         pending_clears = self.unconfirmed_clears()
         slots_awaiting_logs = self.slots_awaiting_logs()
         if slots_awaiting_logs:
@@ -387,7 +395,7 @@ class ReplicationSender(Job):
                 entries[key] = None
 
         if entries:
-            self._answers.watches[id(entries)] = entries
+            self._answers.watches[id(entries)] = entries  # until `unwatch` is called
 
     def unwatch(self, entries: ReplicaEntries) -> None:
         """Stop tracking local writes to keys that were being read from replicas (see `watch`)."""
@@ -488,8 +496,9 @@ class ReplicationSender(Job):
     def _update_barriers(self, stream: Stream, reply: Confirmed, messages: list[Message]) -> None:
         """Delay or release answers, depending on which changes a replica has written to disk.
 
-        Each such wait is a barrier. ``messages`` are those that the replica has just applied, and
-        ``reply.lag`` says which of them are not on its disk yet.
+        A replica confirms a message once it is in memory. If its disk still has older values of the
+        keys, it says so in ``reply.lag``. A barrier then delays our answers about those keys until
+        the replica reports a commit. ``messages`` are those that the reply confirms.
         """
         last_confirmed_seq = stream.seq - len(stream.unconfirmed)
         if reply.applied < last_confirmed_seq:
@@ -540,11 +549,9 @@ class ReplicationSender(Job):
         )
 
     def is_full(self, slots: Sequence[int]) -> bool:
-        """Return whether a replica of one of these slots is too far behind to take more writes.
-
-        It can be behind with confirming messages, or with writing them to its disk. Each message
-        that awaits its disk has a barrier.
-        """
+        """Return whether a replica of one of these slots is too far behind to take more writes."""
+        # A replica can be behind with confirming messages, or with writing them to its disk. There
+        # is one barrier for each message that is not on that disk yet.
         barriers = self._barriers
         for stream in self._streams.values():
             is_disk_behind = barriers.active and barriers.count(stream) >= MAX_BARRIERS
@@ -553,7 +560,8 @@ class ReplicationSender(Job):
             if any(self.owned.is_replicated_by(stream.node, slot) for slot in slots):
                 return True
 
-        # Also limit how far the replicas of one slot can differ from each other.
+        # If a slot has several replicas, the faster ones must keep in memory whatever the slowest
+        # has not confirmed. Limit that, too.
         unreplicated_bytes = self._position - self._replicated_position
         return unreplicated_bytes > MAX_UNREPLICATED_BYTES and self._has_several_replicas(slots)
 
@@ -792,7 +800,8 @@ class ReplicationSender(Job):
         """Send each replica the messages that are newly queued, or that must be resent."""
         self.now = now
         for stream in self._streams.values():
-            if stream.position != self._position:  # The count of queued bytes has grown.
+            # New messages are stamped with the position, the total of the bytes queued so far.
+            if stream.position != self._position:
                 stream.advance(self._position)
             if not stream.unconfirmed:
                 continue
@@ -804,16 +813,16 @@ class ReplicationSender(Job):
                 self._send(stream, message, now)
 
     def _send(self, stream: Stream, message: Message, now: float) -> None:
-        """Send one message or query to a replica.
+        """Send one message to a replica.
 
-        The message also says what all replicas have confirmed, and what this node has committed to
-        its ledger. The replica can then forget the changes that it kept for resending
-        after a failover.
+        A replica remembers recent changes, to resend them if this node dies. So each message also
+        says which changes it may forget: those that are on all replicas and on this node's disk.
         """
         self.sent += 1
         ledger = self._ledger_index
         replica_clock_ms = self.contact.clock_ms(stream.node, now)
 
+        # The lag says which of the messages have changes that are not on this node's disk yet.
         may_have_uncommitted = (
             ledger.dirty_keys or ledger.cleared_selectors or stream.commit_lag.required_commit
         )
@@ -849,7 +858,7 @@ class ReplicationSender(Job):
 
         confirmed_messages = stream.confirm(reply, now)
 
-        if reply.durable:
+        if reply.durable:  # the number of the last commit to its disk
             self.contact.note_commit(node, reply.durable)
         if reply.why:  # The replica gives a reason only when it refuses a message.
             self.refused += 1
@@ -861,17 +870,14 @@ class ReplicationSender(Job):
         self._mark_replicated(confirmed_messages)
 
     def _mark_replicated(self, messages: list[Message]) -> None:
-        """Release the answers that waited for messages which a replica has confirmed.
-
-        Also update up to which position all replicas have everything.
-        Messages that a replica no longer needs count as confirmed.
-        """
+        """Release the answers that waited for messages which a replica has just confirmed."""
         for message in messages:
             self._answers.confirmed(map(key_of, message.ops))
             self._answers.count_confirmation(message.held)
 
         if self._replicated_position < self._position:
-            # Everything before the oldest unconfirmed message or barrier is on all replicas.
+            # A position counts the bytes queued so far. All replicas have everything before the
+            # oldest message that one of them has not confirmed, or not yet written to its disk.
             pending_positions = [
                 stream.unconfirmed[0].position
                 for stream in self._streams.values()
@@ -898,7 +904,8 @@ class ReplicationSender(Job):
     def _poll_interval_s(self, stream: Stream) -> float:
         """Return after how many seconds to send an idle replica an empty message; inf for never.
 
-        Empty messages let the two nodes exchange their status while there are no writes.
+        The two nodes report their status to each other only with messages and confirmations. So
+        while there are no writes, an empty message is needed whenever either has news.
         """
         # Poll an overloaded replica to learn when it has recovered. One that has only run out of
         # space (NO_ROOM) needs no polling, because it asks for a backfill once it has room again.
@@ -906,16 +913,15 @@ class ReplicationSender(Job):
         if is_overloaded:
             return POLL_S
 
-        # Report a finished disk commit soon. Until then the replica treats the keys as unsaved, and
-        # would log them as changed if this node left.
-        has_commit_to_report = (
-            0 < stream.commit_lag.required_commit <= self._ledger_index.durable_commit
-        )
+        # Tell the replica soon when our disk has committed the changes that we sent to it. Until
+        # then, it has to treat their keys as unsaved.
+        awaited_commit = stream.commit_lag.required_commit  # 0 for none
+        has_commit_to_report = 0 < awaited_commit <= self._ledger_index.durable_commit
         if has_commit_to_report:
             return POLL_S
 
-        # Answers may be waiting for the replica's report of a commit, which can be
-        # lost. The replica may also be waiting to hear that its changes are safe everywhere.
+        # The replica may be waiting to hear that its changes are safe everywhere. Or we are waiting
+        # (at a barrier) for news of its disk, which may have got lost.
         if stream.needs_status_update or self._barriers.count(stream):
             return STATUS_UPDATE_DELAY_S
 

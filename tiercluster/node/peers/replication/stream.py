@@ -114,12 +114,14 @@ class Keep(NamedTuple):
 
 
 def keeps_in(message: Replicate, sent_at: float) -> Iterator[Keep]:
-    """Yield a message's lists of the entries on this replica's disk that are still current.
+    """Decode the entries on this replica's disk that the owner's message declares current.
 
-    Their TTLs are converted to expiry times, counted from ``sent_at``.
+    The replica may keep those entries, so the owner need not send them. Each `Keep` lists them for
+    a range of key hashes in one slot. Their TTLs count from ``sent_at``.
     """
     expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.kept_ttls]
-    entries = list(zip(message.kept, expiries, strict=True))
+    versions = message.kept
+    entries = list(zip(versions, expiries, strict=True))
 
     # The entries of all slots are in one flat list. Each span describes the next `count` entries.
     start = 0
@@ -207,23 +209,31 @@ class Stream:
     """
 
     def __init__(self, node: str, to: str, epoch: int, now: float, position: int = 0) -> None:
-        self.node = node
+        self.node = node  # the replica
         self.to = to  # the replica's incarnation, which changes when it rejoins
-        self.epoch = epoch
-        self.seq = 0  # the number of the newest message
-        self.position = position
-        self.open: Message | None = None  # the message to which new changes are added
-        self.last_copy_seq = 0  # the number of the newest message with a backfill's copies
-        self.backfill_paused_until = -NEVER
-        self.needs_status_update = False
-        self.commit_lag = CommitLag()  # which of the sent changes are not on this node's disk yet
+        self.epoch = epoch  # the number of this stream; each new one has a higher number
+
+        # The queue of messages that the replica has not confirmed.
         self.unconfirmed: deque[Message] = deque()
+        self.open: Message | None = None  # the message to which new changes are added
+        self.seq = 0  # the number of the newest message
         self.size = 0  # bytes in the unconfirmed messages
         self.ops = 0  # changes in the unconfirmed messages
+        self.position = position  # the owner's running total of queued bytes
+
+        # If confirmations are overdue, the owner sends a query to ask what has arrived.
         self._phase = _SENDING
-        self._query_at = 0.0  # when the next query is due, while QUERYING
+        self.waiting_since = now  # since when the next confirmation is awaited
+        self._query_at = 0.0  # when the next query is due
         self._query_timeout_s = QUERY_S  # how long the answer to that query may take
-        self.waiting_since = now  # of the oldest unconfirmed message
+
+        # A backfill sends copies of existing entries through the stream.
+        self.last_copy_seq = 0  # the number of the newest message with such copies
+        self.backfill_paused_until = -NEVER
+
+        # The replica remembers each change until it is told that the change is safe everywhere.
+        self.needs_status_update = False
+        self.commit_lag = CommitLag()  # which of the sent changes are not on this node's disk yet
 
     @property
     def is_full(self) -> bool:
@@ -371,7 +381,7 @@ class Stream:
             return None
 
         if self._phase is _SENDING:
-            self._schedule_query(delay_s=0.0, now=now)
+            self._schedule_query(delay_s=0.0, now=now)  # No changes are sent until it is answered.
 
         # In case this query is not answered, schedule the next one with exponential backoff.
         self._query_at = now + self._query_timeout_s
@@ -668,13 +678,17 @@ class HeldAnswers:
         return answers
 
     def count_confirmation(self, answers: list[HeldAnswer]) -> None:
-        """Count one confirmation for each answer, and release the answers that need no more."""
+        """Count one confirmation for each answer, and release the answers that need no more.
+
+        An answer to a client waits for a confirmation from each replica. Its ``waits`` says how
+        many are still missing.
+        """
         for held_answer in answers:
             held_answer.waits -= 1
             if held_answer.waits < 0:
                 raise InvariantError("each message counts once for an answer that waits for it")
 
-            # An answer that is missing from `_held` has already been failed by `fail_matching`.
+            # An answer is no longer in `_held` if it has failed meanwhile, as when its keys moved.
             if not held_answer.waits and held_answer in self._held:
                 del self._held[held_answer]
                 # Hot path: True is `is_good`. A keyword would slow down every replicated write.

@@ -27,10 +27,11 @@ class TemporaryReplicas:
         self._slots_held_since_stop: set[int] = set()
 
     def use_map(self, tier_map: TierMap, now: float) -> None:
-        """Record which members are restarting, and which slots this node has stored all the while.
+        """Record which members are restarting, and which slots this node has stored meanwhile.
 
-        A member counts as restarting from its clean stop until its backfill has ended. `slots` uses
-        this to avoid copying entries that the member will take back.
+        While a member restarts, other nodes stand in as replicas of its slots. They need not copy
+        those slots, because the member will take them back. It counts as restarting from its clean
+        stop until it has caught up again.
         """
         previous_stops = self._stopped_at
         self._stopped_at = {}
@@ -41,6 +42,7 @@ class TemporaryReplicas:
         if not self._stopped_at:
             return
 
+        # A slot that this node gains later has lost a copy for another reason, so leave it out.
         held_slots = {slot for slot, nodes in enumerate(holders(tier_map)) if self._node in nodes}
         newly_stopped = self._stopped_at.keys() - previous_stops.keys()
         if newly_stopped:
@@ -77,14 +79,15 @@ class TemporaryReplicas:
 
         Args:
             tier_map: The current map.
-            leaving: The members that wait to hand over their slots. They need all others fully
-                synced, so nothing is postponed while any of them serves.
+            leaving: The members that are about to stop, and wait to hand over their slots.
             now: Monotonic seconds.
         """
+        # By slot, the nodes that will store it once the restarting members are back.
         usual_holders = self.usual_holders(tier_map, now)
         if not usual_holders:
             return set()
 
+        # A stop or a drain of another member waits until all copies are complete.
         serving = {member.id for member in tier_map.serving}
         is_handover_waiting = not serving.isdisjoint(leaving)
         is_drain_waiting = any(_is_draining(member) for member in tier_map.serving)

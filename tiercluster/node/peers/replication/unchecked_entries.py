@@ -38,9 +38,10 @@ class UncheckedEntries(Job):
         self.release(now)
 
     def release(self, now: float) -> None:
-        """Free the space of unchecked (possibly stale) entries that no owner is going to validate.
+        """Drop the hidden, possibly stale entries that no owner is going to confirm.
 
-        They are dropped if their slot has moved away or is complete, or if the wait times out.
+        After an absence, this node's entries are "unchecked" until their owners say which are still
+        current. There is no point in waiting if a slot has moved away, or has been copied anew.
         """
         store = self._store
         if not store.unchecked or store.is_frozen_for_shutdown:
@@ -60,7 +61,7 @@ class UncheckedEntries(Job):
         if is_overdue:
             slots_to_keep = reserved_slots
         else:
-            # The backfill of an incomplete slot may still validate its entries.
+            # While a slot is still being copied, its owner may yet confirm the entries.
             slots_to_keep = reserved_slots | store.completeness.incomplete
         store.end_checks(store.unchecked - slots_to_keep)  # This removes the unchecked entries.
 
@@ -68,23 +69,18 @@ class UncheckedEntries(Job):
             self._deadline = math.inf
 
     def _reserve_slots_for_later(self, slots: set[int], *, is_overdue: bool) -> set[int]:
-        """Return those of these slots whose unchecked entries must not be dropped yet.
+        """Return those of these slots whose hidden entries must be kept, although they have moved.
 
-        A node that is rejoining will probably get its slots back, so it keeps them all until the
-        wait is overdue. Beyond that, it keeps the slots with persistent values that other nodes may
-        be missing. This method also passes those to `guest_slots`, which hands the values over.
-
-        Args:
-            slots: The slots that have unchecked entries here, but that this node does not hold.
-            is_overdue: Whether the time to wait for a backfill has run out.
+        A node that is rejoining will probably get all of ``slots`` back, so it keeps them until the
+        wait is overdue. After that, it keeps only the slots with persistent values that other nodes
+        may be missing.
         """
         me = self._view.me
-        expects_slots_back = (
-            me is not None and _expects_slots(me) and not self._view.is_of_predecessor
-        )
+        is_map_about_this_process = not self._view.is_of_predecessor
+        expects_slots_back = me is not None and _expects_slots(me) and is_map_about_this_process
 
-        # A change log can validate persistent entries after any absence, so they have no deadline.
-        # That includes the entries that were still waiting when the cluster stopped.
+        # Persistent values can be restored after any absence, even a stop of the whole cluster. So
+        # they have no deadline, and stay until they have been handed over to their slots' nodes.
         if expects_slots_back or self._view.previous.is_stopped:
             self._guest_slots.add_slots_to_share(self._store.ledger_index.suspended_slots)
 

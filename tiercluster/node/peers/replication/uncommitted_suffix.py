@@ -114,7 +114,8 @@ class UncommittedSuffix:
         self._changesets[source].append(changeset)
 
         for op in ops:
-            # A backfill's copy changes nothing, so it only matters if it replaces a known change.
+            # OP_COPY is a copy of an existing entry, not a new write. It needs remembering only if
+            # it replaces a change that is remembered already.
             if op.kind != OP_COPY or op.key in self._last_changes:
                 self._last_changes[op.key] = self._merge_with_remembered(op), changeset
                 changeset.keys.append(op.key)
@@ -157,6 +158,7 @@ class UncommittedSuffix:
         changesets = self._changesets[source]
         awaiting_commit = []
 
+        # A changeset has the changes of one message. Go through those that all replicas have.
         while changesets and changesets[0].position <= position:
             changeset = changesets.popleft()
             is_on_owners_disk = changeset.required_commit <= durable
@@ -170,6 +172,7 @@ class UncommittedSuffix:
                     if latest_changeset is changeset:  # Otherwise the key has changed again.
                         del self._last_changes[key]
 
+        # Put back those that must wait for the owner's disk, in their original order.
         changesets.extendleft(reversed(awaiting_commit))
         if not changesets:
             del self._changesets[source]
@@ -258,15 +261,18 @@ class UncommittedSuffix:
         return False
 
     def changes(self) -> list[Change]:
-        """Return all remembered changes, in a form that `add` can load after a restart."""
+        """Return all remembered changes, so that they can be saved when the node stops.
+
+        Each is paired with its source, the owner that sent it. A prefix delete is called a clear.
+        """
         changes: list[Change] = []
         for changeset in chain.from_iterable(self._changesets.values()):
             if changeset.clear:
                 changes.append(Change(changeset.source, ops=(), clear=changeset.clear))
 
         for op, last_changeset in self._last_changes.values():
-            # A change without a changeset is a divergent write, which the slot's current owner
-            # never received. On disk, it has an empty source.
+            # A write loses its changeset when the slot gets a new owner, which may never have
+            # received the write. That is saved as an empty source.
             source = last_changeset.source if last_changeset else ""
             changes.append(Change(source, ops=(op,), clear=None))
 
