@@ -94,8 +94,8 @@ class DiskActivity:
         """
         oldest_s = max(oldest_s, self._reported_longest_s)
 
-        # The limits are longer for a disk with the only copies of some values. Looking that up
-        # costs time, so the basic limit is checked first.
+        # A disk with the only copies of some values gets longer limits. Finding out whether this is
+        # such a disk is slow, so each condition first checks the shorter, basic limit.
         if silent_s >= MAX_SILENCE_S and silent_s >= MAX_SILENCE_S * self._timeout_factor:
             detail = f"the disk has completed nothing for {silent_s:.0f} s"
             return Failure(FailureKind.TIMEOUT, detail)

@@ -136,10 +136,10 @@ class Prober:
     # --- events ---------------------------------------------------------------------------------
 
     def use_record(self, record: TierRecord, is_tripped: bool, now: float, jitter: float) -> None:
-        """Start, restart or end a tier's recovery, to match the tier's record in the map.
+        """Start, restart or end the probing of a tier, to match its record in a new tier map.
 
-        ``is_tripped`` says that the shard avoids the tier, whatever the map says. ``jitter`` is a
-        random number from 0 to 1.
+        A failed tier is probed (tested) until it works again. ``is_tripped`` says that this node
+        avoids the tier, whatever the map says. ``jitter`` is a random number from 0 to 1.
         """
         state = self._states[record.tier]
         has_record_changed = record.since_version != state.since_version
@@ -148,9 +148,10 @@ class Prober:
         state.since_version = record.since_version
 
         is_drained = record.admin is AdminState.OUT
+        # A suspect tier has failed, but the cluster has refused to mark it as DOWN.
         is_in_service = record.health is Health.UP and not record.suspect and not is_tripped
-        # This node's own proposals always carry evidence, but an operator's restore does not.
-        was_restored = (
+        # Only an operator's command sets RECOVERING without giving probe results as evidence.
+        was_restored_by_operator = (
             has_record_changed and record.health is Health.RECOVERING and not record.evidence
         )
         # The tier has returned and failed again between two maps.
@@ -161,7 +162,7 @@ class Prober:
             self._forget_probes(state)
         elif is_in_service:
             self._mark_in_service(state, now)
-        elif was_restored:
+        elif was_restored_by_operator:
             self._restart_recovery(state, now)
         elif state.phase is Phase.IN_USE:  # The tier has just gone out of service.
             self._begin_recovery(state, now, jitter)
@@ -169,8 +170,8 @@ class Prober:
             # Its earlier successful probes no longer count.
             self._record_failed_probe(state, error=None, now=now, jitter=jitter)
         elif state.phase is Phase.LATCHED and record.suspect:
-            # Only an operator's restore ends LATCHED, but a suspect tier is still UP in the map,
-            # and so cannot be restored. Resume the probes instead.
+            # The probes were stopped after too many failures, until an operator restores the tier.
+            # But a suspect tier is UP in the map, and cannot be restored, so probe it again.
             self._start_hold_down(state, now, jitter)
 
     def on_breaker_opened(self, tier: Tier, now: float) -> None:
@@ -221,9 +222,11 @@ class Prober:
         state.next_probe_at = now + wait_s
 
     def record_hits(self, tier: Tier, hits: int, now: float) -> None:
-        """Halve the hold-down of a recovered tier that has been answering reads for a while.
+        """Shorten the wait before future probes, if a recovered tier keeps answering reads.
 
-        ``hits`` counts all reads that the tier has answered since the start.
+        That wait, the hold-down, doubles whenever a tier fails again soon after recovering. It is
+        halved after each healthy period. ``hits`` is the total of the reads that the tier has
+        answered.
         """
         state = self._states[tier]
         has_new_hits = hits > state.hits
@@ -238,9 +241,9 @@ class Prober:
 
         state.healthy_since = now
         if state.backoff_level > 0:
-            state.backoff_level -= 1
+            state.backoff_level -= 1  # This halves the hold-down.
         else:
-            state.has_recovered = False  # Its next failure no longer counts as a relapse.
+            state.has_recovered = False  # Its next failure counts as a first one.
 
     def tick(self, now: float, jitter: float) -> tuple[Step, ...]:
         """Fail the probes that have timed out, and return the steps that are due for all tiers."""
@@ -257,13 +260,17 @@ class Prober:
     # --- decisions ------------------------------------------------------------------------------
 
     def _advance_recovery(self, state: _TierState, now: float) -> list[Step]:
-        """Return the probe and the changes of health that are now due for one tier."""
+        """Return what is now due for one failed tier: a probe, or a change of its health.
+
+        After a waiting period (HELD_DOWN), the tier is probed repeatedly. The first success makes
+        it RECOVERING in the tier map, and enough successes in a row put it back into service.
+        """
         is_probe_due = now >= state.next_probe_at
         if state.phase is Phase.HELD_DOWN and is_probe_due:
             state.phase = Phase.PROBING
 
         steps: list[Step] = []
-        if state.health is Health.RECOVERING and state.last_error is not None:
+        if state.health is Health.RECOVERING and state.last_error is not None:  # A probe failed.
             steps.append(ProposeFailed(state.tier, state.last_error))
         if state.phase is not Phase.PROBING:
             return steps

@@ -173,8 +173,8 @@ class Recovery(Job):
         """
         tier = self._tier_health.tiers[tier_index]
 
-        # Ignore the failure if the breaker has opened or closed since the operation began, or if
-        # the tier is out of service anyway.
+        # The tier's circuit breaker counts its openings and closings in an epoch. Ignore the
+        # failure if that has changed since the operation began, or if the tier is out of service.
         began_in_epoch = operation.breaker_epoch
         is_outdated = began_in_epoch is not None and began_in_epoch != tier.breaker.epoch
         if is_outdated or not tier.is_readable:
@@ -186,7 +186,8 @@ class Recovery(Job):
             if not operation.is_write:
                 self._remedies[tier_index].reads_work = False
 
-        # Operations that fail together cause only one remedy.
+        # Many operations may fail for the same reason. Only the first should shrink the tier, or
+        # make it read-only.
         applied_strategy = self._find_applied_strategy(tier_index, failure.kind, operation)
         if applied_strategy is not None:
             return applied_strategy
@@ -195,7 +196,11 @@ class Recovery(Job):
     def _find_applied_strategy(
         self, tier_index: TierIndex, kind: FailureKind, operation: FailedOperation
     ) -> Strategy | None:
-        """Return the strategy that has already dealt with this failure; None if there is none."""
+        """Return the strategy that has already dealt with this failure; None if there is none.
+
+        Many operations can be running when a tier fills up or refuses writes. The first failure
+        leads to a remedy, which must not be repeated for the others.
+        """
         # The tier has been made read-only, so the write has to go to another tier.
         is_denied_write = kind is FailureKind.READ_ONLY and operation.is_write
         if is_denied_write and self._tier_health.tiers[tier_index].is_read_only:
@@ -216,12 +221,13 @@ class Recovery(Job):
         tier = self._tier_health.tiers[tier_index]
         remedies = self._remedies[tier_index]
 
+        # A tier that runs out of space gets a lower size limit, but only a few times in a period.
         window_start = now - self._windows_s[tier_index]
         while remedies.recent_shrink_times and remedies.recent_shrink_times[0] <= window_start:
             remedies.recent_shrink_times.popleft()
 
-        # If even a write that fits the lowered limit fails, another program is taking whatever is
-        # freed. Further shrinks would not help, so count them as used up.
+        # If no write has succeeded since the last shrink, although this one fits the lower limit,
+        # another program is taking whatever we free. So treat the shrinks as used up.
         is_shrinking_useless = operation.had_room and remedies.is_shrink_unconfirmed
         shrink_count = SHRINK_LIMIT if is_shrinking_useless else len(remedies.recent_shrink_times)
 
@@ -242,16 +248,17 @@ class Recovery(Job):
         context = self._gather_context(tier_index, operation, now)
         strategy = decide(failure.kind, context)
         match strategy:
-            case Strategy.REALLOCATE:
+            case Strategy.REALLOCATE:  # The tier is out of space.
                 self._shrink(tier_index, now)
-            case Strategy.DEGRADE:
+            case Strategy.DEGRADE:  # The tier refuses writes, but can still be read.
                 self.degradations += 1
                 self._remember_record_version(tier_index)
                 self._tier_health.make_read_only(tier_index, is_read_only=True)
             case Strategy.TIER_FAILOVER | Strategy.EMERGENCY:
                 if opens_breaker(strategy, failure.kind, context):
-                    self._fail_over(tier_index, failure, now)
+                    self._fail_over(tier_index, failure, now)  # Stop using the tier at once.
                 else:
+                    # Only count the failure. The circuit breaker opens after enough of them.
                     self._tier_health.failed(tier_index, failure, now, is_write=operation.is_write)
             case _:
                 assert_never(strategy)

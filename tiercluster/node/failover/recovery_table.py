@@ -5,13 +5,12 @@ A failover marks a tier as DOWN in the tier map. An attempt succeeds only when i
     PENDING --done, and seen to be done--> DONE (True)
     PENDING --refused, out of time, nowhere to go--> GIVEN_UP (False)
 
-| strategy | what it does | done when |
-| --- | --- | --- |
-| REALLOCATE | the tier's capacity shrinks below what it holds, it evicts, the operation is tried
-again | the operation succeeded | | DEGRADE | the tier serves what it holds and takes nothing new |
-a read succeeded after it | | TIER_FAILOVER | the tier is not used any more, its work goes to the
-next one | DOWN is committed and applied | | EMERGENCY | no tier is left: reads miss at once, writes
-are shed | at once |
+- REALLOCATE shrinks the tier's capacity below what it holds, so that it evicts, and the operation
+  is tried again. It is done when that operation succeeds.
+- DEGRADE has the tier serve what it holds, and take nothing new. It is done when a read succeeds.
+- TIER_FAILOVER passes the tier's work to the next one. It is done when DOWN is committed and
+  applied.
+- EMERGENCY means that no tier is left: reads miss, and writes are shed. It is done at once.
 """
 
 from __future__ import annotations
@@ -92,14 +91,14 @@ def decide(kind: FailureKind, context: RecoveryContext) -> Strategy:
 def _is_possible(strategy: Strategy, context: RecoveryContext) -> bool:
     """Return whether the state of a failing tier allows this recovery strategy."""
     match strategy:
-        case Strategy.REALLOCATE:
+        case Strategy.REALLOCATE:  # lower the tier's size limit
             may_shrink_again = context.can_shrink and context.shrinks < SHRINK_LIMIT
             return may_shrink_again and not context.is_tripped
-        case Strategy.DEGRADE:
+        case Strategy.DEGRADE:  # make the tier read-only
             return context.reads_work and not context.is_read_only
-        case Strategy.TIER_FAILOVER:
+        case Strategy.TIER_FAILOVER:  # use another tier instead
             return context.has_other_tier
-        case Strategy.EMERGENCY:
+        case Strategy.EMERGENCY:  # go on without any tier
             return True
         case _:
             assert_never(strategy)

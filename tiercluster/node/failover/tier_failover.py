@@ -98,16 +98,19 @@ class TierFailover:
         self._node = node
         self._timeout_s = settings.attempt_timeout_s
         self.prober = Prober(settings)
-        self._member: Member | None = None  # this node's record in the map
+        self._member: Member | None = None  # this node's record in the tier map
 
+        # A tier "trips" when its circuit breaker opens. The failover is the attempt to have the
+        # cluster mark that tier as failed.
         self._trips: dict[Tier, _Trip] = {}
         self._attempts: dict[Tier, FailoverAttempt] = {}
-        # The outcome of the last `TierFailed` command for each tier, since it last tripped.
-        self._failure_outcomes: dict[Tier, OutcomeCode] = {}
-        # How many reports in a row have shown a tier's breaker open without a known trip.
+        self._failure_outcomes: dict[Tier, OutcomeCode] = {}  # the cluster's last response to each
+
+        # The news of a trip can get lost. This counts how often in a row the periodic statistics
+        # have shown a tier's breaker open, although no trip is known.
         self._unexplained_open_counts: dict[Tier, int] = dict.fromkeys(TIERS, 0)
 
-        self._finished_drains: dict[Tier, Evidence] = {}
+        self._finished_drains: dict[Tier, Evidence] = {}  # until the tier map shows them
 
     def is_tripped(self, tier: Tier) -> bool:
         """Whether the shard has stopped using the tier, and the map shows no recovery yet."""
@@ -189,7 +192,11 @@ class TierFailover:
         self._begin_failover(report.tier, trip_report, now)
 
     def _begin_failover(self, tier: Tier, report: TripReport, now: float) -> None:
-        """Record that a tier has failed, so that `tick` proposes to take it out of service."""
+        """Record that a tier has failed, so that `tick` proposes to take it out of service.
+
+        The failure (a trip of the tier's circuit breaker) is remembered until the tier has
+        recovered. The attempt to get it into the tier map has a deadline.
+        """
         if self._member is None:  # This node has not joined yet.
             record = TierRecord(tier)
             incarnation = None
@@ -283,13 +290,13 @@ class TierFailover:
         return tiers_to_probe, proposals
 
     def _health_proposals(self, member: Member, steps: tuple[Step, ...]) -> list[Proposal]:
-        """Return at most one proposal for each tier whose health differs from what the map says.
+        """Return the changes of tier health to propose to the cluster, at most one for each tier.
 
-        ``steps`` are the conclusions that the prober has drawn from its tests of failed tiers.
+        ``steps`` are the conclusions from the tests (probes) of this node's failed tiers.
         """
         proposals: dict[Tier, Proposal] = {}
 
-        # Tiers whose breaker has opened, but which the map still shows as in service.
+        # Report the tiers that have failed here, but that the map still shows as in service.
         for tier, trip in self._trips.items():
             record = member.tier(tier)
             if record.health is Health.UP and record.admin is not AdminState.OUT:
@@ -297,8 +304,8 @@ class TierFailover:
                     record, trip.report.kind, trip.report.evidence
                 )
 
-        # Add the prober's results. They replace a failure proposed above only for a suspect tier.
-        # The map has refused to mark such a tier DOWN, so otherwise it could never recover.
+        # Report the results of the probes. A failure from above goes first, unless the cluster has
+        # refused to accept it (the tier is "suspect"). Otherwise that tier could never recover.
         for step in steps:
             record = member.tier(step.tier)
             proposal = self._proposal_for_step(record, step)
@@ -362,18 +369,18 @@ class TierFailover:
     def _may_keep_entries(self, tier: Tier) -> bool:
         """Return whether a recovered tier may keep its entries.
 
-        The entries must be intact, and this node must know every change to their keys since the
-        tier failed.
+        The entries must be undamaged. This node must also have seen every write since the tier
+        failed, so that it knows which entries are outdated.
         """
         if self._member is None:
             return False
 
-        trip = self._trips.get(tier)
+        trip = self._trips.get(tier)  # the record of the tier's failure
         if trip is not None and not trip.report.keeps_data:
             return False
 
-        # The changes are known for a disk that was kept valid across the restart, and for any
-        # outage that began after this node last joined.
+        # No write was missed if the disk stayed valid through a restart, or if this node has been a
+        # member without a break since the failure (it has the same incarnation).
         if self._is_disk_from_before_restart(tier):
             return True
         return trip is not None and trip.incarnation == self._member.incarnation
@@ -473,7 +480,10 @@ def _was_disk_disabled_for_slowness(before: Member, after: Member) -> bool:
 
 
 def _merge_recoveries(proposals: list[Proposal]) -> list[Proposal]:
-    """Combine all `TierRecovered` proposals into one, so that the tiers return in a single map."""
+    """Combine all `TierRecovered` proposals into one, so that the tiers return in a single map.
+
+    Each change of the tier map is expensive for all nodes. Other proposals are left as they are.
+    """
     recoveries: list[TierRecovered] = []
     other_proposals = []
     for proposal in proposals:
@@ -484,7 +494,7 @@ def _merge_recoveries(proposals: list[Proposal]) -> list[Proposal]:
     if len(recoveries) < 2:
         return proposals
 
-    # The first command takes the tiers of the others along.
+    # A command's `about` lists all the tiers that it concerns, and `along` adds further ones.
     first, *rest = recoveries
     further_tiers = tuple(tier for recovery in rest for tier in recovery.about)
     merged = replace(first, along=further_tiers)

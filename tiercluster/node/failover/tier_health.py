@@ -89,19 +89,19 @@ class LocalTier:
             self.error_at = now
 
     def apply_record(self, record: TierRecord | None, now: float) -> None:
-        """Adopt the tier's record from a new map, which may put the tier back into service."""
+        """Take the tier's record from a new tier map, which may put the tier back into service."""
         self.record = record
         if record is None:
             return
 
-        # A tier that was closed after a drain opens again with its next generation.
+        # A drained tier stays closed until the map brings it back empty, as a new generation.
         if record.generation != self.drained_generation:
             self.drained_generation = None
 
-        if self.record_at_trip is None:  # The breaker has not opened.
-            return
+        if self.record_at_trip is None:
+            return  # The tier's circuit breaker has not opened (tripped).
 
-        # Close the breaker once the map shows that the outage is over.
+        # Close the breaker once the map has shown the tier as failed, and then as recovered.
         if record.health is not Health.UP:
             self.was_seen_down = True
         if is_trip_over(record, self.record_at_trip, self.was_seen_down):
@@ -154,7 +154,7 @@ class TierHealth:
         self._node = settings.id
         self._view = view
         self._outbox = outbox
-        self._on_trip: Callable[[], None] = lambda: None
+        self._on_trip: Callable[[], None] = lambda: None  # called when a breaker opens
 
         all_tier_settings = (settings.hot, settings.warm, settings.cold)
         self.tiers = tuple(
@@ -162,9 +162,10 @@ class TierHealth:
             for tier, tier_settings in zip(TIERS, all_tier_settings, strict=True)
         )
 
-        self.live: list[int] = [NOT_LIVE] * len(TIERS)
+        # These are derived from `tiers`, so that requests can look them up quickly.
+        self.live: list[int] = [NOT_LIVE] * len(TIERS)  # the generation of each readable tier
         self.writable: tuple[TierIndex, ...] = ()
-        self.is_emergency = False
+        self.is_emergency = False  # whether no tier is readable
 
     def watch_trips(self, on_trip: Callable[[], None]) -> None:
         """Have ``on_trip`` called whenever a breaker has opened and the attributes show that."""

@@ -97,7 +97,7 @@ class Drains(Job):
         self._entries_in_closed_tiers = 0  # the number of entries that tiers still held when closed
         # The part of `_loss_count` that predates the drains, or that they have already reported.
         # None without a drain.
-        self._reported_loss_count: int | None = None
+        self._losses_accounted_for: int | None = None
         self._is_opening = False
         self._is_emptying_closed_tier = False  # whether a closed tier still has entries to remove
 
@@ -115,13 +115,12 @@ class Drains(Job):
         has_draining_tier = me is not None and any(
             record.admin is AdminState.DRAINING for record in me.tiers
         )
-        # `_reported_loss_count` is how many lost entries need no report, or None between drains.
+
+        # A drain reports the entries that are lost while it runs, so note the count at its start.
         if not has_draining_tier:
-            self._reported_loss_count = None
-        elif self._reported_loss_count is None:
-            # A drain is starting. Count all earlier losses as reported, to keep them out of its
-            # report.
-            self._reported_loss_count = self._loss_count
+            self._losses_accounted_for = None
+        elif self._losses_accounted_for is None:
+            self._losses_accounted_for = self._loss_count
 
         may_drain = not self._are_entries_still_needed
         for tier_index, tier in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
@@ -144,14 +143,18 @@ class Drains(Job):
         return self.view.is_of_predecessor or awaits_handover or is_stopping
 
     def _begin_drain(self, tier_index: TierIndex, generation: int, now: float) -> None:
-        """Begin to drain this generation of a tier, unless that drain is already running."""
+        """Begin to drain a tier, unless that drain is already running.
+
+        A tier gets a new ``generation`` whenever it is emptied, and each needs its own drain.
+        """
         previous = self._drains.get(tier_index)
         if previous is not None:
             if previous.generation == generation:
                 return
-            if previous.result is not None and self._reported_loss_count is not None:
-                # The previous drain's report was never committed, so report its losses again.
-                self._reported_loss_count -= previous.result.left_behind
+            if previous.result is not None and self._losses_accounted_for is not None:
+                # The previous drain had finished, but its report never reached the tier map. So the
+                # new drain has to report those lost entries again.
+                self._losses_accounted_for -= previous.result.left_behind
 
         self._drains[tier_index] = _Drain(
             tier_index=tier_index,
@@ -199,10 +202,12 @@ class Drains(Job):
         for drain in list(self._drains.values()):
             self._advance(drain, now)
 
+        # A drained tier is closed, and its remaining entries are removed, a batch at a time.
         self._is_emptying_closed_tier = False
         for tier_index, tier in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
             is_open = tier.drained_generation is None
             if is_open:
+                # The cluster may have declared the tier drained while this node was down.
                 self._close_if_already_drained(tier_index, now)
                 continue
 
@@ -218,7 +223,11 @@ class Drains(Job):
             self._close_tier(tier_index, on_closed=lambda closed_at: None, now=now)
 
     def _advance(self, drain: _Drain, now: float) -> None:
-        """Take a drain's next step: move entries, close the tier, or repeat the report."""
+        """Take the next step of a drain.
+
+        A drain first moves the entries elsewhere, then closes the tier, and finally reports to the
+        cluster that it is done.
+        """
         if self._tier_health.tiers[drain.tier_index].is_readable:
             drain.readable_at = now
 
@@ -235,8 +244,12 @@ class Drains(Job):
                 self._close_if_ready(drain, now)
 
     def _move(self, drain: _Drain, now: float) -> None:
-        """Move the next batch of entries, limited in size so that requests are still served."""
-        evacuation = drain.evacuation
+        """Move the next batch of entries from a memory tier down to the next tier.
+
+        The batch is limited in size, and charged to the budget for background work, so that
+        requests are still served.
+        """
+        evacuation = drain.evacuation  # None for the disk, which has no tier below it
         if evacuation is None or self._has_finished_moving(drain) or not self._throttle.allows(now):
             return
 
@@ -245,7 +258,7 @@ class Drains(Job):
             self.background.progress.advance(("tier", drain.tier_index), remaining_count)
 
         if drain.tier_index == WARM:
-            # Blocks leave the warm tier only when the disk answers, so charge for them now.
+            # The disk writes finish later, so charge for the planned amount, not the actual one.
             step_bytes = self._throttle.batch_limits(now).size_bytes
             evacuation.step(step_bytes, now)
             self._throttle.spend(estimate_work_s(step_bytes), now)
@@ -329,26 +342,24 @@ class Drains(Job):
         return True
 
     def _are_others_synced(self, drain: _Drain) -> bool:
-        """Return whether the drained tier's entries are safe on other members.
-
-        Replication must be running, the other serving members must have all their entries under
-        the current tier map, and no other drain may be ahead of this one.
-        """
+        """Return whether the other members have all their copies, so that a tier may close."""
         view = self.view
         others = [member for member in view.map.serving if member is not view.me]
-        are_in_sync_with_us = all(view.node not in member.out_of_sync for member in others)
+        have_all_our_writes = all(view.node not in member.out_of_sync for member in others)
 
+        # Each must have reported, under the current tier map, that it has all its entries. At least
+        # one member must have done so.
         synced_version_by_member = self.sender.contact.fully_synced_version
         synced_versions = {
             synced_version_by_member.get(member.id) for member in members_that_must_sync(others)
         }
-        are_fully_synced = synced_versions == {view.version}  # False if there is no such member.
+        are_fully_synced = synced_versions == {view.version}
 
         return (
             self.sender.has_replicas
-            and are_in_sync_with_us
+            and have_all_our_writes
             and are_fully_synced
-            and self._is_next_in_line(drain)
+            and self._is_next_in_line(drain)  # No other member is about to give up its copies.
         )
 
     def _are_parts_moved(self, drain: _Drain) -> bool:
@@ -372,19 +383,21 @@ class Drains(Job):
         OUTAGE_S.
         """
         record = self._tier_health.tiers[drain.tier_index].record
-        is_given_up = record is not None and record.drain_mode is DrainMode.GIVEN_UP
+        has_timed_out = record is not None and record.drain_mode is DrainMode.GIVEN_UP
         is_tier_dead = now > drain.readable_at + OUTAGE_S
+        is_waiting_pointless = has_timed_out or is_tier_dead
+
         are_entries_safe = self._are_entries_safe(drain)
-        is_all_safe = are_entries_safe and self._are_parts_moved(drain)
-        is_waiting_pointless = is_given_up or is_tier_dead
+        is_all_safe = are_entries_safe and self._are_parts_moved(drain)  # parts of large values
         if not is_all_safe and not is_waiting_pointless:
             return
 
-        # A member that is drained completely has handed its slots over to other members.
+        # If the whole node is drained, other members have just taken over its slots. Closing a tier
+        # changes the tier map, which would slow them down, so wait a moment.
         me = self.view.me
-        is_handed_over = me is not None and me.handed_over and not is_given_up
+        is_handed_over = me is not None and me.handed_over and not has_timed_out
         if is_handed_over and now < drain.began_at + AFTER_HAND_OVER_S:
-            return  # Closing a tier changes the map, which would slow down the slots' new owners.
+            return
 
         # Entries that are still in the tier are not lost if other members have copies of them.
         is_replicated = (
@@ -433,11 +446,11 @@ class Drains(Job):
         disk_drain = self._drains.get(COLD)
         if disk_drain is not None and disk_drain is not drain and disk_drain.result is None:
             return 0
-        if self._reported_loss_count is None:
+        if self._losses_accounted_for is None:
             return 0
 
-        unreported_count = self._loss_count - self._reported_loss_count
-        self._reported_loss_count = self._loss_count
+        unreported_count = self._loss_count - self._losses_accounted_for
+        self._losses_accounted_for = self._loss_count
         return unreported_count
 
     def _close_tier(
@@ -454,11 +467,10 @@ class Drains(Job):
             on_closed(now)
 
     def _close_store(self, on_closed: Callable[[float], None], now: float) -> None:
-        """Wipe and close the cold store, so that the operator can remove the disk.
+        """Wipe and close the store on disk, so that the operator can remove the disk.
 
-        The wipe keeps old entries invisible if the disk comes back. If the close is not carried
-        out, the cold process is killed: a process that hangs at the disk releases its files only
-        then.
+        The wipe keeps old entries from coming back if the disk is put in again. A separate process
+        does the disk's I/O. If that process hangs, it is killed, so that it releases its files.
         """
 
         def finish(outcome: ColdResult, now: float) -> None:

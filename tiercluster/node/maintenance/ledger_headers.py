@@ -81,6 +81,7 @@ class LedgerHeaders:
         stamp = self._wall.stamp(now)
         header = Header.of(self._store, self._encoded_snapshot, stamp, keys_in_flight)
 
-        # Unless the node is stopping, those changes will soon arrive, and call for a new header.
+        # Those changes will soon be replicated, and this header must then be replaced. That does
+        # not happen if the node is stopping.
         is_provisional = bool(keys_in_flight) and not self._store.is_frozen_for_shutdown
         return NewHeader(header.encode(), self._ownership.tier_map, is_provisional)

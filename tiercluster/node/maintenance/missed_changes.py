@@ -64,11 +64,17 @@ class MissedChanges(NamedTuple):
     def of(
         cls, store: EntryStore, header: bytes, process: str, owned_slots: Container[int], now: float
     ) -> MissedChanges:
-        """Collect the ledger's index and its uncommitted changes from a closed store.
+        """Collect what the next process needs if the ledger on disk has missed some changes.
 
-        This takes the index out of the store, which cannot be used afterwards. ``header`` is the
-        metadata for crash recovery, ``process`` is this process's id, and ``owned_slots`` are the
-        slots in which to count lost values.
+        That is the ledger's index as it is in memory, and every change that is not committed yet.
+        The index is taken out of the store, which cannot be used afterwards.
+
+        Args:
+            store: The store, which must be closed.
+            header: The metadata for recovering from a crash.
+            process: The id of this process.
+            owned_slots: The slots in which to count the values that are lost by the stop.
+            now: Monotonic seconds.
         """
         ledger_index = store.ledger_index
         unsaved_count = _count_unsaved(store, owned_slots, now)
@@ -78,6 +84,7 @@ class MissedChanges(NamedTuple):
             while tombstone.detached_rows:
                 ledger_index.release(tombstone.detached_rows.pop(), now)
 
+        # Take the index, the new expiry times, and the changes that were waiting to be applied.
         slots = ledger_index.unload()
         expiries = {
             row_id: expires for row_id, (_, expires) in ledger_index.pending_expiries.items()
@@ -89,7 +96,7 @@ class MissedChanges(NamedTuple):
             next_commit=ledger_index.next_commit,
             slots=slots,
             expiries=expiries,
-            gaps=list(ledger_index.slots_to_hide),
+            gaps=list(ledger_index.slots_to_hide),  # slots that may have missed writes
             deferred=deferred,
             unrecorded=[part.pack() for part in store.parts.parts_with_unsettled_records()],
             unsaved=unsaved_count,
@@ -175,7 +182,11 @@ def _collect_deferred_changes(store: EntryStore) -> dict[bytes, float | None]:
 
 
 def _summarize_ledger(store: EntryStore, header: bytes, process: str) -> FoundLedger:
-    """Describe the ledger as if its disk had received one more commit, with this header."""
+    """Summarize the ledger in the form that a starting node would read from the disk.
+
+    The summary is built from memory, with a new ``header``. It lets the next process start even if
+    the disk is missing.
+    """
     ranking = store.budget.ranking
     return FoundLedger(
         commit=store.ledger_index.durable_commit,
@@ -183,7 +194,7 @@ def _summarize_ledger(store: EntryStore, header: bytes, process: str) -> FoundLe
         size_bytes=store.budget.ledger_bytes,
         header=header,
         processes=(process,),
-        parts=store.parts.saved() or (),
-        ranking=(ranking.clock, ranking.written),
+        parts=store.parts.saved() or (),  # the files of large values
+        ranking=(ranking.clock, ranking.written),  # the state of the eviction order
         lowest=ranking.lowest_row,
     )

@@ -202,24 +202,28 @@ class Startup(Job):
     ledger_writer: LedgerWriter
 
     def __post_init__(self) -> None:
-        self.state = DiskState.DECIDED  # until `begin`
+        self.state = DiskState.DECIDED  # until `begin` starts to open the disk
+
+        # A separate process opens the disk. It gets several attempts, each with a deadline.
         self._attempts_left = OPEN_ATTEMPTS
-        # Until when the cold process may take to load its code, or to read the saved index.
         self._opening_deadline = 0.0
         self._reopen_at = inf
+        self._open_failure: Failure | None = None  # why the last attempt failed, until reported
+        self._ledger_process_id = self.view.process_id  # recorded in the ledger when it is opened
 
-        # Why the last attempt to open the store failed; cleared when the tier is marked as failed.
-        self._open_failure: Failure | None = None
-        # The ledger that was found on the disk, until it is adopted or rejected.
-        self._found_ledger: FoundLedger | None = None
+        # What the previous process has left. It is kept here until the node has joined the cluster,
+        # and can decide whether to use it.
         self.found_on_disk: ColdOpened | None = None
-        self.missed_changes: MissedChanges | None = None
-        self._ledger_process_id = self.view.process_id
-        # Whether the node has resumed from its missed changes alone, before the disk opened.
-        self._has_resumed_without_disk = False
-        self.saved_entry_count = 0
-        # The saved index, if it was decoded ahead of the join.
+        self._found_ledger: FoundLedger | None = None  # the database of persistent entries
         self._decoded_index: DecodedIndex | None = None
+        self.saved_entry_count = 0
+
+        # The last stop has also saved the ledger's index elsewhere, with any changes that the disk
+        # has missed. With those, the node can resume even if the disk does not open.
+        self.missed_changes: MissedChanges | None = None
+        self._has_resumed_without_disk = False
+
+        # Set instead if this process has kept running through a stop of the cluster.
         self.in_memory: FrozenState | None = None
 
     @property
@@ -392,9 +396,9 @@ class Startup(Job):
     def _use_opened_disk(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
         """Combine the opened disk with the changes that the last stop could not write to it.
 
-        That stop has saved those missed changes in a separate file, in case the disk was failing.
-        They are discarded unless they belong to ``ledger``, the summary of the ledger that was
-        found on the disk.
+        A stopping node saves such "missed changes" in a separate file, in case its disk is failing.
+        They apply only to the ledger for which they were saved. ``ledger`` describes the ledger
+        that was found on the disk.
         """
         missed_changes = self.missed_changes
         if ledger is None or missed_changes is None:
@@ -404,8 +408,8 @@ class Startup(Job):
             if not missed_changes.belong_to(ledger):
                 self.missed_changes = None
             elif _has_outdated_marker(opened, missed_changes):
-                # The disk's clean-stop marker is out of date. Opening the disk has removed it, so
-                # open the disk again, and recover from the ledger alone.
+                # The disk says that it was closed cleanly, but a later process has run without it.
+                # Opening has removed that marker, so a second opening treats this as a crash.
                 self.begin()
                 return
 
@@ -414,13 +418,15 @@ class Startup(Job):
     def _record_disk_contents(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
         """Remember what the previous process has left on the disk, and tell the control worker.
 
-        Whether to reuse it is decided later, once this node has joined (`adopt_or_wipe`).
+        A clean stop leaves a marker and an index of all entries. A crash leaves only the ledger,
+        the database of persistent entries. Whether to reuse them is decided after this node has
+        joined.
         """
         self._reopen_at = inf
         self._found_ledger = ledger
         self.found_on_disk = opened
 
-        if opened.marker is not None:  # Only a clean stop leaves a marker.
+        if opened.marker is not None:
             report = self._record_clean_stop(opened.marker, opened.index)
         elif ledger is not None and ledger.header:
             # After a crash, the ledger's header takes the place of the saved index.
@@ -430,8 +436,8 @@ class Startup(Job):
             self.state = DiskState.NO_INDEX
             report = _NOTHING_TO_KEEP
 
-        # Decode the index ahead of the join. If there are values, also report the map that they
-        # were stored under, so that the node does not join a cluster that would erase them.
+        # Decoding is slow, so do it before joining. The report names the tier map under which the
+        # values were stored, so that the node does not join a cluster that would erase them.
         if self.found_on_disk.index:
             self._prepare_index(self.found_on_disk.index, ledger)
             if self._has_values:
@@ -478,10 +484,12 @@ class Startup(Job):
             self._decoded_index = decode_index(self.store, index, ledger)
 
     def found_empty(self, has_ledger: bool) -> bool:
-        """Discard the saved index, because a health probe has found the disk to be empty.
+        """Forget the saved index of entries, because a health check has found the disk empty.
+
+        That happens if a failed disk is replaced before this node has loaded its contents.
 
         Args:
-            has_ledger: Whether the ledger is still there. If so, its entries are kept.
+            has_ledger: Whether the ledger, the database of persistent entries, is still there.
 
         Returns:
             Whether saved entries, or a ledger, were discarded together with the index.
@@ -490,7 +498,8 @@ class Startup(Job):
             self.state = DiskState.DECIDED
             self._reopen_at = inf
 
-        if has_ledger:  # Only the other entries are gone, so record their log as empty.
+        if has_ledger:
+            # Only the non-persistent entries are gone, so record that their files are empty.
             if self.found_on_disk is not None:
                 self.found_on_disk = replace(self.found_on_disk, oldest=0, size_bytes=0)
             return False
@@ -498,8 +507,8 @@ class Startup(Job):
         if self.saved_entry_count == 0 and self._found_ledger is None:
             return False
 
-        # Forget the index, so that it is neither loaded nor saved again. A backfill would otherwise
-        # skip the entries that it lists, although their values are gone.
+        # If the index were loaded, other nodes would not resend the entries that it lists, although
+        # their values are gone.
         self.found_on_disk = _EMPTY_DISK
         self.state = DiskState.NO_INDEX
         self.saved_entry_count = 0
@@ -508,26 +517,24 @@ class Startup(Job):
         return True
 
     def adopt_or_wipe(self, ownership: SlotOwnership, now: float) -> None:
-        """Decide whether to serve the entries on disk, hide them until validated, or wipe them.
+        """Decide whether to serve the entries on disk, hide them until confirmed, or wipe them.
 
-        Nothing happens until this process has joined a running cluster, because only that cluster's
-        tier map shows whether the entries are still valid. Call this before the shard takes over
-        the slots of that map.
+        Only the tier map of a running cluster shows whether the entries are still valid. So nothing
+        happens until this process has joined one. Call this before taking over that map's slots.
         """
-        self._resume_from_memory()
+        self._resume_from_memory()  # if this process has kept running through a cluster stop
 
-        # This process must have joined. Until then, its incarnation is empty.
         me = self.view.me
         if me is None or not me.incarnation or me.incarnation != ownership.incarnation:
-            return
+            return  # This process has not joined yet.
         if self.view.map.is_stopped or self.store.is_frozen_for_shutdown:
             return
 
         is_disk_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
         is_expected_to_recover = bool(me.saved_incarnation) and me.has_crashed
         if is_disk_closed and is_expected_to_recover:
-            # The cluster relies on this disk, so go on with the record of it that the last stop
-            # has saved elsewhere.
+            # The cluster counts on this disk's entries, but the disk has not opened. Use the copy
+            # of its index that the last stop has saved elsewhere.
             self._resume_without_disk(now)
 
         if self.found_on_disk is not None:
@@ -555,21 +562,22 @@ class Startup(Job):
         """
         validity = self._assess_validity(me, disk)
 
-        # Without replicas, the entries of slots that moved away while this disk was out are lost.
+        # In a cluster without replicas, slots may have moved away while this disk was failing.
+        # Their entries could not be copied, so count them as lost.
         has_only_copies = self.saved_entry_count > 0 and self.view.map.copies == 1
         if has_only_copies and not me.disk_counts_as_copy:
             self._count_uncopied_slots(disk.snapshot, validity)
 
         match DISK_ACTIONS[self.state, validity]:
-            case DiskAction.ADOPT:
+            case DiskAction.ADOPT:  # serve the entries
                 self._resume(disk, now)
-            case DiskAction.CHECK:
+            case DiskAction.CHECK:  # hide them until their owners confirm them
                 self._load_unchecked(disk, now)
-            case DiskAction.KEEP_PARTS:
+            case DiskAction.KEEP_PARTS:  # keep only the files of large values
                 self._keep_only_parts(now)
             case DiskAction.WIPE:
                 self.wipe(now)
-            case DiskAction.LEAVE:
+            case DiskAction.LEAVE:  # it belongs to another cluster, so do not touch it
                 self._leave_disk(disk.opened, now)
             case action:
                 assert_never(action)
@@ -608,8 +616,8 @@ class Startup(Job):
         """Work out from the tier map how far the entries on the disk can still be trusted.
 
         - CURRENT: they have missed no write.
-        - FOREIGN: they are values of another cluster, or of a later map than ours.
-        - UNWANTED: the disk is drained, or is another cluster's and has no values.
+        - FOREIGN: they belong to another cluster, or to a later state of this one.
+        - UNWANTED: the disk has been drained, or is another cluster's and is empty.
         - OUTDATED: some may be stale, but other nodes can tell which.
         - UNCHECKABLE: some may be stale, and nobody can tell which.
         """
@@ -619,14 +627,14 @@ class Startup(Job):
         tier_health = self.store.tier_health
         has_index = bool(disk.opened.index)
         if has_index and self._has_values and not self.view.map.descends_from(disk.snapshot.map):
-            return Validity.FOREIGN  # Such a disk has opened too late to prevent the join.
+            return Validity.FOREIGN  # Had the disk opened earlier, the node would not have joined.
 
         is_of_other_cluster = has_index and disk.snapshot.map.cluster_id != self.view.map.cluster_id
         if is_of_other_cluster or tier_health.is_drained(COLD):
             return Validity.UNWANTED
 
-        # If the disk opened late, the store may hold keys already. The saved index cannot be loaded
-        # then, because a key must not be both in memory and in that index.
+        # To be checked, the saved entries must be loaded. That is impossible if the disk opened so
+        # late that new entries have been stored meanwhile, because a key could then exist twice.
         can_load_index = tier_health.tiers[COLD].is_usable and self.store.entry_count == 0
         if can_load_index and self._can_be_checked(disk):
             return Validity.OUTDATED
@@ -668,20 +676,21 @@ class Startup(Job):
     def _hide_until_checked(self, disk: _OpenedDisk, slots: Sequence[int]) -> None:
         """Hide the saved entries of these slots until other nodes confirm that they are current.
 
-        Persistent entries can also be restored without such a confirmation, if their keys have not
-        changed while this node was away. For that they are "suspended" with a baseline: the last
-        map version and commit at which they were up to date. That is skipped if the ledger is
-        invalid, which means that writes were acknowledged without it before the crash.
+        Persistent entries have a second way back. They are "suspended", with a record of when they
+        were last up to date. Other nodes log which keys have changed since then, and the unchanged
+        entries can be restored.
         """
         store = self.store
         header = disk.header
         me = self.view.members[self.view.node]
+
+        # The ledger is invalid if writes were acknowledged without it before the crash.
         is_ledger_invalid = (
             self.has_crashed and disk.snapshot.map.version <= me.ledger_invalid_until
         )
 
         if not is_ledger_invalid:
-            # Rows that the previous process had already suspended stay so.
+            # Entries that the previous process had already suspended keep their earlier record.
             for slot, (baseline, changed_keys) in header.suspended.items():
                 store.suspend({slot: Baseline(*baseline)}, {slot: ChangedKeys.of(changed_keys)})
             store.suspend(self._find_baselines(disk.snapshot, slots), header.changes_in_flight)
@@ -691,17 +700,17 @@ class Startup(Job):
     def _find_baselines(self, snapshot: SlotSnapshot, slots: Sequence[int]) -> dict[int, Baseline]:
         """Return, by slot, the last tier map version and commit at which the disk was up to date.
 
-        Other nodes later use this baseline to tell which keys have changed since. ``snapshot`` says
-        what the previous process stored, and slots that it did not store are left out.
+        Other nodes use this "baseline" to tell which keys have changed since. ``snapshot`` has the
+        slots and the tier map that the previous process saved. Slots that it did not store are left
+        out.
         """
         node = self.view.node
         stopped_map = self.view.previous
 
-        # The disk is up to date until the cluster's stop only if this node was still serving then.
-        # `_held_slots_until_stop` alone does not prove that:
-        # 1. This node is voted out before its next disk commit, and the owner then deletes a key.
-        # 2. All nodes crash, and only our disk survives. We serve at once, so the map never records
-        #    that we had lost our slots.
+        # If this node served until the whole cluster stopped, its disk was up to date until then.
+        # Having kept its slots is not enough:
+        # 1. This node is voted out, and the owner of a slot then deletes a key.
+        # 2. All nodes crash. Only our disk survives, so the map never takes our slots away.
         # 3. With the stop as the baseline, the key would seem unchanged, and would be restored.
         has_served_until_stop = node in stopped_map.stop.served
         if has_served_until_stop and self._held_slots_until_stop(snapshot):
@@ -741,9 +750,9 @@ class Startup(Job):
     def _resume(self, disk: _OpenedDisk, now: float) -> None:
         """Load the entries of a disk that is still up to date, and resume replicating them.
 
-        Slots whose entries could differ from another node's stay hidden until they are validated.
-        If any entries are missing, or the ledger is, all slots are marked as incomplete, so that
-        they are backfilled.
+        This happens when the whole cluster restarts. In the "valid" slots, the entries are served
+        at once. In the others they could differ from another node's, so they are hidden until
+        confirmed.
         """
         store = self.store
         header = disk.header
@@ -751,7 +760,8 @@ class Startup(Job):
         valid_slots = self._valid_slots(snapshot)
         is_ledger_missing = bool(header.ledger_commits) and not self._is_ledger_current(header)
 
-        # Load the entries. If any are lost on the way, they could be from any slot.
+        # Load the entries. If any are missing, they could be from any slot, so mark all slots as
+        # incomplete. Other nodes then fill them.
         removed_before = store.removed_counts.total()
         self.adopt(disk.opened, range(SLOTS), now)
         has_lost_entries = store.removed_counts.total() > removed_before
@@ -763,7 +773,7 @@ class Startup(Job):
         owned_slots = self._still_owned_slots(snapshot)
         self._inherit_change_logs(disk, owned_slots)
 
-        # Hold back all answers until a commit has recorded which values are hidden. Otherwise:
+        # If a replica's values replace ours, answer nobody until our disk records that. Otherwise:
         # 1. A replica has a newer value than our disk, and a client reads it.
         # 2. All nodes crash again, and our disk still shows its older value as valid.
         # 3. The client now reads the older value.
@@ -771,6 +781,7 @@ class Startup(Job):
         if slots_taken_from_replicas:
             store.ledger_index.delay_all_answers()
 
+        # Continue replication, beginning with the changes that replicas may have missed.
         store.resume_checks(snapshot.incomplete)
         unreplicated = read_unreplicated(disk.opened.index, self.wall, now)
         self._resume_replication(snapshot, unreplicated, min_epochs=[0] * SLOTS)
@@ -834,9 +845,9 @@ class Startup(Job):
     def _valid_slots_after_crash(self, snapshot: SlotSnapshot) -> frozenset[int]:
         """Return the owned slots whose values on disk may be served after this node has crashed.
 
-        The last writes may have reached only this disk, or only a replica. A replica that has kept
-        all its entries through the crash is "intact", and its values take precedence. So a slot is
-        valid if it has no intact replica, or if this disk is known to agree with the replicas.
+        The last writes may have reached only this disk, or only a replica, so one side must give
+        way. A replica wins if it is "intact", which means that it has kept all its entries. So this
+        disk is used where no replica is intact, or where it is known to agree with them.
         """
         saved_holders = holders_and_guests(snapshot.map)
         current_holders = holders_and_guests(self.view.map)
@@ -854,40 +865,35 @@ class Startup(Job):
         return owned_slots & trusted_slots
 
     def _valid_slots_after_clean_stop(self, snapshot: SlotSnapshot) -> frozenset[int]:
-        """Return the slots whose saved entries may be served after a clean stop.
+        """Return the slots whose saved entries may be served at once after a clean stop.
 
-        A slot is valid if this node's copy cannot contradict another node's. That is so in three
-        cases:
-
-        1. This node still owns the slot.
-        2. It is the first of the slot's holders that has kept all its entries (is "intact").
-        3. It has missed no write, and the slot's owner knows what its replicas have.
+        The last writes may have reached only some of a slot's nodes. So this node's copy is valid
+        only if it takes precedence over the other copies, or cannot differ from them.
         """
-        saved_holders = holders_and_guests(snapshot.map)
-        intact_members = self._intact_members()
+        saved_holders = holders_and_guests(snapshot.map)  # by slot, the owner and then the replicas
+        intact_members = self._intact_members()  # those that have kept all their entries
 
-        # Two replicas may differ in their owner's last writes. So a slot that this node does not
-        # own is trusted only if this node is the first of its holders that is intact.
-        valid_slots = self._still_owned_slots(snapshot).union(
+        # Our copy takes precedence if we own the slot, or are the first of its intact holders.
+        slots_where_first = {
             slot
             for slot in snapshot.slots
             if _first_among(saved_holders[slot], intact_members) == self.view.node
-        )
-        may_have_missed_writes = not self._has_missed_no_write(snapshot)
-        if may_have_missed_writes:
+        }
+        valid_slots = self._still_owned_slots(snapshot) | slots_where_first
+        if not self._has_missed_no_write(snapshot):
             return valid_slots
 
-        # This node has missed no acknowledged write, so its other slots are valid too, unless their
-        # owner has crashed. Such an owner no longer knows which writes its replicas are missing,
-        # unless it had reported before the stop that they had all of them.
+        # In the other slots, the owner resends its last writes, which makes the copies equal. An
+        # owner that has crashed cannot do so, which is harmless only if it had nothing to resend.
         crashed_members = {
             member.id
             for member in self.view.map.members
             if member.saved_incarnation and member.has_crashed
         }
-        unsure_owners = crashed_members.difference(self.view.previous.stop.replicated)
+        owners_with_nothing_to_resend = self.view.previous.stop.replicated
+        unreliable_owners = crashed_members.difference(owners_with_nothing_to_resend)
         return valid_slots.union(
-            slot for slot in snapshot.slots if _owner(saved_holders[slot]) not in unsure_owners
+            slot for slot in snapshot.slots if _owner(saved_holders[slot]) not in unreliable_owners
         )
 
     def _intact_members(self) -> set[str]:
@@ -931,10 +937,14 @@ class Startup(Job):
     ) -> None:
         """Resume replication of the saved slots, as if there had been no restart.
 
+        The "valid" slots keep their entries. The entries of the other slots may be stale, and are
+        hidden.
+
         Args:
             snapshot: The slots that this node stored when it stopped.
             unreplicated: The changes that other nodes may be missing, and that must be resent.
-            min_epochs: By slot, the epoch below which entries stay hidden.
+            min_epochs: By slot, the epoch (a counter stored with each entry) below which entries
+                are hidden.
         """
         store = self.store
         replica_state = self.replica_state
@@ -943,7 +953,8 @@ class Startup(Job):
         min_epoch_by_slot = {slot: min_epochs[slot] for slot in self._valid_slots(snapshot)}
         valid_slots = min_epoch_by_slot.keys()
 
-        # Take the slots over, and suspend the rows of those that are not valid.
+        # Take the slots over. Set aside the persistent entries of the invalid slots, so that the
+        # unchanged ones can be restored later.
         incomplete_replica_slots = snapshot.incomplete - snapshot.owned
         store.completeness.mark_rows_known(valid_slots - incomplete_replica_slots)
         replica_state.resume(resumed_map, min_epoch_by_slot, snapshot.incomplete)
@@ -1013,14 +1024,15 @@ class Startup(Job):
     def _restore_index(self, opened: ColdOpened, slots: Container[int], now: float) -> bool:
         """Load the saved index of the entries on disk, for these slots only.
 
-        The ledger is used too, if it matches the index. Return False if there was nothing to
-        restore.
+        Persistent entries are in a separate database, the ledger, which is used only if it matches
+        the index. Return False if there was nothing to restore.
         """
         index = self._decoded_index
         self._decoded_index = None
         if index is None:
             index = decode_index(self.store, opened.index, self._found_ledger)
 
+        # The saved expiry times are on the previous process's clock, and must be shifted to ours.
         header = index.header
         clock_shift_s = self.wall.shift_s(header.stamp, now)
         has_ledger = self._is_ledger_current(header)
@@ -1055,9 +1067,7 @@ class Startup(Job):
         return self.has_crashed or self._found_ledger.commit in header.ledger_commits
 
     def _adopt_ledger(self, row_count: int, shift_s: float) -> None:
-        """Start to use the ledger that was found on disk.
-
-        Changes that the last process could not write to it, and saved elsewhere, are applied too.
+        """Start to use the ledger (the database of persistent entries) that was found on disk.
 
         Args:
             row_count: The number of persistent entries in the ledger.
@@ -1070,11 +1080,13 @@ class Startup(Job):
         saved_map = read_snapshot(ledger.header).map if ledger.header else None
         self.ledger_writer.adopt(ledger, saved_map, row_count, shift_s)
 
+        # If the disk was failing at the last stop, the changes that it missed were saved elsewhere,
+        # together with the ledger's index.
         missed_changes = self.missed_changes
         if missed_changes is None:
             return
         if not self.has_crashed:
-            # The disk was closed cleanly, so it has missed nothing, and can load its own index.
+            # The disk was closed cleanly, so leave out the index and the expiries, which it has.
             missed_changes = missed_changes._replace(slots=(), expiries={})
         missed_changes.apply(self.store)
 

@@ -261,15 +261,19 @@ class DecodedIndex(NamedTuple):
 
 
 def encode_index(store: EntryStore, header: Header, unreplicated: Unreplicated) -> bytes:
-    """Serialize the index of the entries on disk at a clean stop, for the next process to load."""
+    """Serialize the index of the entries on disk at a clean stop, for the next process to load.
+
+    The index consists of large arrays. Some describe the blocks on disk, and the others form
+    "leaves", which each locate a range of keys. The arrays are saved as raw bytes, after a table
+    that gives their lengths.
+    """
     live_leaves = store.packed.index.leaves
     # Dead leaves list entries that were deleted, but whose space is not released yet.
     dead_leaves = list(store.packed.leaves_to_release)
     for tombstone in store.tombstones:
         dead_leaves.extend(tombstone.detached_leaves)
 
-    # The table gives the sizes of the arrays, which follow it as raw bytes.
-    arrays = [getattr(store.log, name) for name in _COLUMNS]
+    arrays = [getattr(store.log, name) for name in _COLUMNS]  # those that describe the blocks
     table = _LogTable(
         parts=store.parts.saved(),
         shift_s=store.packed.index.shift_s,
@@ -279,6 +283,7 @@ def encode_index(store: EntryStore, header: Header, unreplicated: Unreplicated) 
         leaves={slot: _shapes_of(leaves) for slot, leaves in live_leaves.items()},
         dead=_shapes_of(dead_leaves),
     )
+
     for leaves in (*live_leaves.values(), dead_leaves):
         for leaf in leaves:
             arrays.extend(leaf.columns)
@@ -399,8 +404,9 @@ def _decode_clear(fields: Sequence[Any] | None) -> Clear | None:
 def decode_index(store: EntryStore, index: bytes, ledger: FoundLedger | None) -> DecodedIndex:
     """Decode a saved index for `restore`, without changing the store.
 
-    This is the step whose time grows with the number of entries. It is separate so that it can be
-    done before the node joins.
+    This takes long for many entries, so it is done before the node joins. The result includes the
+    list of parts, the files that hold large values. ``ledger`` describes the database of persistent
+    entries, which also records the parts.
     """
     reader = _Reader(index)
     header = reader.read_header()
@@ -408,7 +414,7 @@ def decode_index(store: EntryStore, index: bytes, ledger: FoundLedger | None) ->
 
     has_only_header = not reader.rest
     if has_only_header:
-        # The node has crashed, so the ledger has the only list of parts, if there is any list.
+        # After a crash there is only the header, so the ledger has the only list of parts.
         parts_on_disk = parts_in_ledger if ledger is not None else None
         log = None
     else:
@@ -426,12 +432,12 @@ def restore(
     """Load a decoded index into the store, so that the entries on disk can be read again.
 
     Only the entries of ``slots`` are kept. ``shift_s`` translates the saved expiry times to this
-    process's clock. ``has_ledger`` says whether the disk also has a usable ledger.
+    process's clock. ``has_ledger`` says whether the disk also has usable persistent entries.
 
     Returns:
         False if there is nothing to restore, or the store has already made blocks of its own.
     """
-    store.raise_version(index.header.version)
+    store.raise_version(index.header.version)  # New writes must get higher versions.
 
     log = index.log
     has_saved_blocks = log is not None and any(slot in slots for slot in log.leaves)
@@ -440,11 +446,13 @@ def restore(
     if not has_anything_saved or has_new_blocks:
         return False
 
+    # Restore the ordinary entries, which are packed into a log of blocks.
     if log is not None:
         store.log.restore(log.table.figures, zip(_COLUMNS, log.columns, strict=True))
         store.packed.restore(log.table.last_block, log.dead)
         store.packed.index.adopt(log.leaves, log.table.shift_s + shift_s)
 
+    # Restore the files of large values, and the prefix deletes that are still being applied.
     store.parts.restore(index.parts)
     store.budget.cover_adopted_content()
     for selector, slot_mask, version in index.header.tombstones:

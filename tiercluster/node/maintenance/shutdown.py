@@ -113,17 +113,17 @@ class Shutdown(Job):
 
     def __post_init__(self) -> None:
         self._phase = _Phase.SERVING
-        self._deadline = 0.0
-        self._grace_s = 0.0
-        self._swept_slots = 0
-        self._evacuations: list[Evacuation] = []
-        self.closed: StoreClosed | None = None
+        self._swept_slots = 0  # how many slots have been cleared of expired entries
+        self._evacuations: list[Evacuation] = []  # each moves one memory tier's entries to disk
+        self.closed: StoreClosed | None = None  # the final report
 
-        # The progress that `_has_stalled` last saw.
+        # Saving is given up if the counts of moved and written entries stand still for `_grace_s`.
+        self._grace_s = 0.0
+        self._deadline = 0.0
         self._moved_count = 0
         self._written_count = 0
 
-        # These are recorded by `freeze`.
+        # What the node had when it stopped accepting changes. `freeze` fills these in.
         self.snapshot = SlotSnapshot(
             map=TierMap(),
             incarnation="",
@@ -132,9 +132,9 @@ class Shutdown(Job):
             incomplete=frozenset(),
         )
         self._removed_before_freeze = 0  # the number of entries that had left the store
-        self._unreplicated: Unreplicated = []
-        self._changes_in_flight: Mapping[int, ChangedKeys] = {}
-        self._change_logs: list[SlotHistory] = []
+        self._unreplicated: Unreplicated = []  # the changes that replicas may be missing
+        self._changes_in_flight: Mapping[int, ChangedKeys] = {}  # the keys of those, by slot
+        self._change_logs: list[SlotHistory] = []  # the keys that absent nodes have missed
 
     @property
     def is_begun(self) -> bool:
@@ -229,16 +229,17 @@ class Shutdown(Job):
         return now >= self._deadline
 
     def tick(self, now: float) -> None:
-        """Do the next step of the shutdown: drop expired entries, or save the others to disk.
+        """Do the next step of the shutdown.
 
-        If the disk store is still opening, wait for it first, so that the entries already on it are
-        not lost.
+        The steps are to drop the expired entries (SWEEPING), to move the others from memory to disk
+        (MOVING), and to wait for those writes (FLUSHING). A node that is still opening its disk
+        waits for that first, so that the entries already there are not lost.
         """
         match self._phase:
             case _Phase.SERVING | _Phase.CLOSING | _Phase.OVER:
                 pass
             case _Phase.SWEEPING if self.startup.is_reading(now):
-                # Reading the saved index counts as progress.
+                # The disk is still being read after the start, which counts as progress.
                 self._deadline = now + self._grace_s
             case _Phase.SWEEPING if self.startup.is_opening and not self._has_stalled(now):
                 pass  # Keep waiting for the disk.
@@ -327,7 +328,8 @@ class Shutdown(Job):
             total_count=self._count_entries_to_save(),
         )
 
-        # Do not wait twice for a disk that hangs: `docker stop` kills the process after 10 s.
+        # If the disk hangs, we have already waited for it. Subtract that time from the timeout,
+        # because `docker stop` kills the process after 10 s.
         last_progress_at = self._deadline - self._grace_s  # Progress renews the deadline.
         stalled_s = now - last_progress_at
         index_write_s = len(clean_stop.index) / SLOWEST_BYTES_PER_S
@@ -370,7 +372,7 @@ class Shutdown(Job):
             total_count: How many entries a stop without any loss would have saved.
         """
         has_failed = isinstance(outcome, Failure)
-        has_marker = clean_stop.marker is not None and not has_failed
+        has_marker = clean_stop.marker is not None and not has_failed  # The stop was clean.
         if has_failed:
             saved_count = 0
         elif isinstance(outcome, ColdWritten):
@@ -378,8 +380,8 @@ class Shutdown(Job):
             log = self.store.log
             saved_count -= log.evict(min(outcome.oldest, log.end))
 
-        # The changes that did not reach the disk are saved elsewhere. If this process has none to
-        # collect, pass on those that it has inherited from the previous one.
+        # The changes that the disk has missed go into the report, and are saved elsewhere. If this
+        # process never used the disk, it passes on those that the previous process has left.
         missed_changes = self._collect_missed_changes(now)
         if missed_changes is None:
             missed_changes = self.startup.missed_changes
@@ -404,7 +406,9 @@ class Shutdown(Job):
         self.outbox.control(self.closed)
 
     def _collect_missed_changes(self, now: float) -> MissedChanges | None:
-        """Collect the changes that have not reached the ledger, to be saved outside its disk.
+        """Collect the changes of persistent entries that have not reached the ledger on disk.
+
+        They are saved outside the ledger's disk, so that they survive if that disk is failing.
 
         Returns:
             None if this process has no ledger, or the cluster does not keep missed changes.
@@ -443,24 +447,24 @@ class Shutdown(Job):
     def _build_marker_and_index(self, now: float) -> _CleanStop:
         """Return what to write when closing the disk: a marker of a clean stop, and the index.
 
-        Neither is written if the disk is unreadable, or its ledger is out of date. The next process
-        then starts as after a crash.
+        The marker tells the next process that it may trust the index of entries. If that cannot be
+        promised, neither is written, and the next process starts as after a crash.
         """
-        # A store that is still opening would get an empty index, which would invalidate its data.
+        # If this process has not loaded the disk yet, its index would wrongly say that the disk is
+        # empty. Stale rows are persistent entries whose newer values never reached the disk.
         is_unopened = self.startup.is_opening or self.startup.has_crashed
         if is_unopened or self.ledger_writer.has_stale_rows:
             return _NO_CLEAN_STOP
 
         tier_health = self.store.tier_health
         cold_tier = tier_health.tiers[COLD]
-        unused_disk = self.startup.found_on_disk  # None once this process has loaded or wiped it
-        if (
-            unused_disk is not None
-            and unused_disk.marker is not None
-            and not cold_tier.is_taken_out
-        ):
-            # The node stops before it has loaded the disk, so keep the previous process's index.
-            return _CleanStop(unused_disk.marker, unused_disk.index)
+
+        # If the disk is still as the previous process closed it, write back its marker and index.
+        untouched_disk = self.startup.found_on_disk  # None once it has been loaded or wiped
+        if untouched_disk is not None:
+            was_closed_cleanly = untouched_disk.marker is not None
+            if was_closed_cleanly and not cold_tier.is_taken_out:
+                return _CleanStop(untouched_disk.marker, untouched_disk.index)
 
         if not cold_tier.is_readable:
             return _NO_CLEAN_STOP

@@ -96,13 +96,14 @@ class Backlog:
         return True
 
     def defer_if_client_is_behind(self, identity: bytes, request: Request) -> bool:
-        """Defer a read whose client has too many unread answers, or refuse it if too many wait.
+        """Postpone a read if its client has many answers that it has not received yet.
 
-        Return False if the request is not such a read, and so is left to the caller.
+        Further answers would only use up this node's memory. If too many reads are already waiting,
+        the read is refused. Return False if the caller should serve the request as usual.
         """
         if request.kind not in _READS:
             return False
-        # A read must not overtake the held reads of its connection, even if that is free by now.
+        # Once a connection has postponed reads, later ones queue behind them, to keep their order.
         if identity not in self.held_reads and not self._is_clogged(identity):
             return False
 
@@ -120,7 +121,11 @@ class Backlog:
         return True
 
     def serve_some(self) -> None:
-        """Alternate between bulk requests and the reads held for slow clients, for TURN_S."""
+        """Serve postponed requests for a short time, taking turns between the two kinds.
+
+        Bulk requests were postponed because they are large. Held reads were postponed because their
+        connections were clogged with unread answers.
+        """
         deadline = self._clock() + TURN_S
         ready_connections = deque(
             identity for identity in self.held_reads if not self._is_clogged(identity)

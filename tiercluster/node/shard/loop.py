@@ -265,7 +265,8 @@ class ShardLoop:
     ) -> None:
         """Decode a request and handle it, or refuse it if it is malformed.
 
-        See `Requested` for ``identity`` and ``has_room``.
+        ``identity`` identifies the connection. ``has_room`` is False for a connection beyond the
+        node's limit.
         """
         try:
             request = decode_request(frames)
@@ -298,6 +299,7 @@ class ShardLoop:
         """Check the recipient and the sender's rights; then defer the request or handle it."""
         now = self._clock()
 
+        # The request may be meant for another node that had this address before.
         # Hot path: the first comparison spares most requests the call.
         if request.to != self._view.as_recipient and self._view.is_someone_else(request.to):
             self._refuse_misdirected(identity, request, now)
@@ -312,13 +314,14 @@ class ShardLoop:
                 self._step(Intercepted(identity, request.rid, request.kind, status, fields), now)
                 return
 
-            # Some requests must carry their sender along, for checks that are made later.
+            # Some requests must carry their sender along, for checks that are made later. A read
+            # may instead lose its claims on missing keys, if the sender may not write those keys.
             if request.kind in KINDS_WITH_SENDER:
                 request = bind(sender, request)
             else:
                 request = without_denied_claims(sender, request)
 
-        # A client may ask for memory before it sends a large write (`reservations.py`).
+        # Before a client sends a large write, it may ask this node to reserve memory for it.
         if request.slow:
             if request.slow.asked_bytes:
                 self._reservations.ask(identity, request, now)
@@ -345,10 +348,6 @@ class ShardLoop:
         # 2. Until n3 has joined again, the map still has it there. So pings to n3 reach n2.
         # 3. n2 would grant n1 a lease on two links, and one grantor would count as two.
         # 4. n2 would also grant itself a lease, and then wait forever to hear from itself.
-        # 1. All nodes crash, and n2 comes back at the address that n3 had.
-        # 2. Until n3 has joined again, the map still has it there. So pings to n3 reach n2.
-        # 3. n2 would grant n1 a lease on two links, and one node would count as two.
-        # 4. n2 would also grant itself a lease, and then wait forever to hear from its holder.
         self._core.reports.count_refused(Status.MISDIRECTED)
 
         reason = Refusal(f"another node, {self._view.node}, now answers at its address")

@@ -87,8 +87,7 @@ class MapSteps:
             # of the old map. Many later steps ask whether the store is frozen.
             self.unfreeze_if_resumed,
             self.freeze_if_stopping,
-            # Effects are carried out in order, so links to new nodes prepend_saved messages to
-            # them.
+            # Effects are carried out in order, so links to new nodes precede messages to them.
             self.link_peers,
             # All later steps read the new map from the view.
             self.advance_view,
@@ -179,21 +178,22 @@ class MapSteps:
     def freeze_if_stopping(self, change: MapChange) -> None:
         """Freeze the store if the map takes this node's slots away because the node is stopping.
 
-        The entries are then saved for the node's next process, instead of being hidden like those
-        of any other slot that the node loses.
+        Normally a node discards the entries of slots that it loses. A frozen store keeps them, so
+        that they can be saved for the node's next process.
         """
         me = change.new.member(self.engine.view.node)
         if me is None or me.incarnation != self.ownership.incarnation:
             return
 
-        # A handover counts only if the map also says that this node is stopping. Otherwise:
-        # 1. The node hands its slots over, and freezes its store.
-        # 2. A later map gives it slots again. With a frozen store, it seems fully synced.
-        # 3. It now owns keys that it can neither serve nor hand over.
+        # Case 1: this node has handed its slots over. It must also be stopping, or a later map
+        # could give it slots again, which it could neither serve nor hand over with a frozen store.
         has_handed_over = me.stopping and me.handed_over
+
+        # Case 2: it was marked as down while it was waiting to hand them over.
         is_out_during_handover = self.heartbeats.hands_over and me.state is not NodeState.UP
 
-        # When the whole cluster stops, the map names the incarnation whose disk it expects back.
+        # Case 3: the whole cluster stops. The map then names the processes whose disks it expects
+        # back (`saved_incarnation`).
         is_disk_awaited = (
             me.saved_incarnation != ""
             and me.saved_incarnation == self.engine.replica_state.incarnation
@@ -229,8 +229,8 @@ class MapSteps:
     def keep_disk_if_rejoined(self, change: MapChange) -> None:
         """Keep the disk's entries if this process rejoins the cluster after it was voted out.
 
-        A node that restarts after a crash keeps them too. They may be stale, so they stay hidden
-        until their owners confirm them (see `ReplicaState`).
+        The entries may be stale, so they stay hidden until their owners confirm them. That is still
+        much quicker than copying them all again.
         """
         view = self.engine.view
         is_member = bool(view.incarnation)
@@ -239,8 +239,8 @@ class MapSteps:
         if not is_member or was_already_member:
             return
 
-        # A forced recovery of the cluster can roll back its history, so that the same version
-        # number stands for different values. Keep the entries only if none has happened.
+        # Owners confirm entries by their version numbers. If the cluster was founded anew or
+        # recovered by force since our last join, the same number may stand for another value.
         history = change.new.cluster_id, change.new.recovery
         if history == self._history_at_last_join and not self.engine.store.is_frozen_for_shutdown:
             self.engine.store.keep_disk()
@@ -304,8 +304,8 @@ class MapSteps:
         engine = self.engine
         replica_state = engine.replica_state
 
-        # First set the persistent entries of the affected slots aside, so that the unchanged ones
-        # can be restored later. That is no longer possible once the store has hidden them as stale.
+        # First set aside the persistent entries that are about to be hidden. If this node gets
+        # their slots back, it can then restore those whose keys have not changed.
         engine.peering.suspend()
 
         # The first holder of a slot is its owner. A slot may have no holders at all.
@@ -317,7 +317,8 @@ class MapSteps:
             change.new.ring_version, replica_state.min_epochs, replica_state.epoch, is_owned_by_slot
         )
 
-        # Slots that have moved away may have left entries here that their new holders lack.
+        # A slot may have moved away while some of its entries were unreadable here. This node must
+        # pass those on to the slot's new nodes later.
         moved_slots = engine.returns.use_map()
         engine.guest_slots.add_slots_to_share(moved_slots)
 

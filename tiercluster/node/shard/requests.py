@@ -138,17 +138,15 @@ class Requests:
     # --- requests ---------------------------------------------------------------------------------
 
     def serve(self, origin: Origin, request: Request, now: float, has_room: bool = True) -> None:
-        """Admit a data request and carry it out, unless it is a write that was applied before.
+        """Check that this node may serve a read or a write, and carry it out at most once.
 
-        A client that gets no answer sends its write again. To the same node it sends the same id
-        with ``request.retry`` set. To a new owner it sends a new id, with the first one in
-        ``request.prior``.
+        A client that gets no answer sends its write again. To the same node, it sends the same
+        request id (``rid``). To a new owner, it sends a new id, and the first one in ``prior``.
 
         ``has_room`` is False if the request's connection is beyond the node's limit.
         """
         if request.kind in WRITES:
-            # A write is a duplicate if this node remembers its id. Ids are forgotten after a while,
-            # so also check whether the first attempt is still waiting, for example for the disk.
+            # Ids are forgotten after a while, but the first attempt may still be waiting then.
             is_duplicate = self.retries.answers.knows(request.client, request.rid) or (
                 request.retry and self._replies.is_write_deferred(request.client, request.rid)
             )
@@ -198,8 +196,9 @@ class Requests:
             The write with its complete body, or None if it has been refused.
         """
         if write.slow:
-            # Such a client may retry for longer. It may also leave out the body, if this node has
-            # kept that from an attempt that it refused.
+            # A client on a slow link may retry for longer, so remember its write for longer. To
+            # save time, it does not resend a large value that this node has kept from a refused
+            # attempt.
             origin.remembered_until += write.slow.kept_ms / 1000
             complete_write = self._with_kept_body(write, write.slow)
             if complete_write is None:
@@ -208,7 +207,7 @@ class Requests:
                 return None
             write = complete_write
 
-        # This check must come before the admission checks. Otherwise:
+        # If we cannot tell whether a retry was applied, say so before any other refusal. Otherwise:
         # 1. An attempt of an INCR is applied, and then forgotten.
         # 2. Its retry is refused, which tells the client that nothing was applied.
         # 3. The client sends the write again under a new id, and it counts twice.
@@ -279,7 +278,7 @@ class Requests:
         # Hot path: a GET skips the general dispatch in `Verbs.handle`.
         fields = request.fields
         if type(fields) is Get:
-            origin.claims = fields.claims
+            origin.claims = fields.claims  # missing keys that the client offers to compute
             origin.sender = request.sender
             answer = self._verbs.get(fields, slots, origin, now)
         else:
@@ -312,11 +311,15 @@ class Requests:
     def _retry_other_write(
         self, origin: Origin, request: Request, slots: Sequence[int], now: float
     ) -> None:
-        """Handle the retry of a write, other than a SET, that an earlier owner may have applied."""
+        """Handle the retry of a write, other than a SET, that an earlier owner may have applied.
+
+        If the earlier owner did apply it, this node has probably received it as a replica, and can
+        repeat the answer.
+        """
         earlier_answer = self.retries.earlier_answer(request, slots, now)
         if earlier_answer is None:
-            # No earlier attempt is known, so apply the write. If applying it twice would do harm,
-            # flag it: the lookup checks again in case it fetches the key from a replica.
+            # No earlier attempt is known, so apply the write. If the key then has to be fetched
+            # from a replica, that copy may already include it. The flag asks for another check.
             origin.is_in_doubt = request.kind not in REPEATABLE_WRITES
             self._apply(origin, request, slots, now)
             return
@@ -325,8 +328,8 @@ class Requests:
             self._refuse(origin, request, earlier_answer.status, earlier_answer.fields.text, now)
             return
 
-        # The write was applied, but other replicas of the earlier owner may not have it until they
-        # confirm that we have resent it. So the answer waits like that of a new write.
+        # The write was applied, but our own replicas may not have it yet. So the answer waits for
+        # them, like that of a new write.
         self._remember_write(origin, request, answer=None, now=now)
         origin.client = request.client
         self._answer_when_safe(origin, (earlier_answer.status, earlier_answer.fields, b""), now)
@@ -383,7 +386,7 @@ class Requests:
         Replication keeps the answer true if this node dies. For persistent values, the commit to
         disk keeps it true even if all nodes die.
         """
-        # If the ledger's writer holds the answer back, it returns it after its next commit.
+        # If the answer has to wait for a commit to disk, this method is called again afterwards.
         if self._ledger_index.is_used and self._engine.ledger_writer.delay_until_committed(
             origin, answer, now
         ):
@@ -392,7 +395,7 @@ class Requests:
 
         status, fields, body = answer
         if origin.earlier_versions:
-            # A retried SET, of which earlier attempts may have stored some keys.
+            # This is a retried SET. Add the keys that earlier attempts have already stored.
             fields = with_earlier_versions(fields, origin.earlier_versions)
 
         # Reads wait for the replicas too. Otherwise:
@@ -403,7 +406,8 @@ class Requests:
             self._replies.defer(origin, now)
             return
 
-        # A GET may ask to claim the keys that it misses, because its client will compute them.
+        # A client that will compute the missing keys may ask to claim them, so that other clients
+        # wait for its result.
         if origin.claims and type(fields) is Values and MISS in fields.sizes:
             fields = self._claim_missing_keys(origin, fields, now)
         self._send_final_answer(origin, status, fields, body, now)
@@ -442,16 +446,16 @@ class Requests:
         return self._verbs.claim(key, slot, token, now)
 
     def complete(self, effect: InnerEffect, now: float) -> None:
-        """Handle an item in the outbox that is meant for the shard itself, not for the network.
+        """Handle an item that a component has put in the outbox for the shard itself.
 
-        Such an item resumes a request that had to wait, records a replicated write so that its
-        retry is recognized, or is a message from this node to itself.
+        Such an item resumes a request that had to wait, or records a replicated write so that its
+        retry is recognized. It can also be a request or a reply that this node sends to itself.
         """
         epoch = self._engine.replica_state.epoch
         match effect:
             case Release(origin, answer, is_good=True):  # the replicas have confirmed the changes
                 self._send_final_answer(origin, *answer, now)
-            case Release(origin, answer):
+            case Release(origin, answer):  # their confirmation may never come
                 self._refuse_unconfirmed(origin, answer, now)
             case Remembered():  # the result of a replicated write
                 saved_answer = SavedAnswer(Status.OK, effect.fields, effect.slot, epoch)
@@ -465,7 +469,7 @@ class Requests:
                 self._serve_own_request(effect, now)
             case FromItself(reply):
                 self._engine.peers.finish(reply.rid, reply, now)
-            case LateAnswer():
+            case LateAnswer():  # the disk or a replica has supplied the entries
                 self._send_late_answer(effect, now)
 
     def _serve_own_request(self, own_request: ToItself, now: float) -> None:
@@ -487,14 +491,14 @@ class Requests:
         """Answer a request that has waited for a disk or a replica, unless its keys have moved."""
         origin = late_answer.origin
 
-        # The write was applied, but its result is withheld because the disk did not commit in time.
+        # A write may have been applied although its client gets an error, because the disk did not
+        # commit it in time. Remember that, so that a retry does not apply it again.
         if origin.withheld_result is not None:
             withheld_result = with_earlier_versions(origin.withheld_result, origin.earlier_versions)
             self._remember_unacknowledged_set(origin, withheld_result, now)
 
-        # The keys may have moved to another owner while the request was waiting. That owner may
-        # never have received the write, so acknowledging it could let the client read an older
-        # value.
+        # The keys may have moved meanwhile to an owner that never received this write. If we
+        # acknowledged the write, the client could afterwards read an older value there.
         if late_answer.status is Status.OK and self._has_moved(origin):
             self._refuse_moved(
                 origin, with_earlier_versions(late_answer.fields, origin.earlier_versions), now
@@ -522,11 +526,12 @@ class Requests:
     def _remember_unacknowledged_set(self, origin: Origin, result: Result, now: float) -> None:
         """Remember the versions of a SET that was applied, but not acknowledged to its client.
 
-        Its retry would otherwise store the values again, over later writes. Other kinds of requests
-        are ignored.
+        The client will retry the SET. Without this record, the retry would store the values again,
+        and could overwrite later writes.
         """
-        if not origin.client or not isinstance(result, Stored):
-            return
+        is_write = bool(origin.client)
+        if not is_write or not isinstance(result, Stored):
+            return  # The request was not a SET.
 
         first_attempt_rid = origin.first_attempt_rid or origin.rid
         stored = SetKeys(
@@ -536,6 +541,8 @@ class Requests:
             keys=origin.keys,
             versions=result.versions,
         )
+
+        # A key that has moved may have a new owner that never received the value.
         has_kept_owner = [not self._has_moved(replace(origin, keys=(key,))) for key in origin.keys]
         self.retries.remember_unacknowledged_set(stored, has_kept_owner, now)
 
@@ -562,8 +569,9 @@ class Requests:
     def _send_final_answer(
         self, origin: Origin, status: Status, fields: Result, body: bytes, now: float
     ) -> None:
-        """Send the final answer. That of a write is also saved, and sent to a waiting retry."""
-        # The inliner replaces the manifests of large values by the values, and then answers.
+        """Send the final answer to a request. For a write, also save the answer for any retry."""
+        # For a large value, the entry is only a manifest that lists its parts. If the client wants
+        # the value itself, the inliner reads the parts, and then sends the answer.
         if origin.manifests and type(fields) is Values:
             self._engine.parts.inliner.inline_and_send(origin, fields, body, now)
             return

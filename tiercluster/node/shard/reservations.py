@@ -111,7 +111,10 @@ class Reservations:
         self._next_overdue_check_at = 0.0
 
     def ask(self, identity: bytes, request: Request, now: float) -> None:
-        """Queue a client's request for room. `tick` answers it."""
+        """Queue a client's request to reserve memory for a large write. `tick` answers it.
+
+        The client sends the write itself only after it is told to PROCEED.
+        """
         assert request.slow is not None
         request_id = _RoomRequestId(request.client, request.rid)
         if request_id in self._reservations:  # a repetition, whose first answer may have been lost

@@ -1,7 +1,6 @@
 """Finds out whether a write was applied already, so that its retry is not applied again.
 
-A retry at the same node has the same id. A retry after a change of owner has a new id, and names
-the first request as its ``prior``. A node's *epoch* rises whenever it may have missed writes.
+A node's *epoch* rises whenever it may have missed writes.
 
 A retry at the same node has the same id, and gets the answer that `RequestDedup` has saved. A retry
 after a change of owner has a new id, and names the earlier request as its ``prior``. The earlier
@@ -59,7 +58,7 @@ KEYS_LIMIT = 1_000_000
 LONG_S = 10.0  # writes with a later deadline are kept separately
 MAX_EXPIRED_AT_ONCE = 4000  # writes from each table
 MAX_SET_KEYS = 1_000_000  # 16 MB
-BATCH_OVERHEAD_KEYS = 40  # a `_StoredBatch` takes as much memory as this many keys
+BATCH_OVERHEAD_KEYS = 40  # a `_StoredKeys` takes as much memory as this many keys
 NO_EPOCH = -1  # below every epoch: the key's next owner may not have got the write
 REPLICATED = -1  # in place of an application: the write was sent to another node
 CLOCK_SLACK_S = 0.5  # a client's estimate of this clock may give a retry a later deadline
@@ -130,18 +129,19 @@ class _WriteTable:
         key_count = 0
         if answer is not None:
             fields = answer.fields
-            if type(fields) is Flags:
+            if type(fields) is Flags:  # such as the answer to a delete
                 key_count = len(fields.found)
             elif type(fields) is Stored:
                 key_count = len(fields.versions)
-                if key_count > 1:
+                if key_count > 1:  # Save the many versions of a bulk write in less memory.
                     compact_fields = Stored(_compact(fields.versions))
                     answer = SavedAnswer(answer.status, compact_fields, answer.slot, answer.epoch)
 
+        # If the write is already in the table, its new record replaces the old one.
         writes = self.writes
         previous_key_count = 0
         if idempotency_key in writes:
-            _, _, _, previous_key_count, _ = writes[idempotency_key]
+            _deadline, _answer, _time, previous_key_count, _application = writes[idempotency_key]
         self._key_count += key_count - previous_key_count
         writes[idempotency_key] = deadline, answer, arrived_at, key_count, application
 
@@ -268,7 +268,7 @@ class RequestDedup:
         self._long_lived.expire(now)
 
 
-class _StoredBatch(NamedTuple):
+class _StoredKeys(NamedTuple):
     """The keys that an attempt of a SET has stored, kept to recognize its retry.
 
     Attributes:
@@ -297,7 +297,7 @@ class Retries:
         self.answers = RequestDedup()
 
         # What each SET has stored, by the id of its first attempt; the oldest first.
-        self._batches: OrderedDict[IdempotencyKey, list[_StoredBatch]] = OrderedDict()
+        self._stored_sets: OrderedDict[IdempotencyKey, list[_StoredKeys]] = OrderedDict()
         self._key_count = 0  # in all batches, with their overhead
         self._forgotten_sets = 0  # dropped for lack of room
         self._newest_forgotten_at = -math.inf  # when the newest of those was recorded
@@ -312,8 +312,8 @@ class Retries:
         # Hot path: a replica does this for every SET, and `map` is faster than a comprehension.
         hashes = array("q", map(hash, stored.keys))
         versions = array("q", stored.versions)
-        batch = _StoredBatch(hashes, versions, epoch, now, now + stored.left_s)
-        self._batches.setdefault((stored.client, stored.rid), []).append(batch)
+        batch = _StoredKeys(hashes, versions, epoch, now, now + stored.left_s)
+        self._stored_sets.setdefault((stored.client, stored.rid), []).append(batch)
         self._key_count += len(hashes) + BATCH_OVERHEAD_KEYS
 
         while self._key_count > MAX_SET_KEYS:
@@ -343,15 +343,15 @@ class Retries:
         cutoff = now - CLOCK_SLACK_S
         self.answers.expire(cutoff)
 
-        while self._batches:
-            batches_of_oldest_set = next(iter(self._batches.values()))
+        while self._stored_sets:
+            batches_of_oldest_set = next(iter(self._stored_sets.values()))
             if batches_of_oldest_set[-1].expires_at >= cutoff:
                 return
             self._drop_oldest_set()
 
-    def _drop_oldest_set(self) -> _StoredBatch:
+    def _drop_oldest_set(self) -> _StoredKeys:
         """Drop all batches of the oldest SET, and return the last of them."""
-        _, batches = self._batches.popitem(last=False)
+        _, batches = self._stored_sets.popitem(last=False)
         for batch in batches:
             self._key_count -= len(batch.hashes) + BATCH_OVERHEAD_KEYS
         return batches[-1]
@@ -361,9 +361,8 @@ class Retries:
     def may_have_forgotten(self, request: Request, deadline: float) -> bool:
         """Return whether this node may have dropped its record of a retry's earlier attempt.
 
-        Records are dropped early if too many writes arrive, and the node then cannot tell whether
-        the write was applied. ``deadline`` is the time until which the record should have been
-        kept.
+        Writes are normally remembered until ``deadline``, but the oldest are dropped early if too
+        many arrive. The node then cannot tell whether such a write was applied.
         """
         answers = self.answers
         application = request.sender.application
@@ -371,8 +370,8 @@ class Retries:
         if not request.prior:  # all earlier attempts were sent to this node
             return may_have_lost_direct_write
 
-        # An earlier attempt went to another owner, which may have replicated the write here.
-        # Records of replicated writes are kept apart from those of each application.
+        # An earlier attempt went to another owner, so we may have recorded it as a replica. For a
+        # SET, always rely on the second test below, which goes by the time of the first attempt.
         may_have_lost_record = (
             is_set(request)
             or may_have_lost_direct_write
@@ -384,7 +383,10 @@ class Retries:
     def earlier_answer(
         self, request: Request, slots: Sequence[int], now: float
     ) -> SavedAnswer | None:
-        """Find out whether a non-SET write that is retried at a new owner was already applied.
+        """Find out whether a write that is retried at a new owner was already applied.
+
+        This handles all writes except SET. ``request.prior`` is the id of the first attempt. If the
+        old owner applied that attempt, this node may have saved the answer as its replica.
 
         Returns:
             The answer to repeat, an UNKNOWN_OUTCOME, or None if the write is to be applied.
@@ -396,8 +398,8 @@ class Retries:
         if request.kind in REPEATABLE_WRITES:  # applying these twice does no harm
             return None
 
-        # A saved RETRY only means that this node refused the write. Any other answer that cannot be
-        # repeated means that another node has owned the key since, and may have changed it.
+        # A saved answer that is no longer valid shows that another node has owned the key since,
+        # and may have changed it. The exception is RETRY, which only means that we refused.
         has_key_moved = saved_answer is not None and saved_answer.status is not Status.RETRY
         if has_key_moved or self._may_have_missed_attempt(request, slots, now):
             return _OWNED_TOO_BRIEFLY
@@ -420,22 +422,20 @@ class Retries:
     def _may_have_missed_attempt(self, retry: Request, slots: Sequence[int], now: float) -> bool:
         """Return whether an earlier owner may have applied this write without this node knowing.
 
-        That is assumed for any slot that this node has gained recently, with two exceptions.
         Applying the write again would then be unsafe: an INCR, for example, could count twice.
         """
-        # This node was the replica of the only node that could have applied the write, so it would
-        # have seen the write.
+        # No, if this node was then a replica of the only node that could have applied it.
         replica_state = self._replica_state
         first_sent_at = retry.began_ms / 1000
         if replica_state.dedup_window.would_have_seen(slots, first_sent_at):
             return False
 
-        # A slot that began empty here contains only writes that this node has applied itself.
+        # No, if the slots started empty here, because no earlier owner's writes are in them.
         if replica_state.began_empty(slots):
             return False
 
-        # It does not help that the write was first sent after this node became the owner: the
-        # earlier owner may have lagged behind the map, and still applied it.
+        # Otherwise yes, if this node has taken over a slot recently. Even a write that was sent
+        # after the takeover may have reached an old owner that still had the old tier map.
         return replica_state.has_changed_recently(slots, now)
 
     def earlier_versions(
@@ -443,17 +443,21 @@ class Retries:
     ) -> list[int] | None:
         """Find out which keys of a SET that is retried at a new owner were already stored.
 
+        Every stored value gets a version. As a replica, this node has recorded the versions that
+        earlier attempts of the SET produced.
+
         Returns:
             The version that an earlier attempt gave each key, with NOT_STORED where the key is yet
             to be stored. None if that is unknown for any key.
         """
         assert isinstance(request.fields, Store)
         keys = request.fields.keys
-        batches = self._earlier_batches(request, keys)
-        if batches is None:
+        attempts = self._earlier_attempts(request, keys)
+        if attempts is None:
             return None
 
-        writes_by_key_hash = _group_by_key_hash(batches)
+        # By key hash: the versions that the key was given, and when (in which epoch) we saw each.
+        writes_by_key_hash = _group_by_key_hash(attempts)
         first_sent_at = request.began_ms / 1000
         versions = []
         for key, slot in zip(keys, slots, strict=True):
@@ -468,22 +472,26 @@ class Retries:
 
         return versions
 
-    def _earlier_batches(self, retry: Request, keys: Sequence[bytes]) -> list[_StoredBatch] | None:
-        """Return what the earlier attempts of a retried SET are known to have stored.
+    def _earlier_attempts(self, retry: Request, keys: Sequence[bytes]) -> list[_StoredKeys] | None:
+        """Return the keys and versions that earlier attempts of a retried SET have stored.
 
-        The result is None if the first attempt's saved answer does not fit the retry's keys.
+        ``retry.prior`` is the id of the first attempt. The result is None if the saved answer to
+        that attempt does not fit the retry's keys.
         """
-        batches = self._batches.get((retry.client, retry.prior), [])
+        # Attempts are recorded if they were replicated to this node, or were never acknowledged.
+        attempts = self._stored_sets.get((retry.client, retry.prior), [])
+
+        # This node may also have saved the answer to the first attempt, which has its versions.
         first_answer = self.answers.answer(retry.client, retry.prior)
         if first_answer is None or not isinstance(first_answer.fields, Stored):
-            return batches
+            return attempts
 
         versions = first_answer.fields.versions
         if len(versions) != len(keys):
             return None
 
-        first_batch = _StoredBatch([hash(key) for key in keys], versions, first_answer.epoch)
-        return [first_batch, *batches]
+        first_attempt = _StoredKeys([hash(key) for key in keys], versions, first_answer.epoch)
+        return [first_attempt, *attempts]
 
     def _earlier_version(
         self,
@@ -495,22 +503,21 @@ class Retries:
     ) -> int | None:
         """Find out whether an earlier attempt of a retried SET has already stored this key.
 
-        ``epoch_by_version`` has the versions that earlier attempts are known to have given the key,
-        each with the storage epoch in which this node learned of it.
+        ``epoch_by_version`` has the versions that earlier attempts gave the key, each with the
+        epoch in which this node saw it. The epoch rises whenever this node may have missed writes.
 
         Returns:
             The version with which it was stored, NOT_STORED to store it now, or None if that is
             unknown.
         """
         if not epoch_by_version:
-            # No earlier attempt is on record. That proves that none was applied only if this node
-            # has seen, and still remembers, every write since the first attempt. Otherwise the
-            # outcome is unknown, and storing the value again could overwrite a later write.
+            # No attempt is on record. If this node has seen and remembered every write since the
+            # first attempt, none was applied. Otherwise, storing could overwrite a later write.
             sees_writes_since = self._replica_state.dedup_window.sees_all_writes_since[slot]
             knows_all_writes_since = max(sees_writes_since, self._newest_forgotten_at)
             return NOT_STORED if first_sent_at > knows_all_writes_since else None
 
-        # A version is valid if this node has kept the slot without a gap since it learned of it.
+        # An attempt still counts if this node has missed no write of the slot since it saw it.
         min_epoch = self._replica_state.last_event_epochs[slot]
         valid_versions = [
             version for version, epoch in epoch_by_version.items() if epoch >= min_epoch
@@ -523,7 +530,10 @@ class Retries:
     def _earlier_version_by_entry(
         self, key: bytes, slot: int, earlier_versions: Collection[int], now: float
     ) -> int | None:
-        """Tell from a key's current entry whether a SET has survived while its slot was elsewhere.
+        """Tell from a key's current entry what has become of an earlier attempt of a SET.
+
+        That attempt stored the key, with one of ``earlier_versions``. But the slot has been on
+        another node since, which may never have received the value, or may have overwritten it.
 
         Returns:
             The entry's version if an earlier attempt of the SET has stored it, NOT_STORED if the
@@ -542,7 +552,7 @@ class Retries:
         return NOT_STORED if entry.version < min(earlier_versions) else None
 
 
-def _group_by_key_hash(batches: list[_StoredBatch]) -> defaultdict[int, dict[int, int]]:
+def _group_by_key_hash(batches: list[_StoredKeys]) -> defaultdict[int, dict[int, int]]:
     """Return, by each key's hash, the versions that these batches gave it, with their epochs."""
     writes_by_key_hash: defaultdict[int, dict[int, int]] = defaultdict(dict)
     for batch in batches:

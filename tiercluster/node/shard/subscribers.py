@@ -70,8 +70,8 @@ class Subscribers:
     def subscribe(self, origin: Origin, request: Request, now: float) -> None:
         """Begin or renew a connection's subscription, and answer with the current map.
 
-        A peer first gets the changes that it has missed, because a node that skips a map may have
-        to drop its copies.
+        Another node asks for a "replay": it is first sent, one by one, the changes of the map that
+        it has missed. If it skipped a version, it might have to discard its entries.
         """
         subscribe = request.fields
         assert isinstance(subscribe, Subscribe)
@@ -80,24 +80,29 @@ class Subscribers:
         for change in missed_changes[:REPLAYED_CHANGES]:
             self._push(origin.identity, change, now)
 
-        self._add_or_renew(origin.identity, request.sender.application, subscribe.replay, now)
+        self._add_or_renew(
+            origin.identity, request.sender.application, is_member=subscribe.replay, now=now
+        )
 
         answer = self._answer_for(subscribe, missed_changes)
         answer = replace(answer, has_lost_quorum=self._has_lost_quorum)
         self._replies.send(origin, Status.OK, answer, b"", now)
 
     def _answer_for(self, subscribe: Subscribe, missed_changes: list[MapUpdate]) -> MapUpdate:
-        """Choose the update with which to answer a request for a subscription."""
+        """Choose the update with which to answer a request for a subscription.
+
+        An update is either a change from a base version of the tier map, or the whole map.
+        ``missed_changes`` are the changes that a node has missed; only the first few were sent.
+        """
         # A subscriber that has the current map gets an empty change.
         if subscribe.digest and subscribe.digest == self._view.map.digest:
             return MapUpdate(self._view.version, b"")
 
-        # Not all missed changes fit into one replay. So answer with the newest change, which does
-        # not apply to the peer's map, and so tells the peer to ask again.
+        # If more changes remain, send the newest. The node cannot apply it yet, and so asks again.
         if len(missed_changes) > REPLAYED_CHANGES:
             return missed_changes[-1]
 
-        # Otherwise the answer is a snapshot, which has 0 as its base version.
+        # Otherwise send the whole map (base version 0). A node also gets the cluster's events.
         if subscribe.replay:
             missed_events = self._events_since(subscribe.version)
             return MapUpdate(0, self._view.encoded_in_full, events=missed_events)
@@ -107,7 +112,10 @@ class Subscribers:
         return tuple(event.encoded for event in self._recent_events if event.map_version > version)
 
     def _changes_since(self, version: int) -> list[MapUpdate]:
-        """Return the map changes after ``version``; none if the first is no longer kept."""
+        """Return the changes of the tier map after ``version``, for a node that has missed them.
+
+        The result is empty if those changes are not available. The node then gets the whole map.
+        """
         if not 0 < version < self._view.version:
             return []
 
@@ -115,11 +123,10 @@ class Subscribers:
             dropwhile(lambda change: change.base != version, self._recent_changes)
         )
 
-        # After a forced recovery, a peer with an old version may have a map from the abandoned
-        # history, to which none of our changes apply. A replay in several batches would then repeat
-        # forever, so send the whole map instead.
-        may_be_split_brain = version < self._view.map.recovery_version
-        if may_be_split_brain and len(missed_changes) > REPLAYED_CHANGES:
+        # A forced recovery restarts the map's history. A node from before it may be unable to apply
+        # any of our changes. If they do not fit in one answer, it would ask for them forever.
+        may_have_other_history = version < self._view.map.recovery_version
+        if may_have_other_history and len(missed_changes) > REPLAYED_CHANGES:
             return []
         return missed_changes
 
