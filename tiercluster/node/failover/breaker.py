@@ -99,8 +99,8 @@ class Breaker:
         self._half_open_at = 0.0
         self.last_trip: Trip | None = None  # kept after the breaker closes
 
-        # Rises whenever the breaker opens or closes. An asynchronous operation notes it at its
-        # start and passes it with its result, so that results from before a change are ignored.
+        # The epoch rises whenever the breaker opens or closes. An operation notes the epoch at its
+        # start, so that its result can be ignored if the breaker has changed meanwhile.
         self.epoch = 0
 
         # The sliding window consists of the past buckets, oldest first, and the current bucket.
@@ -110,6 +110,7 @@ class Breaker:
         self._bucket_ends_at = -inf
         self._consecutive_failures = [0, 0]  # of reads, and of writes
 
+        # While the breaker is open, only a test operation (a probe) may use the tier.
         self._last_probe_id = 0
         self._running_probe_id: int | None = None
         self._probe_expires_at = 0.0

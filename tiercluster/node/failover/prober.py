@@ -1,4 +1,4 @@
-"""Decides when to probe a failed storage tier, after a hold-down, and when it may return.
+"""Decides when to test (probe) a failed storage tier, and when the tier may return to service.
 
 A *probe* is a test of the tier, and the *hold-down* is the pause before the probes begin. A tier
 that keeps failing again (*relapses*) is *latched*: it stays out until an operator restores it. A
@@ -354,7 +354,11 @@ class Prober:
             self._start_hold_down(state, now, jitter)
 
     def _count_relapse(self, state: _TierState, now: float) -> None:
-        """Double the wait before probes, and stop probing a tier that fails again too often."""
+        """Record a relapse: the tier has failed again, soon after it seemed to work.
+
+        Each relapse doubles the wait before the next probe (the hold-down). After too many relapses
+        in a short time, the tier is not probed any more.
+        """
         if self.hold_down_s(state.tier) < self._settings.hold_down_max_s:
             state.backoff_level += 1
 

@@ -98,16 +98,18 @@ class Recovery(Job):
         self._tier_health = tier_health
         self._outbox = outbox
 
-        # These two are set by `watch`.
+        # The tiers themselves, and a function that evicts from one. `watch` sets both.
         self._stores: tuple[Sized, ...] = ()
         self._evict: Callable[[TierIndex, float], None] = lambda tier_index, now: None
 
-        self._remedies = tuple(_Remedies() for _ in TIERS)
+        self._remedies = tuple(_Remedies() for _ in TIERS)  # what has been done about each tier
+
+        # In an emergency, no tier is usable. The last failure is reported as its cause.
         self._is_emergency = False
-        # The last failure, which is reported as the cause of an emergency.
         self._last_failed_tier = Tier.COLD
         self._last_failure_kind = "map"
 
+        # How often a tier was shrunk or made read-only, and how often none was usable.
         self.shrinks = 0
         self.degradations = 0
         self.emergencies = 0
@@ -140,9 +142,10 @@ class Recovery(Job):
         return FailedOperation(is_write, epoch, self.begun(tier_index), had_room)
 
     def succeeded(self, tier_index: TierIndex, is_write: bool, now: float) -> None:
-        """Record a successful operation, which may prove that shrinking the tier has helped.
+        """Record a successful operation on a tier.
 
-        The breaker is told separately, through `TierHealth.succeeded`.
+        If the tier was shrunk because it ran out of space, the first successful write shows that
+        this has helped, which is then reported. The caller tells the circuit breaker separately.
         """
         remedies = self._remedies[tier_index]
         if not is_write:

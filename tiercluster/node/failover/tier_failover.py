@@ -224,7 +224,8 @@ class TierFailover:
     def _detect_unreported_trip(self, tier: Tier, breaker_state: str, now: float) -> None:
         """Begin a failover if a tier's circuit breaker stays open without a known failure.
 
-        The shard's report of that failure must have been lost.
+        The thread that serves requests reports when a breaker opens (trips), but that report can
+        get lost. Its periodic statistics also show ``breaker_state``, which reveals the loss.
         """
         is_open = breaker_state != "closed"
         if not is_open or self.is_tripped(tier) or not self._is_up(tier):
@@ -443,7 +444,7 @@ class TierFailover:
                 incarnation=member.incarnation,
                 evidence=facts,
             )
-            key = (member.incarnation, member.tier(tier).generation)
+            key = (member.incarnation, member.tier(tier).generation)  # identifies this drain
             proposals.append(Proposal(f"drained:{tier}", key, command))
         return proposals
 

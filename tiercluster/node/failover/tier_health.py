@@ -271,6 +271,7 @@ class TierHealth:
 
     def _take_out(self, tier_state: LocalTier, failure: Failure) -> None:
         """Stop using a tier whose breaker has just opened, and tell the control worker."""
+        # Remember the tier's present record in the map, to recognize its recovery later.
         record = tier_state.record or TierRecord(tier_state.tier)
         tier_state.record_at_trip = record
         tier_state.was_seen_down = record.health is not Health.UP

@@ -272,6 +272,7 @@ class Drains(Job):
         bytes_before = hot.size_bytes
         count_before = hot.count
 
+        # The step is limited both in bytes and in entries, so convert the entries to bytes.
         mean_entry_bytes = bytes_before // count_before if count_before else step_limit.size_bytes
         max_bytes = min(step_limit.size_bytes, step_limit.entries * mean_entry_bytes)
         evacuation.step(max_bytes, now)
@@ -431,9 +432,9 @@ class Drains(Job):
 
         if drain.tier_index == COLD:
             # Large values are stored as separate files, their parts, which are copied separately.
-            uncopied_parts = self.part_replicator.sole_parts
-            moved += len(self.store.parts) - uncopied_parts
-            left_behind += uncopied_parts
+            uncopied_part_count = self.part_replicator.sole_parts
+            moved += len(self.store.parts) - uncopied_part_count
+            left_behind += uncopied_part_count
 
         left_behind += self._take_unreported_losses(drain)
         return DrainDone((TIERS[drain.tier_index],), moved, left_behind)

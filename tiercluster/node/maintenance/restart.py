@@ -403,15 +403,17 @@ class Startup(Job):
         missed_changes = self.missed_changes
         if ledger is None or missed_changes is None:
             self.missed_changes = None
-        else:
-            ledger = missed_changes.apply_to_summary(ledger)
-            if not missed_changes.belong_to(ledger):
-                self.missed_changes = None
-            elif _has_outdated_marker(opened, missed_changes):
-                # The disk says that it was closed cleanly, but a later process has run without it.
-                # Opening has removed that marker, so a second opening treats this as a crash.
-                self.begin()
-                return
+            self._record_disk_contents(opened, ledger)
+            return
+
+        ledger = missed_changes.apply_to_summary(ledger)
+        if not missed_changes.belong_to(ledger):
+            self.missed_changes = None
+        elif _has_outdated_marker(opened, missed_changes):
+            # The disk says that it was closed cleanly, but a later process has run without it.
+            # Opening has removed that marker, so open the disk again, now as after a crash.
+            self.begin()
+            return
 
         self._record_disk_contents(opened, ledger)
 
@@ -486,7 +488,7 @@ class Startup(Job):
     def found_empty(self, has_ledger: bool) -> bool:
         """Forget the saved index of entries, because a health check has found the disk empty.
 
-        That happens if a failed disk is replaced before this node has loaded its contents.
+        For example, a failed disk may be replaced before this node has loaded its contents.
 
         Args:
             has_ledger: Whether the ledger, the database of persistent entries, is still there.
@@ -507,8 +509,8 @@ class Startup(Job):
         if self.saved_entry_count == 0 and self._found_ledger is None:
             return False
 
-        # If the index were loaded, other nodes would not resend the entries that it lists, although
-        # their values are gone.
+        # Forget the index. If it were loaded, other nodes would not resend the entries that it
+        # lists, although their values are gone.
         self.found_on_disk = _EMPTY_DISK
         self.state = DiskState.NO_INDEX
         self.saved_entry_count = 0
@@ -728,14 +730,16 @@ class Startup(Job):
     def _can_be_checked(self, disk: _OpenedDisk) -> bool:
         """Return whether other nodes can tell which entries on this disk are still current.
 
-        The disk must be from an earlier map of the same history. A cluster that was founded anew,
-        reconfigured by force or restored from a backup may reuse a version for another value.
+        They compare the entries' version numbers. So the disk must come from an earlier time of
+        this very cluster. A cluster that was founded anew, recovered by force or restored from a
+        backup may use the same number for another value.
         """
         if not disk.opened.index:
             return False
 
         is_backfilling = self.view.me is not None and self.view.me.is_backfilling
-        # Entries are checked either by a backfill, or, if persistent, by the logs of changed keys.
+        # The check happens while the slots are copied to this node (a backfill). Only persistent
+        # entries can be checked without one, against the logs of changed keys.
         if not is_backfilling and self._found_ledger is None:
             return False
 
@@ -1080,8 +1084,8 @@ class Startup(Job):
         saved_map = read_snapshot(ledger.header).map if ledger.header else None
         self.ledger_writer.adopt(ledger, saved_map, row_count, shift_s)
 
-        # If the disk was failing at the last stop, the changes that it missed were saved elsewhere,
-        # together with the ledger's index.
+        # The last stop has saved the ledger's index elsewhere too, with any changes that the disk
+        # had missed.
         missed_changes = self.missed_changes
         if missed_changes is None:
             return
@@ -1100,7 +1104,7 @@ class Startup(Job):
             self.store.abandon_ledger()
 
     def _keep_only_parts(self, now: float) -> None:
-        """Discard the entries on disk, but keep the parts of large values.
+        """Discard the entries on disk, but keep the parts: the files that hold large values.
 
         Parts never change, so they cannot be stale. If the disk has none, it is wiped.
         """
@@ -1114,7 +1118,7 @@ class Startup(Job):
         self._forget_disk()
         self.store.parts.restore(parts)
         self.store.budget.cover_adopted_content()
-        self._empty_log(now)
+        self._empty_log(now)  # The log has the ordinary entries.
 
     def _empty_log(self, now: float) -> None:
         """Discard the block log, but keep the ledger and the parts of large values."""

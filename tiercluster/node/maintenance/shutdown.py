@@ -153,10 +153,10 @@ class Shutdown(Job):
         unreplicated: Unreplicated,
         changes_in_flight: Mapping[int, ChangedKeys],
     ) -> None:
-        """Freeze the store before a stop, and take a snapshot of the slots that this node has.
+        """Stop all changes to the store, and record which slots this node has, before it stops.
 
-        Otherwise a later tier map would take the slots away, and discard the entries before they
-        are saved.
+        A later tier map will take the slots away. Without the freeze, their entries would be
+        discarded before they are saved.
 
         Args:
             tier_map: The map under which this node holds the slots.
@@ -177,6 +177,7 @@ class Shutdown(Job):
             incomplete=self._incomplete_slots(),
         )
 
+        # Also keep the logs of the keys that changed while other nodes were away.
         change_logs = store.change_log.slots
         logged_slots = sorted(owned_slots.intersection(change_logs))
         self._change_logs = [change_logs[slot].history(slot) for slot in logged_slots]
@@ -451,7 +452,7 @@ class Shutdown(Job):
         promised, neither is written, and the next process starts as after a crash.
         """
         # If this process has not loaded the disk yet, its index would wrongly say that the disk is
-        # empty. Stale rows are persistent entries whose newer values never reached the disk.
+        # empty. Stale rows are entries that have changed in memory, but not on the disk.
         is_unopened = self.startup.is_opening or self.startup.has_crashed
         if is_unopened or self.ledger_writer.has_stale_rows:
             return _NO_CLEAN_STOP

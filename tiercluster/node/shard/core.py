@@ -1,4 +1,4 @@
-"""The shard's state machine, which passes each event to the component that handles it.
+"""The state machine of the shard (the thread that serves requests), which dispatches each event.
 
 The shard is the thread that serves a node's requests. A *turn* is one iteration of its event loop,
 and a *tick* is one run of its periodic work. A node may serve only while it holds a *lease*, which
@@ -233,7 +233,7 @@ class ShardCore:
         return self._take_effects(now)
 
     def _take_effects(self, now: float) -> list[Effect]:
-        """Empty the outbox, and return the I/O that the shell must perform.
+        """Empty the outbox, and return the I/O that the caller must perform.
 
         The outbox also has items that are meant for the shard itself, such as the answer to a
         request that had to wait. Those are handled here, and may append further items.
@@ -309,7 +309,7 @@ class ShardCore:
             self._next_stats_at = now + STATS_PERIOD_S
             self._report_stats(now)
 
-        # Clients whose requests wait for a good reason are told so, or they would time out.
+        # If requests are waiting for work that makes progress, tell their clients not to time out.
         if self._replies.deferred and now >= self._next_waiting_notice_at:
             self._next_waiting_notice_at = now + RECEIVING_S
             if now < self._lease.held_until and self.engine.is_worth_waiting_for(now):
@@ -424,8 +424,8 @@ class ShardCore:
         is_simple = kind is _GET or (kind in _SIMPLE_WRITES and not self._sender.has_replicas)
         outbox = self._outbox
         has_only_answered = is_simple and len(outbox) == 1 and type(outbox[0]) is ToClient
+        # A GET may have claimed missing keys for its client to compute. Claims are replicated.
         may_have_claims_to_send = origin.claims and self._sender.is_busy
-        # A GET may also have stored claims under missing keys, which need replicating.
         if not has_only_answered or may_have_claims_to_send or self.engine.tiering.was_full:
             self.has_work = True
 
@@ -473,7 +473,7 @@ class ShardCore:
                 if ping.wants_ping_back:
                     self._heartbeats.ping_back(ping.node, now, self._is_fully_synced(now))
 
-                # The ping may bring our next heartbeat forward, and the loop must wake up for it.
+                # We are awake anyway, so send our own pings now if they are due soon.
                 self._heartbeat_schedule.join(now)
                 self.next_turn_at = min(self.next_turn_at, self._heartbeat_schedule.due)
 
@@ -522,7 +522,7 @@ class ShardCore:
             startup.await_process(now)
 
     def _handle_disk_message(self, message: ColdAnswer, now: float) -> None:
-        """Handle a message from the cold process.
+        """Handle a message from the cold process, the subprocess that does the disk's I/O.
 
         Messages about opening the disk go to `Startup`. The rest answer reads and writes.
         """
@@ -777,13 +777,13 @@ class ShardCore:
 
         return ShardTurn(
             at=now,
-            withheld=self._heartbeats.reportable_members(now),
+            withheld=self._heartbeats.reportable_members(now),  # members that get no lease from us
             version=self.view.version,
             fully_synced=self._is_fully_synced(now),
             unreachable=self._sender.unreachable(now, unreachable_after_s),
             is_full=engine.backfill_requests.waits_for_room,
             timeout_multiplier=timeout_multiplier,
-            sole_parts=engine.parts.sole_parts + engine.reconciler.rows_to_copy,
+            sole_parts=engine.parts.sole_parts + engine.reconciler.rows_to_copy,  # without a copy
             has_ledger=engine.store.ledger_index.is_used,
             ledger_to_invalidate=engine.ledger_writer.version_to_invalidate,
             writes_to_disk=COLD in engine.tier_health.writable,

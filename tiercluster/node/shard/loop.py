@@ -111,6 +111,7 @@ class ShardLoop:
         self._wall_clock = wall_clock
         self._access = AccessCheck() if access is None else access
 
+        # The backlog postpones some requests, and the reservations limit large writes' memory.
         self._backlog = Backlog(
             serve=self._serve_deferred,
             clock=clock,
@@ -124,6 +125,7 @@ class ShardLoop:
             is_unanswered=self._is_unanswered,
         )
 
+        # A turn is one iteration of the event loop.
         self._are_disk_reads_paused = False
         self._serve_bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
         self._is_client_port_behind = False  # the last turn had no time to read all requests

@@ -178,7 +178,7 @@ class MapSteps:
     def freeze_if_stopping(self, change: MapChange) -> None:
         """Freeze the store if the map takes this node's slots away because the node is stopping.
 
-        Normally a node discards the entries of slots that it loses. A frozen store keeps them, so
+        Normally a node gives up the entries of slots that it loses. A frozen store keeps them, so
         that they can be saved for the node's next process.
         """
         me = change.new.member(self.engine.view.node)
@@ -310,9 +310,8 @@ class MapSteps:
 
         # The first holder of a slot is its owner. A slot may have no holders at all.
         this_node = (engine.view.node,)
-        is_owned_by_slot = bytes(
-            [holders[:1] == this_node for holders in replica_state.holders_by_slot]
-        )
+        holders_by_slot = replica_state.holders_by_slot
+        is_owned_by_slot = bytes([holders[:1] == this_node for holders in holders_by_slot])
         engine.store.set_slots(
             change.new.ring_version, replica_state.min_epochs, replica_state.epoch, is_owned_by_slot
         )

@@ -196,9 +196,8 @@ class Requests:
             The write with its complete body, or None if it has been refused.
         """
         if write.slow:
-            # A client on a slow link may retry for longer, so remember its write for longer. To
-            # save time, it does not resend a large value that this node has kept from a refused
-            # attempt.
+            # A client on a slow link may retry for longer. It does not resend a large value if this
+            # node has kept that value from a refused attempt.
             origin.remembered_until += write.slow.kept_ms / 1000
             complete_write = self._with_kept_body(write, write.slow)
             if complete_write is None:
@@ -292,9 +291,10 @@ class Requests:
     def _retry_set(
         self, origin: Origin, request: Request, slots: Sequence[int], now: float
     ) -> None:
-        """Handle a SET retried after a change of owner: store only the keys not stored before.
+        """Handle a SET that is retried after a change of owner: store only the remaining keys.
 
-        If this node cannot tell which those are, respond with UNKNOWN_OUTCOME.
+        The previous owner may have stored some of the keys already. Storing them again could
+        overwrite later writes. If this node cannot tell which they are, it answers UNKNOWN_OUTCOME.
         """
         earlier_versions = self.retries.earlier_versions(request, slots, now)
         if earlier_versions is None:
@@ -529,8 +529,7 @@ class Requests:
         The client will retry the SET. Without this record, the retry would store the values again,
         and could overwrite later writes.
         """
-        is_write = bool(origin.client)
-        if not is_write or not isinstance(result, Stored):
+        if not origin.client or not isinstance(result, Stored):
             return  # The request was not a SET.
 
         first_attempt_rid = origin.first_attempt_rid or origin.rid
@@ -658,7 +657,8 @@ class RequestGate:
         if request.kind not in WHOLE_NODE_KINDS:
             return self._check_slots(slots, request.map_version)
 
-        # A scan or a prefix delete goes to every node, so its client must know the current ones.
+        # A scan or a prefix delete goes to every node, so the client's list of nodes must be
+        # current. It covers all our slots, so we must have finished taking them over (a handoff).
         if request.map_version < self._ownership.ring_version:
             return _STALE_MAP
         return ADMITTED if self._ownership.is_handoff_complete else _HANDOFF

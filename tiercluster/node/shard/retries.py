@@ -237,7 +237,7 @@ class RequestDedup:
         if write is None:
             return None
 
-        _, answer, _, _, _ = write
+        _deadline, answer, _time, _key_count, _application = write
         if answer is not None and type(answer.fields) is Stored:
             # The versions may have been saved in a compact form, and a reply needs a tuple.
             return replace(answer, fields=Stored(tuple(answer.fields.versions)))
@@ -370,15 +370,15 @@ class Retries:
         if not request.prior:  # all earlier attempts were sent to this node
             return may_have_lost_direct_write
 
-        # An earlier attempt went to another owner, so we may have recorded it as a replica. For a
-        # SET, always rely on the second test below, which goes by the time of the first attempt.
-        may_have_lost_record = (
-            is_set(request)
-            or may_have_lost_direct_write
-            or answers.may_have_forgotten(deadline, REPLICATED)
-        )
+        # An earlier attempt went to another owner, and the retry says when. Our record of it can be
+        # gone only if we have dropped any write that arrived after that time.
         first_sent_at = request.began_ms / 1000
-        return may_have_lost_record and answers.has_forgotten_since(first_sent_at)
+        if not answers.has_forgotten_since(first_sent_at):
+            return False
+
+        # We would have recorded that attempt as a replica, apart from the application's own writes.
+        may_have_lost_replicated_write = answers.may_have_forgotten(deadline, REPLICATED)
+        return is_set(request) or may_have_lost_direct_write or may_have_lost_replicated_write
 
     def earlier_answer(
         self, request: Request, slots: Sequence[int], now: float

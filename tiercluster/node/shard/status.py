@@ -40,6 +40,7 @@ class StatusReports:
         self.direct_port = 0  # as on the wire, 0 means that there is none
 
         self.counters: Counter[str] = Counter()
+        # If the node was given less memory than it needs, its counters say so from the start.
         memory_shortage = settings.memory.shortage
         if memory_shortage:
             self.counters.update(memory_shortage.counters())

@@ -75,8 +75,8 @@ class Grants:
 
         # Only a few nodes, the grantors, give out leases.
         self.is_grantor = False
-        self._granting_incarnation: str | None = None  # None until this process first grants any
-        self._granting_since_version = 0  # the version of the tier map when it last began to
+        self._granting_incarnation: str | None = None  # None if this process never granted any
+        self._granting_since_version = 0  # the map version when it last began to grant
         self._grantors_changed_at = now
 
         # When a new tier map moves slots, their old owners serve them until they apply that map. So
@@ -154,10 +154,10 @@ class Grants:
             (member, lease_end) for member, lease_end in self._removed_while_up if now < lease_end
         ]
 
-        # Without that, two nodes could serve the same keys:
+        # Add the members that this map removes. If they were not remembered:
         # 1. Node A is cut off and removed. It has leases from B and C, but none from us.
         # 2. We tell A's successor that it may start. It still waits for B or C to agree.
-        # 3. C stops granting leases. Our word is now enough, although A is still serving.
+        # 3. C stops granting leases. Our word is now enough, so both nodes serve the same keys.
         for old_member in self._view.previous.up:
             member = self._view.members.get(old_member.id)
             is_removed = member is None or member.state is NodeState.LEFT
@@ -244,8 +244,7 @@ class Grants:
     def _has_lease_ended(self, process: _Process, record: _LeaseRecord, now: float) -> bool:
         """Return whether a process that is no longer UP has certainly stopped using our lease.
 
-        That is so if the lease has expired, the process has stopped cleanly, or a successor has
-        bound its port.
+        That is so if the lease has expired, or if the process is known to have exited.
         """
         if now >= max(record.granted_until, record.unknown_lease_until):
             return True
@@ -256,8 +255,8 @@ class Grants:
         if member.process == process.process_id:
             return member.has_stopped_cleanly
 
-        # If the member's next process could bind the same port, this process has exited. That does
-        # not follow for a host name, which may now point to another machine.
+        # The member has a new process. If that listens at the same IP address and port, the old one
+        # must have exited. A host name proves nothing, as it may now point to another machine.
         return member.address == record.address and not is_name(record.address)
 
     def _must_wait_for(self, process: _Process, now: float) -> bool:

@@ -134,13 +134,13 @@ class Heartbeats:
         self.may_grant = False
         self.is_control_hung = False
 
-        # The state of this node, which each ping reports in the `Ping` fields of the same names.
-        self.is_leaving = False
-        self.hands_over = False
-        self._sole_parts = 0
-        self._progress = 0
-        self._keeps_last_copies = False
-        self._has_suspended = False
+        # What each ping reports about this node.
+        self.is_leaving = False  # It has stopped serving.
+        self.hands_over = False  # It wants to stop, once the others have its entries.
+        self._sole_parts = 0  # how many of its values may have no other copy
+        self._progress = 0  # a counter that rises while it is copying entries
+        self._keeps_last_copies = False  # It is stopping with values that no peer had room for.
+        self._has_suspended = False  # It has hidden entries that it may be able to restore.
 
     def withhold(self, nodes: frozenset[str], *, may_grant: bool) -> None:
         """Grant no leases to these members from now on, and none at all unless ``may_grant``."""

@@ -1,4 +1,4 @@
-"""Tracks this node's lease to answer requests, which a majority of the grantors keeps renewing.
+"""Tracks this node's lease to answer requests, which a few nodes (the grantors) keep renewing.
 
 The *grantors* are the few nodes that monitor all others. Each answers a ping with a *grant*, its
 permission to serve for a few more seconds.
@@ -95,7 +95,8 @@ class ServingLease:
     ) -> None:
         """Update from a new tier map which grantors must renew this node's lease.
 
-        Grants that were made under this map, and arrived before it, take effect now.
+        A grant is one grantor's permission to serve for a few more seconds. Grants that were made
+        under this map, but arrived before it, take effect now.
 
         Args:
             version: The map's version.

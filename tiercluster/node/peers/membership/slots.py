@@ -1,4 +1,4 @@
-"""Tracks which slots this node owns, and serves a gained one once the grantors confirm the map.
+"""Tracks which slots this node owns, and serves a gained one once its old owner has stopped.
 
 The *grantors* give each node its lease to serve, so they can *confirm* that a slot's previous owner
 has stopped. The wait for that is the *handoff*. A node gets a new *incarnation* id at each join.

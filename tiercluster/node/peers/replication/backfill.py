@@ -302,12 +302,12 @@ class Backfill(Job):
         """
         backfill = self._backfills.get(job.node)
         if backfill is not None:
-            # The repair changes which entries the node has, so the backfill must ask for that
-            # again.
+            # Pause the backfill. It must then ask again which entries the node already has.
             backfill.next_step_at = now + PAUSE_AFTER_REPAIR_S
             backfill.comparison = None
 
-        is_no_longer_replica = job.node != _THIS_NODE and not self.sender.epoch(job.node)
+        has_stream = self.sender.epoch(job.node) != 0
+        is_no_longer_replica = job.node != _THIS_NODE and not has_stream
         is_finished = not job.requested_keys and not job.is_busy and now >= job.next_step_at
         if is_no_longer_replica or is_finished:
             del self._repairs[job.node]
@@ -586,7 +586,7 @@ class Backfill(Job):
         """
         keys = job.keys
         job.keys = []
-        comparison = job.comparison
+        comparison = job.comparison  # has the versions on the replica's disk
         shared_entries: list[SharedEntry] = []
         keys_in_flight = self._keys_in_flight()
 
@@ -637,9 +637,9 @@ class Backfill(Job):
             self.intake.store_or_decline(entry.record(key), slot, entry.expires, now)
             return
 
-        # A replica with a full disk may decline an "optional" entry. It knows the value of
-        # persistent entries, so it can decide about those. Of the other entries, it must take the
-        # popular ones, because only the owner sees the reads.
+        # A replica with a full disk may decline an "optional" entry. It can judge persistent
+        # entries by itself, so those are optional. Any other entry is optional unless it is
+        # popular, which only the owner knows.
         is_popular = entry.tier_index == HOT and self.store.hot_index.was_read(key, slot)
         is_optional = bool(entry.flags & PERSISTENT) or not is_popular
 

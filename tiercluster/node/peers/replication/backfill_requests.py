@@ -92,9 +92,10 @@ class BackfillRequests(Job):
             self._request_backfills(me, now)
 
     def _request_backfills(self, me: Member, now: float) -> None:
-        """Ask each owner to backfill the slots in which this node is missing entries.
+        """Ask each owner to copy the slots in which this node is missing entries.
 
-        Slots are postponed if this node stores them only while another member restarts.
+        A slot is postponed if this node stores it only while another member restarts, because that
+        member will soon take it back.
         """
         postponed_slots = self.postponed_slots(now)
 
@@ -142,12 +143,10 @@ class BackfillRequests(Job):
         if not is_for_this_incarnation or not is_sender_current:
             return _STALE_BACKFILL
 
-        holders_by_slot = self.replica_state.holders_by_slot
+        holders = self.replica_state.holders_by_slot
         valid_slots = []
         for slot in message.slots:
-            is_held_by_sender = (
-                0 <= slot < len(holders_by_slot) and message.node in holders_by_slot[slot]
-            )
+            is_held_by_sender = 0 <= slot < len(holders) and message.node in holders[slot]
             if is_held_by_sender and self.replica_state.owner_of(slot) == self._node:
                 valid_slots.append(slot)
 

@@ -140,11 +140,8 @@ class Barriers:
         barriers = self.active
         self.active = []
         for barrier in barriers:
-            if (
-                barrier.stream is stream
-                and barrier.seq <= applied
-                and barrier.required_commit <= durable
-            ):
+            has_caught_up = barrier.seq <= applied and barrier.required_commit <= durable
+            if barrier.stream is stream and has_caught_up:
                 self._answers.count_confirmation(barrier.held)
             else:
                 self.active.append(barrier)

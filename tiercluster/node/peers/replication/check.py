@@ -210,7 +210,7 @@ class DiskComparisons:
 
                 # A persistent entry (in the ledger) may have a second copy in memory. The backfill
                 # finds that copy by its key, so it must skip the key too.
-                is_in_ledger = address < 0
+                is_in_ledger = address < 0  # Ledger rows have negative addresses.
                 key_in_memory = ledger.key_of_hot_copy(row_id_at(address)) if is_in_ledger else None
                 if key_in_memory is not None:
                     comparison.entries_to_skip.add(key_in_memory)
@@ -274,7 +274,11 @@ class DiskComparisons:
         return None
 
     def _build_page(self, slots: list[int], start: int, end: int) -> VersionsPage:
-        """List the versions of the entries on this disk between two positions in these slots."""
+        """List the versions of the entries on this disk, for one page of these slots.
+
+        The page lies between the positions ``start`` and ``end``. Its versions form one flat list,
+        and ``counts`` says how many of them belong to each slot.
+        """
         listed_slots: list[int] = []
         counts: list[int] = []
         all_versions: list[int] = []

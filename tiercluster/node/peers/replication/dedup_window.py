@@ -104,9 +104,8 @@ class DeduplicationWindow:
         ``holders_by_slot`` lists the nodes that store each slot, the owner first.
         """
         if holders_by_slot is not self._holders_by_slot:
-            for slot, (old_holders, new_holders) in enumerate(
-                zip(self._holders_by_slot, holders_by_slot, strict=True)
-            ):
+            old_and_new_holders = zip(self._holders_by_slot, holders_by_slot, strict=True)
+            for slot, (old_holders, new_holders) in enumerate(old_and_new_holders):
                 has_new_owner = old_holders[:1] != new_holders[:1]
                 if has_new_owner:
                     self._note_new_owner(slot, now)
@@ -118,16 +117,20 @@ class DeduplicationWindow:
         self.note_message_from(self._node, now)
 
     def _note_new_owner(self, slot: int, now: float) -> None:
-        """Shorten a slot's window, so that it covers only the latest change of owner."""
-        self.sees_all_writes_since[slot] = max(
-            self.sees_all_writes_since[slot], self._owner_changed_at[slot]
-        )
-        self._owner_changed_at[slot] = now
-        self._saw_last_owner_since[slot] = max(
-            self.sees_all_writes_since[slot], self._sole_owner_since[slot]
-        )
+        """Record that a slot has changed its owner.
 
-        # The previous owner may still be serving, until `note_old_owners_stopped` is called.
+        This node can vouch for a slot's writes across one change of owner, but not across two. An
+        owner that gets a slot back may have writes that it never replicated.
+        """
+        previous_change_at = self._owner_changed_at[slot]
+        self._owner_changed_at[slot] = now
+        seen_since = max(self.sees_all_writes_since[slot], previous_change_at)
+        self.sees_all_writes_since[slot] = seen_since
+
+        # We saw all writes of the outgoing owner only from the time when no other node could serve.
+        self._saw_last_owner_since[slot] = max(seen_since, self._sole_owner_since[slot])
+
+        # That owner may still be serving, until `note_old_owners_stopped` is called.
         self._sole_owner_since[slot] = math.inf
         self._have_old_owners_stopped = False
 

@@ -1,4 +1,4 @@
-"""Offers this node's valuable ledger rows to the peers that may lack a copy, the best first.
+"""Offers this node's valuable persistent entries (rows) to the peers that may lack a copy.
 
 A *row* is a persistent entry on disk, and its *worth* is the computing time that it saves per byte
 (0 once the row is gone). A *pass* offers each such row once. It is a generator (`Steps`), which
@@ -208,7 +208,7 @@ class Offers:
         self.is_leaving = is_leaving
         self._needs_all_disks = needs_all
         self.copy_status = CopyStatus.CHECKING
-        self._eviction_candidates.clear()  # They were chosen for the previous disks.
+        self._eviction_candidates.clear()  # A new disk has not evicted any of these rows.
         self._current_pass.cancel()
         self._next_pass_at = -inf
 
@@ -459,6 +459,7 @@ class Offers:
         )
         self.block_reads.start(reading, self._now)
 
+        # Pause this generator for at least one tick, and then until the disk has answered.
         yield [self._current_pass.next_tick]
         yield from self._current_pass.until(lambda: bool(finish_times))
         return fetched
@@ -502,8 +503,8 @@ class Offers:
     def _offer_last_copies(self, rows: dict[bytes, int]) -> Steps[dict[bytes, int]]:
         """As a leaving node, offer refused rows again, and say that they are the last copies.
 
-        The receiver then evicts other values to make room, unless this node is only restarting.
-        ``rows`` has the rows' ids by key.
+        The receiver then evicts other values to make room: any values, or just cheap ones if this
+        node is only restarting. ``rows`` has the rows' ids by key.
 
         Returns:
             By key, the peer's reply (a `RowState`) for each row that is worth offering again later.

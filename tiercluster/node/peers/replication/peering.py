@@ -1,4 +1,4 @@
-"""Logs the keys that change while a node is away, so that it can restore its other ledger rows.
+"""Logs the keys that change while a node is away, so that it can reuse its other entries (rows).
 
 A *row* is a persistent entry on disk. A node *suspends* (hides) its rows while it may miss writes,
 and later *restores* those that the slot's log does not name. A slot's log begins a new *interval*
@@ -79,7 +79,7 @@ class Peering(Job):
         # By slot, the log of changed keys. A log is divided into intervals: a new one begins
         # whenever the slot changes its owner or loses a replica.
         self._logs = store.change_log.slots
-        self._interval_start_versions = [0] * SLOTS  # an upper bound for the current interval
+        self._interval_start_versions = [0] * SLOTS  # map versions; each is an upper bound
         self._saved_logs: dict[int, SlotHistory] = {}  # left by the previous process
         self._discard_logs_at = inf  # infinite while a member is away
 
@@ -169,8 +169,8 @@ class Peering(Job):
         if not slots_to_hide:
             return
 
-        # Without a log, nobody could tell us which keys have changed, so a deleted key could come
-        # back. Slots that were set aside earlier already have a log.
+        # A slot may be hidden merely because we skipped a map, and then nobody keeps a log. A
+        # deleted key could come back, so leave those out. Slots set aside earlier do have a log.
         slots_set_aside = store.ledger_index.suspended_slots.keys()
         slots_with_log = self._slots_logged_by_others() | slots_set_aside
         restorable_slots = slots_with_log & set(slots_to_hide)
@@ -186,20 +186,18 @@ class Peering(Job):
         """
         old = self._map
         me = self._view.me
-        # `emptied_version` is the last map that took all slots from this node. If that has just
-        # happened, the others log every slot.
+        # If a map since the old one has made this node start empty, the others log every slot.
         has_held_nothing_meanwhile = me is None or me.emptied_version > old.version
         if has_held_nothing_meanwhile:
             return set(range(SLOTS))
 
         # Otherwise they log the slots that have changed their owner or lost a replica.
         members_not_restarted = _continuing_members(old, self._view.map)
+        new_holders = self._replica_state.holders_by_slot
         return {
             slot
             for slot, old_holders in enumerate(_holders_in(old))
-            if _begins_interval(
-                old_holders, self._replica_state.holders_by_slot[slot], members_not_restarted
-            )
+            if _begins_interval(old_holders, new_holders[slot], members_not_restarted)
         }
 
     def use_map(self, now: float) -> list[SlotHistory]:
@@ -235,6 +233,8 @@ class Peering(Job):
         moved_slots = self._update_logs(old, new)
         for slot in saved_logs.keys() & moved_slots:
             self._logs[slot].prepend_saved(saved_logs[slot])
+
+        # The changes that were unconfirmed at the last stop have now been entered in the logs.
         if not self._store.is_frozen_for_shutdown:
             self._in_flight_at_stop = {}
 
@@ -251,7 +251,7 @@ class Peering(Job):
             old=old,
             new=new,
             may_have_skipped_maps=not self._is_one_change(old, new),
-            continuing=_continuing_members(old, new),
+            continuing=_continuing_members(old, new),  # those that have not left or restarted
             without_disk=self._members_without_disk(old, new),
             changes_in_flight=self.changes_in_flight(),
         )
@@ -315,8 +315,8 @@ class Peering(Job):
 
         # Only a node that has kept its copy of the slot throughout has seen every change.
         is_holder = self._view.node in self._replica_state.holders_by_slot[slot]
-        has_started_from_scratch = slot in self._replica_state.reset_slots
-        if not is_holder or has_started_from_scratch:
+        is_copy_new = slot in self._replica_state.reset_slots
+        if not is_holder or is_copy_new:
             self._logs.pop(slot, None)
 
         is_first_map = not change.old.version
@@ -345,7 +345,7 @@ class Peering(Job):
             change: What the change of map means for all slots.
             previous_start: The map version with which the previous interval began.
         """
-        is_copy_new = slot in self._replica_state.reset_slots
+        is_copy_new = slot in self._replica_state.reset_slots  # This node starts it from scratch.
         log = self._logs.setdefault(
             slot,
             SlotLog(since=previous_start, began=previous_start, was_owner_incomplete=is_copy_new),
@@ -430,11 +430,12 @@ class Peering(Job):
         here. Return the slots whose log had not recorded any loss before.
         """
         store = self._store
-        slots_with_losses = (
-            store.completeness.lost_since(self._last_logged_loss_number) if self._logs else ()
-        )
+        previous_loss_number = self._last_logged_loss_number
         self._last_logged_loss_number = store.completeness.loss_number
+        if not self._logs:
+            return []
 
+        slots_with_losses = store.completeness.lost_since(previous_loss_number)
         logged_slots = [
             slot for slot in slots_with_losses if store.owned[slot] and slot in self._logs
         ]
@@ -464,18 +465,17 @@ class Peering(Job):
         If this node has hidden rows from before an absence, it can now restore the unchanged ones.
         ``histories`` has one log for each slot.
         """
+        holders_by_slot = self._replica_state.holders_by_slot
         updated_slots = []
         for history in histories:
             slot = history.slot
-            is_held_here = (
-                slot < SLOTS and self._view.node in self._replica_state.holders_by_slot[slot]
-            )
+            is_held_here = slot < SLOTS and self._view.node in holders_by_slot[slot]
             if not is_held_here or self._replica_state.owner_of(slot) != owner:
                 continue
 
             interval_start = self._interval_start_versions[slot]
             log = self._logs.setdefault(slot, SlotLog(since=interval_start, began=interval_start))
-            log.follow(history)
+            log.follow(history)  # Merge the owner's log into ours.
             updated_slots.append(slot)
 
         self._restore(updated_slots)

@@ -1,4 +1,4 @@
-"""Keeps a slot's holders in step on which valuable ledger rows they keep, and which they evict.
+"""Keeps the nodes that hold a slot in step on which persistent entries (rows) they keep or evict.
 
 The *holders* are the slot's owner and replicas, and a *row* is a persistent entry on disk. A row's
 *worth* packs its size, its hit count and the computing time that it saves into one integer. Its
@@ -188,13 +188,14 @@ class Reconciler(Job):
             self._last_row_at_period_start = self._ledger_index.last_row
             self._period_began_at = now
             self._mark_slots_partly_stored()
+
         if self.recent_reads.is_due(now):
             self.share_reads(now)
 
         if not self.view.map.is_replicating:
             # A miss in a "partly stored" slot asks the replicas, but there are none to ask.
             self.store.completeness.forget_partly_stored()
-        self.intake.tick(now)
+        self.intake.tick(now)  # Resume any copying that was postponed.
 
         if self._ledger_index.too_large:
             self._report_too_large()

@@ -153,8 +153,8 @@ class ReplicaReads:
             if not pending_replies:
                 then(now)
 
-        # Have the sender remove a key from the results if it changes before the reply arrives.
-        # Otherwise the replica's older value could bring back a key that was just deleted.
+        # If we change a key while waiting, the replica's answer is outdated, and could bring back a
+        # deleted value. `watch` removes such a key from the results.
         self.sender.watch(query.from_replicas, [key for _, batch in batches for key in batch])
 
         for node, batch in batches:
@@ -282,8 +282,10 @@ class ReplicaReads:
             now: Monotonic seconds.
             max_entries: The page size for each replica; 0 for the default.
         """
+        # A replica that has returned may restore more keys from its disk, once it has received the
+        # log of the keys that changed meanwhile. Until then its list would be incomplete.
         if not self.sender.slots_awaiting_logs().isdisjoint(slots):
-            then(None, now)  # A replica may be about to restore more keys from its disk.
+            then(None, now)
             return
 
         slots_by_node = defaultdict[str, list[int]](list)
@@ -364,7 +366,7 @@ class ReplicaReads:
             listing.pages, listing.unconfirmed_keys, listing.first, self.hashes
         )
 
-        # A replica may have listed keys that an unconfirmed prefix delete has removed.
+        # A prefix delete (a clear) may not have reached a replica, which then lists deleted keys.
         clears = listing.unconfirmed_clears
         if clears and any(any_selects(clears, key) for key in keys):
             return None

@@ -1,4 +1,4 @@
-"""Tracks which slots this node holds, and hides a slot's entries by epoch once they may be stale.
+"""Tracks which slots this node holds, as owner or replica, and hides entries that may be stale.
 
 A slot's *holders* are its owner and replicas. Each entry carries the *epoch* in which it was
 stored, so raising a slot's minimum epoch hides all its older entries. A slot is *incomplete* until
@@ -292,7 +292,7 @@ class ReplicaState:
         }
 
         affected_slots = []
-        for slot in self._completeness.partly_stored:
+        for slot in self._completeness.partly_stored:  # the slots that did not fit here in full
             former_holders = set(old_holders_by_slot[slot]) - set(self.holders_by_slot[slot])
             if former_holders & offline_nodes_with_data:
                 affected_slots.append(slot)
@@ -382,9 +382,11 @@ class ReplicaState:
             was_unreplicated = old.copies == 1 and len(old_holders) == 1
             if not old_holders or was_unreplicated:
                 continue
-            if not self._needs_entries(
+
+            needs_entries = self._needs_entries(
                 slot, old_holders, may_have_missed_writes=may_have_missed_writes
-            ):
+            )
+            if not needs_entries:
                 continue
 
             # The entries can come only from a node that stored the slot before, and still does.
@@ -401,8 +403,8 @@ class ReplicaState:
         """
         old_members = list(old.members)
 
-        # If this node was still being filled with entries, so may others have been. They may be
-        # missing the same entries.
+        # Members that were being filled with entries at the same time as this node may be missing
+        # the same entries, so they do not count either.
         was_backfilling = any(
             member.is_backfilling and member.id == self._node for member in old_members
         )
@@ -507,15 +509,19 @@ class ReplicaState:
             may_have_missed_writes: This node has skipped maps that may have taken its slots away.
             has_skipped_maps: It has skipped any map, even one that left its slots alone.
         """
+        if self._node not in old_holders:  # The slot is new here.
+            return self._gained_event(slot, old_holders, has_skipped_maps=has_skipped_maps)
+
+        # A copy that may have missed writes is treated like a new one.
+        old_owner = old_holders[0]
         owner = self.owner_of(slot)
-        # A copy that may have missed writes is treated like one that is new here.
-        is_gained = self._node not in old_holders or self._is_outdated_by_skip(
-            old_holders[0],
+        is_outdated = self._is_outdated_by_skip(
+            old_owner,
             owner,
             may_have_missed_writes=may_have_missed_writes,
             has_skipped_maps=has_skipped_maps,
         )
-        if is_gained:
+        if is_outdated:
             return self._gained_event(slot, old_holders, has_skipped_maps=has_skipped_maps)
 
         # The old owner's last writes may have reached only some of its replicas.
@@ -523,7 +529,7 @@ class ReplicaState:
             # The new owner has no copy, so it takes the entries of one of those replicas. The other
             # replicas may differ from that one, and must start from scratch.
             remaining_holders = [node for node in self.holders_by_slot[slot] if node in old_holders]
-            source = _choose_source_replica(remaining_holders, slot, old_holders[0], old)
+            source = _choose_source_replica(remaining_holders, slot, old_owner, old)
             if source != self._node:
                 return CopyEvent.WRITES_MISSED
 
@@ -570,7 +576,8 @@ class ReplicaState:
         ``old_holders`` are the nodes that stored the slot in the last map that this node applied.
         ``has_skipped_maps`` says that there were other maps in between.
         """
-        owner, *replicas = self.holders_by_slot[slot]
+        new_holders = self.holders_by_slot[slot]
+        owner, *replicas = new_holders
         if owner != self._node:
             return CopyEvent.GAINED  # A replica copies from the owner.
 
@@ -578,9 +585,7 @@ class ReplicaState:
             # Any of the replicas may have received entries in the meantime.
             others_may_have_entries = bool(old_holders and replicas)
         else:
-            others_may_have_entries = any(
-                node in old_holders for node in self.holders_by_slot[slot]
-            )
+            others_may_have_entries = any(node in old_holders for node in new_holders)
 
         if others_may_have_entries:
             return CopyEvent.GAINED

@@ -55,13 +55,14 @@ class ReturnNotices(Job):
         self._completeness = store.completeness
         self._replica_state = state
         self._peers = peers
+
+        # A notice tells another node that skipped entries of some slots are readable again.
         self._next_notice_at = 0.0
-        # The slots whose skipped entries are readable again, here or on a replica.
         self._slots_to_announce: set[int] = set()
         self._unanswered_notices: list[tuple[int, ...]] = []  # the slots of each notice
-        # The slots in which a backfill has skipped entries during the current rebalance. They are
-        # remembered until it ends, because a slot may move away before its new holder has acted on
-        # our notice and fetched those entries.
+
+        # During a rebalance, a slot may move away before its new node has fetched the skipped
+        # entries. Such slots are remembered until the rebalance ends.
         self._skipped_in_rebalance: set[int] = set()
 
     @property
@@ -185,7 +186,7 @@ class ReturnNotices(Job):
             incarnation=self._replica_state.incarnation,
             to=self._view.members[node].incarnation,
             slots=slots,
-            has_more=True,
+            has_more=True,  # This makes the message a notice, not a request.
         )
         self._unanswered_notices.append(slots)
 

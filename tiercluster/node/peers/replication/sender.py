@@ -174,7 +174,7 @@ class ReplicationSender(Job):
             incarnation: This node's incarnation, or "" if it has none.
             holders_by_slot: The holders of each slot, the owner first.
             now: Monotonic seconds.
-            logs: The change logs to send to the replicas ahead of any later change.
+            logs: The logs of the keys that changed while a node was away, for the replicas.
         """
         self.now = now
         if incarnation != self._incarnation:
@@ -186,7 +186,7 @@ class ReplicationSender(Job):
 
         is_same_ring = tier_map.ring_version == self._ring_version
         self._ring_version = tier_map.ring_version
-        # This must come before `_update_streams`. Otherwise:
+        # Fail the waiting answers for keys that have moved, before any stream ends. Otherwise:
         # 1. Our replica B becomes the owner, and refuses our last write.
         # 2. We end B's stream, which releases the answers that waited for it.
         # 3. The client is told of a write that the new owner does not have.
@@ -225,11 +225,11 @@ class ReplicationSender(Job):
     def _update_streams(
         self, peer_incarnations: dict[str, str], logs: Sequence[SlotHistory], now: float
     ) -> None:
-        """Begin and end streams, so that there is exactly one for each current replica.
+        """Begin and end streams of changes, so that there is exactly one for each current replica.
 
         Args:
             peer_incarnations: The incarnation of each other member that is UP.
-            logs: The change logs to send to the replicas ahead of any later change.
+            logs: The logs of the keys that changed while a node was away, for the replicas.
             now: Monotonic seconds.
         """
         obsolete_streams: list[Stream] = []
@@ -241,7 +241,7 @@ class ReplicationSender(Job):
             if node not in self._streams:
                 self._begin_stream(node, peer_incarnations[node], now)
 
-        # Queue the change logs before ending any stream. Otherwise:
+        # Queue the logs before ending any stream. Otherwise:
         # 1. We end B's stream, which acknowledges a write of x that B has missed.
         # 2. We die before the other replicas have a log that lists x.
         # 3. B returns, and restores its old value of x.
@@ -459,7 +459,7 @@ class ReplicationSender(Job):
             *self._unconfirmed_messages(),
         ]
         for batch in batches:
-            keys += [op.key for op in batch.ops if op.kind != OP_COPY]
+            keys += [op.key for op in batch.ops if op.kind != OP_COPY]  # A copy changes nothing.
             if batch.clear:
                 clears.append(batch.clear)
 

@@ -358,8 +358,8 @@ class Stream:
         self.waiting_since = now
 
     def take_messages_to_send(self) -> list[Message]:
-        """Close the open message, and return the messages to send now: at most WINDOW of them."""
-        self.open = None
+        """Return the messages to send to the replica now, at most WINDOW of them."""
+        self.open = None  # Later changes go into a new message.
 
         if self._phase is _SENDING:
             return [message for message in islice(self.unconfirmed, WINDOW) if not message.sent_at]
@@ -367,7 +367,7 @@ class Stream:
         if self._phase is Phase.QUERYING:
             return []  # Wait until the replica has said which messages it has received.
 
-        # The replica has answered the query, so whatever is still unconfirmed was lost.
+        # The replica has told us what it has received. The rest was lost, so send it again.
         self._phase = _SENDING
         return list(islice(self.unconfirmed, WINDOW))
 
@@ -522,7 +522,7 @@ class Stream:
             delay_s = min((now - self.waiting_since) * REFUSED_PAUSE_FRACTION, QUERY_S)
             self._schedule_query(max(delay_s, REFUSED_PAUSE_S), now)
         elif reply.is_of_query and self._phase is Phase.QUERYING:
-            # Messages arrive in order, so those that were sent before the query have been lost.
+            # We asked what has arrived. Messages keep their order, so the others were lost.
             self._phase = Phase.RESENDING
 
         return confirmed_messages
@@ -565,7 +565,11 @@ _NO_KEEPS = _EncodedKeeps(versions=(), ttls=(), spans=())
 
 
 def _encode_keeps(keeps: Sequence[Keep], now: float) -> _EncodedKeeps:
-    """Flatten the lists of entries that a replica may keep. `keeps_in` decodes the result."""
+    """Encode which entries on a replica's disk are current, as flat lists for a message.
+
+    Each `Keep` covers a range of key hashes in one slot. Its span gives the slot, the ends of that
+    range, and the number of its entries.
+    """
     versions: list[int] = []
     expiries: list[float] = []
     spans: list[int] = []

@@ -87,7 +87,7 @@ class TemporaryReplicas:
         if not usual_holders:
             return set()
 
-        # A stop or a drain of another member waits until all copies are complete.
+        # A stop or a drain waits until all copies are complete, so postpone nothing meanwhile.
         serving = {member.id for member in tier_map.serving}
         is_handover_waiting = not serving.isdisjoint(leaving)
         is_drain_waiting = any(_is_draining(member) for member in tier_map.serving)

@@ -178,10 +178,10 @@ class UncommittedSuffix:
             del self._changesets[source]
 
     def pop(self, slots: Container[int]) -> tuple[list[Clear], list[Op]]:
-        """Remove and return the prefix deletes and the changes of single keys in these slots.
+        """Remove and return the prefix deletes (clears) and the changes of keys in these slots.
 
-        A new owner resends the result, the prefix deletes first. A node that has missed writes
-        discards it.
+        A node that becomes the owner of the slots resends the result to their replicas. A node that
+        has missed writes discards it, because it may be outdated.
         """
         popped_clears: list[Clear] = []
         for changeset in chain.from_iterable(self._changesets.values()):
