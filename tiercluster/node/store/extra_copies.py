@@ -77,15 +77,16 @@ class ExtraCopies:
             self._choose_extra_rows(needed_bytes)
 
     def _make_bytes_to_free_function(self, needed_bytes: int) -> Callable[[int], int]:
-        """Return a function that tells how many bytes to free by evicting copies of a given band.
+        """Return a function that tells how many bytes of extra copies to evict, given their band.
 
-        The goal is room for ``needed_bytes``, plus a safety margin. The result is lower for a
-        higher band, because such copies may stay at the expense of less valuable data.
+        A value's *band* grows with the computing time that it saves per byte. The goal is room for
+        ``needed_bytes``, plus a safety margin. Copies in a higher band need to free less, because
+        they may stay at the expense of less valuable data.
         """
         budget = self._store.budget
         ledger = self._store.ledger_index
 
-        # The rows that were already chosen will free their space with the next commit.
+        # The persistent entries (rows) that were already chosen will free their space soon.
         chosen_worths = [ledger.worths.get(row_id) for row_id in ledger.rows_to_evict_first]
         chosen_bytes = sum(bytes_of_worth(worth) for worth in chosen_worths if worth)
         missing_margin_bytes = budget.margin_bytes - budget.disk_bytes_of_rows(chosen_bytes)
@@ -98,14 +99,17 @@ class ExtraCopies:
         return bytes_to_free
 
     def _remove_extra_parts(self, needed_bytes: int) -> None:
-        """Remove extra copies of parts until the disk has room for ``needed_bytes`` more."""
+        """Remove extra copies of large values' files, until there is room for ``needed_bytes``.
+
+        The more valuable a file is (the higher its *band*), the later it is removed.
+        """
         table = self._store.parts
         bytes_to_free = self._make_bytes_to_free_function(needed_bytes)
         victims = []
         freed_bytes = 0
 
         for _ in range(min(len(table.extra_copies), COPIES_PER_TURN)):
-            if freed_bytes >= bytes_to_free(_LOWEST_BAND):  # no band needs more than the lowest
+            if freed_bytes >= bytes_to_free(_LOWEST_BAND):  # even the cheapest copies may stay
                 break
 
             # Rotate the queue, so that the next call continues with other parts.
@@ -113,7 +117,8 @@ class ExtraCopies:
             table.extra_copies.move_to_end(held_part)
 
             is_replicated = held_part.is_stored and not held_part.is_under_replicated
-            is_space_needed = freed_bytes < bytes_to_free(table.values[held_part.part.id].band)
+            band = table.values[held_part.part.id].band
+            is_space_needed = freed_bytes < bytes_to_free(band)
             if is_replicated and is_space_needed and self.includes(held_part.part):
                 victims.append(held_part)
                 freed_bytes += disk_bytes_of(held_part.part)
@@ -123,9 +128,10 @@ class ExtraCopies:
         self._on_parts_gone([held_part.part.id for held_part in victims])
 
     def _choose_extra_rows(self, needed_bytes: int) -> None:
-        """Choose the extra copies of rows that the next commit evicts, to free ``needed_bytes``.
+        """Choose extra copies of persistent entries (rows) to evict, to free ``needed_bytes``.
 
-        The manifests of large values are skipped, because they free little space.
+        The disk evicts them with its next commit. The more valuable a row is (the higher its
+        *band*), the later it is chosen.
         """
         ledger = self._store.ledger_index
         bytes_to_free = self._make_bytes_to_free_function(needed_bytes)
@@ -141,7 +147,7 @@ class ExtraCopies:
             self._slots_to_search.rotate(-1)
 
             for row_id, worth in ledger.worths.rows_in(slot):
-                is_manifest = row_id & MANIFEST_BIT
+                is_manifest = row_id & MANIFEST_BIT  # only a list of files, which frees little
                 is_unwritten = row_id in ledger.pending_rows
                 is_exempt = is_manifest or is_unwritten or row_id in ledger.rows_to_evict_first
                 is_commit_full = len(ledger.rows_to_evict_first) >= MAX_ROWS_PER_COMMIT

@@ -84,11 +84,11 @@ class Losses(Job):
         return not self._task.is_idle
 
     def tick(self, now: float) -> None:
-        """Continue the current pass over the missing copies, or start a new one if it is due."""
+        """Continue checking whether the values lost here survive elsewhere, or start a new pass."""
         missing = self._missing
         if self._completeness.unaccounted:  # slots whose rows no running node could supply
             self._report_unaccounted_slots()
-        if missing.slots and self._is_drained:  # a drain itself reports what it leaves behind
+        if missing.slots and self._is_drained:  # the drain of a disk reports its own losses
             missing.forget_slots(missing.slots)
 
         is_anything_missing = missing.slots or missing.evicted or missing.parts
@@ -96,7 +96,7 @@ class Losses(Job):
             self._task.tick(now)
         elif not is_anything_missing:
             self._unreachable_count = 0
-            missing.reset_ordinary_evictions()  # no loss is left for earlier evictions to offset
+            missing.reset_ordinary_evictions()
             self._next_pass_at = now + PAUSE_S
         elif now >= self._next_pass_at:
             self._task.start(self._run_pass(now), now)
@@ -125,7 +125,10 @@ class Losses(Job):
         return tier_map.has_ledgers and any(disk.admin is not AdminState.OUT for disk in disks)
 
     def _run_pass(self, began_at: float) -> Steps[None]:
-        """Check once for each missing row and part whether another node still has it."""
+        """Check once for each missing row and part whether another node still has it.
+
+        A value that no running node has is only *unreachable*, not lost, while some node is away.
+        """
         missing = self._missing
         self._lost_ids.clear()
 
@@ -164,10 +167,10 @@ class Losses(Job):
     # --- slots ------------------------------------------------------------------------------------
 
     def _report_unaccounted_slots(self) -> None:
-        """Report the slots whose persistent entries no running node has.
+        """Report the slots whose persistent entries no running node could supply.
 
-        If an absent node may still have such a slot on its disk, that node is reported as AWAY with
-        the last copies, so that the cluster waits for its data. Otherwise the slot counts as lost.
+        If an absent node may still have such a slot on its disk, that node is reported as AWAY, so
+        that the cluster waits for its data. Otherwise the slot counts as lost.
         """
         ledger = self.store.ledger_index
         slots = self._completeness.unaccounted.difference(ledger.restoring_slots)
@@ -175,13 +178,14 @@ class Losses(Job):
         if not (slots and self._may_have_rows):
             return
 
-        # This node itself may have the last copies: of slots that moved to other nodes while its
-        # disk was out of service, and whose rows it has kept hidden.
+        # This node itself may have the data. If a slot moved away while this disk was out of
+        # service, its rows are still on the disk, where they are hidden (suspended).
         slots_on_own_disk = slots.intersection(ledger.suspended_slots) - set(self.store.kept_slots)
         if slots_on_own_disk:
             own_id = self.view.node
             self._absence_reports[own_id] = self._make_report(own_id, Whereabouts.AWAY)
 
+        # For the other slots, find the absent nodes that would store them.
         other_slots = slots - slots_on_own_disk
         holders_per_slot = list(_absent_holders(self.view.map, other_slots))
         absent_members = {node for holders in holders_per_slot for node in holders}
@@ -193,26 +197,29 @@ class Losses(Job):
             self._missing.lost[Loss.UNACCOUNTED] += lost_slot_count
 
     def last_copies(self) -> Iterator[LastCopies]:
-        """Yield this node's reports on nodes whose disks may have the last copies of some slots.
+        """Yield this node's reports on disks that may have the only copies of some values.
 
-        The reports go into the tier map. AWAY says that such a node is absent. When it returns, it
-        reports for itself whether the copies are BACK or GONE.
+        While such a disk is absent, the other nodes report it as AWAY, and the tier map records
+        that. When its node returns, that node reports whether the copies are BACK or GONE.
         """
-        # First, the absent nodes whose disks may have rows that no running node has.
         yield from self._absence_reports.values()
 
-        # Then this node itself, if the map says that it has last copies.
         me = self.view.me
-        if not (me and me.keeps_last_copies and me.can_hold_entries and self._is_running):
+        if me is None or not me.keeps_last_copies:
+            return  # the cluster is not waiting for this node's disk
+        if not (me.can_hold_entries and self._is_running):
             return
 
-        ledger = self.store.ledger_index
-        has_lost_rows = self._may_have_rows and not ledger.has_kept_rows
-        is_still_restoring = _is_away(me) or me.guest_slots or ledger.suspended_slots
+        has_lost_rows = self._may_have_rows and not self.store.ledger_index.has_kept_rows
         if has_lost_rows:
             yield self._make_report(me.id, Whereabouts.GONE)
-        elif not is_still_restoring:
+        elif not self._is_restoring_copies(me):
             yield self._make_report(me.id, Whereabouts.BACK)
+
+    def _is_restoring_copies(self, me: Member) -> bool:
+        """Return whether this node has yet to make its rows readable, or to pass them on."""
+        has_hidden_rows = self.store.ledger_index.suspended_slots
+        return bool(_is_away(me) or me.guest_slots or has_hidden_rows)
 
     def _make_report(self, node: str, whereabouts: Whereabouts) -> LastCopies:
         view = self.view
@@ -223,7 +230,7 @@ class Losses(Job):
     # --- rows -------------------------------------------------------------------------------------
 
     def _check_rows(self) -> Steps[int]:
-        """Count the missing rows that a backfill has not brought back as lost.
+        """Count the missing rows as lost, if copying their slots has not brought them back.
 
         Returns:
             The number of entries that are only unreachable, because an absent node may have them.
@@ -283,8 +290,6 @@ class Losses(Job):
     def _check_parts(self, parts: list[Part]) -> Steps[set[bytes]]:
         """Ask the other nodes for parts that this node has lost, and count the values now lost.
 
-        A node may report a copy that later turns out to be missing. It then runs this check itself.
-
         Returns:
             The ids of the large values for which the answer is still unknown.
         """
@@ -301,10 +306,12 @@ class Losses(Job):
         not_found = [part for part in parts if part not in stored_elsewhere]
         found_nowhere = yield from collector.find_parts_on_no_node(not_found, _STATES_WITHOUT_PART)
 
-        # A missing part is a loss only if its key still refers to its value.
+        # A part that no node has is a loss only if its value was not overwritten or deleted. So
+        # ask the keys' owners for their current entries.
         entries = yield from collector.inspect(part.key for part in not_found)
         for part in parts:
             if part in stored_elsewhere:
+                # If that copy turns out to be missing too, its node will run this same check.
                 del missing_parts[part]
             elif part.key not in entries:
                 continue  # the key's owner gave no definite answer

@@ -94,8 +94,9 @@ class Probes:
         if breaker.is_probing(now):  # the result of that probe will answer this request too
             return
 
+        # A tier in service may always be probed. A failed tier gets a trial probe now and then.
         probe_id = breaker.try_probe(now)
-        is_trial_granted = probe_id is not None  # for a tier that is out of service
+        is_trial_granted = probe_id is not None
         if is_trial_granted or breaker.allows(now):
             self._start_probe(tier_index, probe_id, now)
         else:
@@ -114,9 +115,12 @@ class Probes:
         self.cold_queue.submit(command, on_result, now, self._deadline_s + SYNC_ALLOWANCE_S)
 
     def _handle_cold_result(self, probe_id: int | None, outcome: ColdResult, now: float) -> None:
-        """Finish a probe of the disk with the answer of the cold process."""
+        """Finish a probe of the disk, now that the disk process has answered.
+
+        ``probe_id`` identifies the probe to the tier's circuit breaker, if that is waiting for it.
+        """
         match outcome:
-            case ColdDone(_, took_s, is_empty, has_ledger):
+            case ColdDone(_, took_s, is_empty, has_ledger):  # it works, but may be wiped or slow
                 is_emptied = self._forget_lost_data(is_empty, has_ledger)
                 failure = self._failure_of_speed(took_s)
                 if failure is None:
@@ -124,12 +128,12 @@ class Probes:
                 self._finish_probe(COLD, probe_id, failure, took_s, now, is_emptied=is_emptied)
 
             case Failure():
-                # Files that the log no longer needs may be what fills the disk.
+                # If the disk is full, deleting the files of discarded blocks may help.
                 if outcome.kind is FailureKind.NO_SPACE and self.store.log.has_discarded_blocks:
                     trim(self.store, self.cold_queue, self.store.budget.log_bytes, now)
                 self._finish_probe(COLD, probe_id, outcome, took_s=self._deadline_s, now=now)
 
-            case _:
+            case _:  # no real result, so the probe has to be repeated
                 self._finish_probe(COLD, probe_id, _BUSY, took_s=0.0, now=now)
 
     def _failure_of_speed(self, took_s: float) -> Failure | None:
@@ -142,6 +146,8 @@ class Probes:
     def _forget_lost_data(self, is_empty: bool, has_ledger: bool) -> bool:
         """Forget the data that a probe has found missing, because the disk was replaced or wiped.
 
+        The disk has a *ledger* of the persistent entries, and a *log* of all others.
+
         Args:
             is_empty: The probe found no blocks in the log.
             has_ledger: It found the ledger that this node expects.
@@ -152,7 +158,7 @@ class Probes:
         # Compare what the probe has found with what this node believes to be on the disk.
         has_lost_log = is_empty and self.store.budget.log_bytes > 0
         had_ledger = any(self.ledger_writer.commits_on_disk)
-        has_lost_index = is_empty and self.found_empty(has_ledger)
+        has_lost_index = is_empty and self.found_empty(has_ledger)  # saved at the last shutdown
 
         # The persistent entries have survived, so at most the log of the other entries is gone.
         if has_ledger:
@@ -174,10 +180,14 @@ class Probes:
         now: float,
         is_emptied: bool = False,
     ) -> None:
-        """Report a probe's result to the tier's circuit breaker and to the control worker."""
+        """Report a probe's result to the tier's circuit breaker and to the control worker.
+
+        ``failure`` is None on success. ``probe_id`` is None unless the breaker has granted this
+        probe to a failed tier. ``is_emptied`` says that the probe has found the tier's data gone.
+        """
         health = self.store.tier_health.tiers[tier_index]
         if failure is not None and failure.counts:
-            health.request_probe()
+            health.request_probe()  # the tier is suspect, so the routine probes must speed up
         if probe_id is not None:
             has_succeeded = failure is None
             health.breaker.probe_result(probe_id, has_succeeded, now)
@@ -248,7 +258,8 @@ class RoutineProbes(Job):
             if history is None:
                 history = self._reset_history(tier_index, now)
 
-            if has_operation_failed and not history.failures:  # count it as the first failed probe
+            # A failed request makes a healthy tier suspect. Count it as the first failed probe.
+            if has_operation_failed and not history.failures:
                 history.probes = 1
                 history.failures = 1
                 history.next_probe_at = now + PAUSE_S
@@ -276,10 +287,13 @@ class RoutineProbes(Job):
     def _finish_probe(
         self, tier_index: TierIndex, history: _ProbeHistory, outcome: ColdResult | None, now: float
     ) -> None:
-        """Count a probe's result, and schedule the next probe."""
+        """Count a probe's result in the tier's recent history, and schedule the next probe.
+
+        Probes follow each other quickly until the share of failures is low enough again.
+        """
         tier = self._tier_health.tiers[tier_index]
         limits = self._limits[tier_index]
-        is_outdated = self._histories.get(tier_index) is not history
+        is_outdated = self._histories.get(tier_index) is not history  # it was reset meanwhile
         if is_outdated or not tier.is_readable:
             return
 
@@ -312,10 +326,10 @@ class RoutineProbes(Job):
             self._tier_health.trip(tier_index, Failure(failure.kind, detail), now)
 
     def _handle_failed_probe(self, tier_index: TierIndex, failure: Failure, now: float) -> bool:
-        """Handle a failed probe, and return whether it counts toward failing the tier over.
+        """Handle a failed probe, and return whether it counts toward taking the tier out of use.
 
         A full or read-only disk starts the same recovery as after a failed write, such as shrinking
-        the tier. A read-only error does not count once the tier is in read-only mode.
+        the tier (REALLOCATE).
         """
         if failure.kind in _FAILURES_WITH_RECOVERY:
             strategy = self.recovery.failed(

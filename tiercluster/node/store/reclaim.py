@@ -56,18 +56,17 @@ class Reclaimer(Job):
     def poll(self, cursor: int, now: float) -> Count:
         """Answer a client that asks to free disk space, or polls whether that has finished.
 
-        The cursor is the number of the round for which the client waits, or 0 to request a new one.
-        The answer has the cursor with which to poll again, or 0 once that round is done.
+        Space is freed in numbered rounds. A client first sends the cursor 0, and gets the number of
+        the round to wait for. It polls with that number as its cursor, until the answer has 0.
         """
         self._asked_at = now
         next_round = self._last_begun_round + 1
         is_known_round = 0 < cursor <= self._last_begun_round
         awaited_round = cursor if is_known_round else next_round
         if awaited_round <= self._last_ended_round:
-            return Count(0, 0)
+            return Count(0, 0)  # done
 
-        # Request a round if the client awaits a new one. Also do so if nothing is running, because
-        # the awaited round was then given up.
+        # Start a round if the client awaits a new one, or if its round was given up unfinished.
         if awaited_round == next_round or self._task.is_idle:
             self._last_requested_round = next_round
         return Count(0, awaited_round)
@@ -94,7 +93,7 @@ class Reclaimer(Job):
         store = self.store
         wait_until = self._task.until
 
-        # Wait until the current prefix deletes have been carried out.
+        # Wait until the current prefix deletes (tombstones) have been carried out.
         tombstones = set(store.tombstones)
         yield from wait_until(
             lambda: not store.is_loading and tombstones.isdisjoint(store.tombstones)
@@ -105,11 +104,11 @@ class Reclaimer(Job):
         dead_values = set(store.parts.dead_values)
         yield from wait_until(lambda: self.parts.are_removed(dead_values))
 
-        # Shrink the log, once the entries of deleted namespaces have been marked as dead.
+        # Shrink the log of ordinary entries, once those of deleted namespaces are marked as dead.
         yield from wait_until(lambda: not store.packed.leaves_to_release)
         yield from self._compact_log()
 
-        # Shrink the ledger.
+        # Shrink the ledger, the database of persistent entries.
         self.ledger_writer.shrink()
         yield from wait_until(lambda: not self.ledger_writer.is_shrinking)
         self._last_ended_round = number

@@ -98,7 +98,7 @@ class _Scrub(Job):
         )
 
     def _run_command(self, command: Callable[[int], ColdCommand]) -> Steps[ColdResult]:
-        """Send a command to the cold process, and return its outcome.
+        """Send a command to the disk process, wait for it, and return its outcome.
 
         If it fails for any reason but corrupt data, pause before returning.
         """
@@ -108,7 +108,7 @@ class _Scrub(Job):
             return True
 
         outcome: ColdResult
-        (outcome,) = yield [submit]
+        (outcome,) = yield [submit]  # the task calls `submit`, and resumes here with the outcome
 
         if isinstance(outcome, Failure) and outcome.kind is not FailureKind.CORRUPT:
             resume_at = self._task.now + PAGE_PAUSE_S
@@ -237,12 +237,16 @@ class DeepScrub(_Scrub):
                 remaining_hashes = yield from self._verify_rows(slot, remaining_hashes)
 
     def _count_read(self, size_bytes: int, work_s: float) -> None:
-        """Count a read, and delay the next to keep to the scrub's pace and the node's budget."""
+        """Count a read, and schedule the next one so that a whole pass takes about PASS_S.
+
+        ``work_s`` is the read's estimated cost, which counts against the node's background work.
+        """
         ranking = self._store.budget.ranking
         total_bytes = ranking.rows.total + ranking.parts.total  # uncompressed, like `size_bytes`
         bytes_per_s = max(total_bytes / PASS_S, MIN_BYTES_PER_S)
 
-        # Ticks are coarse, so a read that began late may make up for that, by at most PAGE_PAUSE_S.
+        # Measure from when this read was due, so that a late start does not slow the pass down.
+        # But make up for at most PAGE_PAUSE_S.
         now = self._task.now
         scheduled_at = min(max(self._next_command_at, now - PAGE_PAUSE_S), now)
         self._next_command_at = scheduled_at + size_bytes / bytes_per_s
@@ -285,13 +289,16 @@ class DeepScrub(_Scrub):
     # --- rows -------------------------------------------------------------------------------------
 
     def _verify_rows(self, slot: int, key_hashes: range) -> Steps[range]:
-        """Verify the first page of rows in a range of key hashes. Return the rest of the range."""
+        """Read the next page of a slot's rows from the disk, and discard those that are damaged.
+
+        The page begins at the start of the range ``key_hashes``. Return the rest of that range.
+        """
         yield from self._task.until(self._is_due)
         ledger = self._store.ledger_index
         discard_count_at_start = ledger.discard_count
         page, remaining_hashes = self._choose_page(slot, key_hashes)
 
-        # A row is read like a block that has a single entry.
+        # The disk reads a row like a block of entries, in which the row is at position 0.
         read = partial(ColdRead, numbers=tuple(page), ordinals=(0,) * len(page))
 
         # The ledger stores a row's key and version apart from its value, so read both.
@@ -319,10 +326,10 @@ class DeepScrub(_Scrub):
         return remaining_hashes
 
     def _choose_page(self, slot: int, key_hashes: range) -> tuple[dict[int, _Row], range]:
-        """Choose the next unexpired rows to verify.
+        """Choose the next unexpired rows to verify, from the start of the range ``key_hashes``.
 
         Returns:
-            The rows, by the block number under which each is read; and the key hashes after them.
+            The rows, by the number under which the disk reads each; and the rest of the range.
         """
         ledger = self._store.ledger_index
         # Keep the page small, as the reads of clients queue behind it.

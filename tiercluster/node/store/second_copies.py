@@ -68,11 +68,13 @@ class SecondCopies:
             for member in tier_map.members
             if _is_away(member) or (member.is_backfilling and member.id in was_away_since)
         }
+        # The cluster is degraded unless every node serves, and its memory and disk are healthy.
         self._is_degraded = not all(
             counts_as_copy(member) and member.disk_counts_as_copy and member.serves
             for member in tier_map.present
         )
 
+        # Find the slots to which special rules of eviction apply.
         self._ring = ring_of(tier_map)
         self._slots_kept_by_larger_disk = _find_slots_kept_by_larger_disk(tier_map)
         self.extra_slots = self._find_extra_slots()  # uses the two results above
@@ -99,9 +101,8 @@ class SecondCopies:
     def _find_extra_slots(self) -> set[int]:
         """Return the slots that this node would store only in place of an unavailable node.
 
-        A slot's *usual* holders are those that it has when all nodes are healthy. For example, if
-        they are A and B, and A is down, this node may stand in for A. Its copies are then extra as
-        long as B can be relied on to keep the values.
+        For example, a slot is usually stored on A and B. While A is down, this node stands in for
+        it. Its copies are *extra* as long as B can be relied on to keep the values.
         """
         tier_map = self._view.map
         me = self._view.me
@@ -125,7 +126,8 @@ class SecondCopies:
                 return False
             return healthy[node].weight >= me.weight or slot not in self.kept_by_larger_disk(node)
 
-        # The groups of usual holders that do not include this node, but an unavailable one.
+        # Find the groups, such as (A, B), that have an unavailable node and do not include this
+        # one.
         degraded_groups = {
             group
             for group in set(usual_holders)
@@ -187,17 +189,16 @@ class SecondCopies:
         return usual_limit
 
     def _usually_evicts(self, node: str, slot: int, now: float) -> Evicts:
-        """Return how much ``node`` may evict to make room for a copy of a value in this slot.
+        """Return which values ``node`` may evict to make room for a copy of a value in this slot.
 
-        A redundant copy may evict only much cheaper values (LESSER), or else repairing one value
-        would destroy another. The special case that a returning node has the value too is left to
-        the caller.
+        A copy that *moves* a value to a new place may evict any values (ALWAYS), as a write does. A
+        copy that only adds redundancy may evict much cheaper ones (LESSER). Otherwise repairing one
+        value would destroy another.
         """
         member = self._view.members.get(node)
         is_backfilling = member is not None and member.is_backfilling
         is_returning = is_backfilling and not is_new(self._view, node)
 
-        # A copy that moves the value, instead of duplicating it, may evict as a write does.
         is_move = is_returning or self._view.map.copies == 1 or slot in self._moving_slots
         if is_move:
             is_safe_on_larger_disk = slot in self.kept_by_larger_disk(node)
@@ -205,8 +206,7 @@ class SecondCopies:
         if is_backfilling:
             return Evicts.LESSER
 
-        # If the ring prefers a node that is expected back soon, the receiver only stands in for
-        # that node, and evicts nothing.
+        # A node that only stands in for another, which is expected back soon, evicts nothing.
         expected_members = self.members_expected_back(now)
         if expected_members:
             for preferred_node in self._ring.preference(slot):
@@ -239,10 +239,10 @@ def _find_slots_of_stopping_nodes(tier_map: TierMap) -> set[int]:
 
 
 def _find_slots_to_hand_back(tier_map: TierMap) -> set[tuple[str, int]]:
-    """Return the (node, slot) pairs in which a node holds a slot only until a peer is back.
+    """Return the (node, slot) pairs in which a node stores a slot only until a peer is back.
 
-    The function compares the present holders with those that each slot will have once the returning
-    nodes have caught up.
+    Compare the nodes that store each slot now with those that will, once the returning nodes have
+    caught up.
     """
     ring = ring_of(tier_map)
     returning = {
@@ -266,17 +266,18 @@ def _find_slots_to_hand_back(tier_map: TierMap) -> set[tuple[str, int]]:
 
 
 def _find_slots_kept_by_larger_disk(tier_map: TierMap) -> dict[str, set[int]]:
-    """Return, for each node, the slots that it shares with a larger disk that has more room.
+    """Return, for each node, the slots in which a larger disk keeps what that node evicts.
 
-    Disks get slots in proportion to their weights, but a small disk may get more than its share
-    when there are few nodes. It then fills up first, and evicts values that the larger disk still
-    keeps. The result applies to the placement after any running rebalance.
+    Disks should get slots in proportion to their size (weight). But with two copies and disks of 1,
+    1 and 10 TB, the two small ones get half of all slots each. They fill up first, and evict values
+    that the large disk still keeps.
     """
     weights = {member.id: member.weight for member in tier_map.members if has_working_disk(member)}
     are_disks_equal = len(set(weights.values())) <= 1
     if are_disks_equal:
         return {}
 
+    # Use the placement that applies after any running rebalance.
     holders_by_slot = Ring(tier_map.new_ring).best(weights, tier_map.copies)
     slot_counts = Counter(chain.from_iterable(holders_by_slot))
     slots_per_weight = {node: count / weights[node] for node, count in slot_counts.items()}
@@ -285,7 +286,8 @@ def _find_slots_kept_by_larger_disk(tier_map: TierMap) -> dict[str, set[int]]:
     for slot, nodes in enumerate(holders_by_slot):
         for node, other in permutations(nodes, 2):
             is_smaller = weights[node] < weights[other]
-            if is_smaller and slots_per_weight[node] > MIN_OVERLOAD_RATIO * slots_per_weight[other]:
+            fills_up_first = slots_per_weight[node] > MIN_OVERLOAD_RATIO * slots_per_weight[other]
+            if is_smaller and fills_up_first:
                 slots_by_node.setdefault(node, set()).add(slot)
     return slots_by_node
 

@@ -18,7 +18,10 @@ SAMPLED_ENTRIES = 32  # of each of those, in each index
 
 
 def bytes_in_slots(store: EntryStore, slots: Sequence[int]) -> int:
-    """Return about how many bytes of keys and values the node has in these slots."""
+    """Return about how many bytes of keys and values the node has in these slots.
+
+    To be quick, this measures a sample of the slots, and scales the result up.
+    """
     if not slots:
         return 0
 
@@ -35,8 +38,8 @@ def bytes_in_slots(store: EntryStore, slots: Sequence[int]) -> int:
 def _bytes_only_in_hot(store: EntryStore, slots: Sequence[int]) -> float:
     """Estimate the bytes of keys and values in these slots that are only in the hot tier.
 
-    Memory overhead is not counted, nor are entries that are also in the ledger. To be quick, this
-    looks only at the first key of each slot to tell whether the slot's entries are.
+    Persistent entries are also in the ledger on the disk, and are not counted. To be quick, each
+    slot's first key decides whether all of its entries count as persistent.
     """
     entry_count = 0
     for slot in slots:

@@ -192,13 +192,13 @@ class SlowDisk(Job):
         self._speed.record(timing, now)
 
     def answer_peer(self, now: float) -> SlownessReply:
-        """Return this disk's slowness. If the last test is old, run another for the next query.
+        """Tell a peer how slow this disk is, so that the peer can compare it with its own.
 
-        The answer is the best of the recent results. A brief stall can only make a test slower, and
-        must not make the peer's slow disk look normal.
+        The answer is the best of the recent test results, because a brief stall here must not make
+        the peer's slow disk look normal.
         """
         if not self._results or now > self._results[-1].ended_at + RETEST_S:
-            self._is_peer_waiting = True
+            self._is_peer_waiting = True  # run a new test, for the peer's next query
 
         recent = [
             result.slowness
@@ -284,8 +284,8 @@ class SlowDisk(Job):
         if self._view.map.relies_on_disk(me.id):
             return "it may have the only copies of some values"
         if not disk_record.is_usable:
-            # The disk is already out of service, so the check below does not apply. It would
-            # object while a new node backfills, for example, and bring the slow disk back.
+            # The disk is already out of service. Skip the check below, which could bring the slow
+            # disk back merely because a new node is joining, for example.
             return None
 
         # Ask whether the cluster would refuse to take this disk out of service now.

@@ -105,7 +105,7 @@ def row_id_at(address: int) -> int:
 
 @dataclass(slots=True)
 class ClearedRows:
-    """LedgerKeys of a cleared namespace that have left the index, but are still on the disk.
+    """Rows of a cleared namespace that have left the index, but are still on the disk.
 
     Attributes:
         released_count: How many of the leaf's first rows are already queued for deletion.
@@ -186,26 +186,26 @@ class LedgerTable:
     """
 
     def __init__(self, budget: DiskBudget, hashes: KeyHashes) -> None:
-        """Start without a ledger."""
+        """Start without a ledger, the database on disk that has a row for each persistent entry."""
         self._budget = budget
         self._hashes = hashes
 
-        self.is_used = False
-        self.is_open = False
-        self.is_evicting = False  # a commit that may remove live rows is under way
-        self.has_kept_rows = False  # rows were suspended, and none have been discarded since
+        self.is_used = False  # the cluster has had persistent entries
+        self.is_open = False  # new rows are accepted
+        self.is_evicting = False  # a commit that may evict live rows is under way
+        self.has_kept_rows = False  # possibly outdated rows were set aside, and none was discarded
         self.discard_count = 0  # how often the whole ledger has been discarded
 
         # The highest row number given out, and the highest sent to the disk; 0 before the first.
         self.last_row = 0
         self.last_sent_row = 0
 
-        # Commit numbers start at 1, so 0 comes before every commit.
+        # The numbers of some commits. They start at 1, so 0 comes before every commit.
         self.next_commit = 1
         self.durable_commit = 0  # the last that the disk is known to have
-        self.awaited_commit = 0  # the last for which a peer is delaying its answers
-        self.last_hiding_commit = 0  # the last that invalidates rows whose keys are unknown
-        self.last_unsuspend_commit = 0  # the one that records the latest end of a suspension
+        self.awaited_commit = 0  # the last for which a peer is waiting
+        self.last_hiding_commit = 0  # the last that makes rows invalid without naming their keys
+        self.last_unsuspend_commit = 0  # the last that records the end of a check for outdated rows
 
         # Changed keys and prefix deletes, each with the commit that will make it durable.
         self.dirty_keys: dict[bytes, int] = {}
@@ -218,8 +218,8 @@ class LedgerTable:
         # What a discarded ledger may still have on the disk.
         self.discarded_rows: LedgerKeys | None = None
 
-        self.missing = Missing(budget, hashes)
-        self.removal_pace = RemovalPace()
+        self.missing = Missing(budget, hashes)  # valuable values that may have been lost
+        self.removal_pace = RemovalPace()  # limits the deletes in one commit
         self.counts = Counter[str]()
         self._reset()
 
@@ -227,8 +227,10 @@ class LedgerTable:
         """Start with an empty index and no queued changes."""
         self._rows = LedgerKeys(PackedIndex(_make_full_range_counter(), self._hashes))
         self.index = self._rows.index
-        self.worths = RowWorths(self._budget.ranking)
-        self._hot_copies = defaultdict[int, dict[int, bytes]](dict)  # keys, by slot and row id
+        self.worths = RowWorths(self._budget.ranking)  # each row's size, computing time and hits
+
+        # The keys of the rows that are also in the hot tier, by slot and row id.
+        self._hot_copies = defaultdict[int, dict[int, bytes]](dict)
         self._hot_copy_count = 0
 
         # Changes that wait for the next commit.
@@ -242,12 +244,13 @@ class LedgerTable:
 
         # The progress of loading the index after a restart.
         self.unloaded_slots = self._rows.unloaded_slots
-        self.wanted_slots: set[int] = set()
-        self.deferred_changes = defaultdict[int, dict[bytes, float | None]](dict)
+        self.wanted_slots: set[int] = set()  # unloaded slots for which requests are waiting
+        self.deferred_changes = defaultdict[int, dict[bytes, float | None]](dict)  # by slot and key
         self._deferred_count = 0
         self._adopted_row_count = 0
 
-        # Rows that are hidden because this node may have missed writes.
+        # The slots whose rows are hidden because this node may have missed writes, and those of
+        # them whose unchanged rows are about to be made visible again.
         self.suspended_slots: dict[int, Suspension] = {}
         self.restoring_slots = OrderedDict[int, None]()
 
@@ -276,7 +279,7 @@ class LedgerTable:
         """
         self.is_used = True
         self._adopted_row_count = row_count
-        self.index.adopt({}, shift_s)
+        self.index.adopt(leaves={}, shift_s=shift_s)
         self.unloaded_slots.update(range(SLOTS))
 
         # Continue the earlier process's numbering of rows and commits. Any commit numbers that this
@@ -289,7 +292,7 @@ class LedgerTable:
         self.awaited_commit = 0
         self.last_unsuspend_commit = 0
 
-        # Charge the ledger to the disk's budget, and resume its order of eviction.
+        # Count the ledger's size against the disk's capacity, and restore the state of eviction.
         self._budget.note_ledger(found_ledger.size_bytes)
         self._budget.cover_adopted_content()
         self._budget.ranking.resume(*found_ledger.ranking)
@@ -342,6 +345,7 @@ class LedgerTable:
                 self.persist_later(key)
                 self.worths.remove(row_id)
 
+        # The other entries are lost, unless another node turns out to have them.
         self.has_kept_rows = False
         self.missing.note_discarded_ledger(self.index, self.worths)
 
@@ -421,7 +425,7 @@ class LedgerTable:
     ) -> Iterator[tuple[int, int, float]]:
         """Yield the key hash, address and expiry of the slot's rows in a range of key hashes.
 
-        LedgerKeys that have a copy in hot are skipped unless ``include_hot_copies`` is set.
+        Rows that have a copy in the hot tier are skipped unless ``include_hot_copies`` is set.
         """
         for key_hash, number, expires in self.index.entries(slot, key_hashes, stems):
             row_id = slot << ROW_BITS | number
@@ -472,9 +476,7 @@ class LedgerTable:
         return self.worths.get(row[0]) if row else 0
 
     def note_hits(self, key: bytes, slot: int, hits: int, is_read: bool = False) -> None:
-        """Update the hit count and the eviction priority of the key's row.
-
-        A row's *worth* packs its size, compute time and hit count into one integer.
+        """Update the hit count of a persistent entry, and so its priority for staying on the disk.
 
         Args:
             key: The encoded key.
@@ -482,6 +484,7 @@ class LedgerTable:
             hits: How often the entry is known to have been read, on any node.
             is_read: There was a read that this node has not counted yet.
         """
+        # A row's "worth" is one integer that packs its size, computing time and hit count.
         row = self.find(key, slot)
         row_id = row[0] if row else 0  # no row has the id 0
         old_worth = self.worths.get(row_id)  # 0 if there is no row
@@ -525,12 +528,11 @@ class LedgerTable:
     ) -> bool:
         """Queue a persistent entry for writing to the ledger, unless it is already there.
 
-        If the ledger cannot take the entry now, its key is remembered for a later attempt.
-        ``is_in_hot`` says that the hot tier has a copy of the entry. ``may_have_row`` is False if
-        the caller has just called `forget`, which saves a search.
+        ``is_in_hot`` says that the hot tier has a copy of the entry. A caller that has just deleted
+        the key's row passes ``may_have_row=False``, which saves a search.
 
         Returns:
-            Whether the entry can be read from the ledger. If not, a tier must hold it.
+            True on success. Otherwise the caller must keep the entry in another tier.
         """
         self.is_used = True
         if len(record.value) > self._budget.largest:
@@ -542,7 +544,7 @@ class LedgerTable:
         row = self.find(record.key, slot) if may_have_row else None
         row_id, row_expiry = row or (None, UNCHECKED)
 
-        # Add a row if the key has none, or only a hidden one, which is deleted first.
+        # Add a row if the key has none, or only one that may be outdated (expiry UNCHECKED).
         needs_new_row = row_expiry == UNCHECKED
         if needs_new_row:
             accepts_rows = self.is_open and slot not in self.unloaded_slots
@@ -702,10 +704,10 @@ class LedgerTable:
             self._budget.add_pending(-(len(put.key) + len(put.value) + PENDING_OVERHEAD_BYTES))
 
     def set_expiry(self, key: bytes, slot: int, expires: float) -> None:
-        """Give the key's row a new expiry. A hidden row stays hidden.
+        """Give the key's row a new expiry, unless the row is hidden as possibly outdated.
 
-        If the disk may have the old expiry, the key is marked as dirty. Answers about a dirty key
-        wait for the next commit, so that a crash cannot undo what a client has seen.
+        If the disk may still have the old expiry, the key is marked as *dirty*. Answers about a
+        dirty key wait for the next commit, so that a crash cannot undo what a client has seen.
         """
         if self.unloaded_slots or self.discarded_rows:  # the disk has rows that the index lacks
             self._note_unindexed_change(key, slot, expires)
@@ -722,7 +724,7 @@ class LedgerTable:
             if may_be_on_disk:
                 self._make_dirty(key)
         elif slot in self.suspended_slots:
-            # The row must not be restored later with its old expiry.
+            # The row is hidden, and would be restored with its old expiry. Prevent that.
             self.suspended_slots[slot].changed.add_key(self._hashes.fingerprint_of(key))
             self._make_dirty(key)
         elif row_id in self.pending_expiries or slot in self.slots_to_hide:
@@ -769,14 +771,12 @@ class LedgerTable:
         return self._deferred_count > MAX_DEFERRED
 
     def clear(self, selector: bytes, slots: Sequence[int], is_whole: bool) -> list[ClearedRows]:
-        """Record that all keys with some prefix were deleted.
-
-        The next commit makes the delete durable, by saving it in the ledger's header.
+        """Record a prefix delete, which the next commit makes durable.
 
         Args:
-            selector: What is deleted.
-            slots: The slots in which it is deleted.
-            is_whole: The prefix is a whole namespace, so its rows leave the index at once.
+            selector: Describes the keys that are deleted.
+            slots: The slots in which they are deleted.
+            is_whole: A whole namespace is deleted. Only then do its rows leave the index at once.
 
         Returns:
             The rows that have left the index. The caller must pass them to `release`.
@@ -795,8 +795,8 @@ class LedgerTable:
         if not is_whole:
             return []
 
-        # Cut the namespace out of each slot's index in whole leaves, which is quick. The work for
-        # each single row is left to `release`, which the caller spreads over several turns.
+        # A namespace is one range of the sorted index, so cutting it out is quick. The slow work
+        # for each single row is left to `release`, which the caller spreads over time.
         return [
             ClearedRows(slot, leaf)
             for slot in self.index.leaves.keys() & slots
@@ -811,21 +811,26 @@ class LedgerTable:
         """
         return self.removal_pace.is_used_up and self.is_open and bool(self.pending_expiries)
 
-    def release(self, cut: ClearedRows, now: float, *, is_paced: bool = False) -> int:
-        """Queue the deletes for rows that `clear` has cut out of the index.
+    def release(self, rows: ClearedRows, now: float, *, is_paced: bool = False) -> int:
+        """Queue the deletes on the disk for rows that a prefix delete has cut out of the index.
 
-        With ``is_paced``, this stops when the next commit has no room for more deletes. The caller
-        continues later with the same ``cut``, which remembers the position.
+        With ``is_paced``, stop when the next commit has enough deletes. The caller continues later
+        with the same ``rows``, which remember the position.
 
-        Returns the number of entries that were unexpired and only on the disk.
+        Returns:
+            The number of these entries that were unexpired, and had no copy in the hot tier.
         """
         live_count = 0
-        while not cut.is_released and not (is_paced and self.has_max_queued_deletes):
-            row_id = _row_id(cut.slot, cut.leaf.locations[cut.released_count])
-            expires = cut.leaf.expiries[cut.released_count]
-            cut.released_count += 1
+        while not rows.is_released:
+            if is_paced and self.has_max_queued_deletes:
+                break
 
-            if not self.has_hot_copy(row_id) and expires + self.index.shift_s > now:
+            position = rows.released_count
+            row_id = _row_id(rows.slot, rows.leaf.locations[position])
+            expires = rows.leaf.expiries[position] + self.index.shift_s  # on this process's clock
+            rows.released_count += 1
+
+            if expires > now and not self.has_hot_copy(row_id):
                 live_count += 1
             may_be_on_disk = self._queue_deletion(row_id)
             if may_be_on_disk:
@@ -840,21 +845,21 @@ class LedgerTable:
         self.forget(key, slot)
 
     def discard(self, slot: int, address: int, key_hashes: range = ALL_KEY_HASHES) -> bool:
-        """Hide the row at an address, and have the next commit delete it.
+        """Make the row at an address invisible at once, and have the disk delete it.
 
         ``key_hashes`` is the range of the index in which to search for the row.
 
         Returns:
-            Whether an entry is lost: False if there is no such row, or hot has a copy.
+            Whether an entry is lost: False if there is no such row, or the hot tier has a copy.
         """
         row_id = row_id_at(address)
         was_found = self.index.hide(slot, _row_number(row_id), key_hashes)
         if not was_found:
             return False
 
-        self._queue_expiry(row_id, UNCHECKED)
+        self._queue_expiry(row_id, UNCHECKED)  # this expiry hides the row on the disk, too
         self.last_hiding_commit = self.next_commit
-        self.worths.forget_version(row_id)
+        self.worths.forget_version(row_id)  # so that no backfill can declare the row current
 
         key_in_hot = self._drop_hot_copy(row_id)
         if key_in_hot:
@@ -897,9 +902,9 @@ class LedgerTable:
         self.missing.note_row(slot, leaf.key_hashes[position], worth, monotonic_expiry, cause)
 
     def hide_as_unchecked(self, slots: Iterable[int]) -> set[int]:
-        """Hide all rows of these slots as possibly outdated, until their owners confirm them.
+        """Hide all rows of these slots, because this node may have missed writes to them.
 
-        Any plan to restore the rows from a log of changed keys is dropped.
+        A row becomes visible again only if the slot's owner confirms that it is current.
 
         Returns:
             Those of the slots that may have rows.
@@ -915,8 +920,11 @@ class LedgerTable:
         self._cancel_queued_changes(hidden_slots)
 
         for slot in hidden_slots:
+            # Drop any plan to restore the rows without asking the owner about each.
             self.suspended_slots.pop(slot, None)
             self.restoring_slots.pop(slot, None)
+
+            # Hide the rows in memory now, and on the disk with the next commit.
             self.index.hide_until_checked(slot)
             self.slots_to_hide[slot] = self.next_commit
             self.last_hiding_commit = self.next_commit
@@ -962,15 +970,15 @@ class LedgerTable:
     # --- suspended rows ---------------------------------------------------------------------------
 
     def suspend(self, slot: int, baseline: Baseline, changed: ChangedKeys) -> None:
-        """Hide a slot's rows because this node may miss writes, and prepare to restore them later.
+        """Hide a slot's rows because this node may miss writes, but keep them to restore later.
 
-        When the node catches up, it asks which keys have changed since ``baseline``, and makes the
-        rows of all other keys visible again. The keys in ``changed`` are already known to have
-        changed.
+        ``baseline`` is the point up to which the rows are current. When the node catches up, it
+        asks which keys have changed since then, and makes the rows of all other keys visible again.
+        The keys in ``changed`` are already known to have changed.
         """
         # After a prefix delete, the disk may still have rows that have already left the index.
         may_have_rows = slot in self.index.leaves or slot in self.unloaded_slots or changed.prefixes
-        # Even an empty slot is suspended, because restoring it shows that it has lost nothing.
+        # An empty slot is suspended too: restoring it later proves that it has lost nothing.
         is_ledger_active = self.is_used and self.is_open
         should_suspend = may_have_rows or is_ledger_active
         if not should_suspend:
@@ -1012,13 +1020,15 @@ class LedgerTable:
         deleted_addresses: Iterable[int],
         unverifiable_addresses: Iterable[int] = (),
     ) -> None:
-        """Unhide a slot's rows whose keys have not changed, and delete its other hidden rows.
+        """Finish checking a slot's rows, which were hidden while this node was away.
+
+        The rows whose keys have not changed become visible again, and all others are deleted.
 
         Args:
-            slot: A slot in ``restoring_slots``.
+            slot: The slot.
             deleted_addresses: The rows that a prefix delete has removed.
-            unverifiable_addresses: The rows that may have been deleted. They are not restored, and
-                count as lost unless another node has them.
+            unverifiable_addresses: The rows that a prefix delete may have removed. They count as
+                lost unless another node has them.
         """
         suspension = self.suspended_slots[slot]
         leaves = self.index.leaves.get(slot, ())
@@ -1039,9 +1049,10 @@ class LedgerTable:
         self._delete_hidden_rows(slot)
 
     def delete_suspended_rows(self, slots: Iterable[int]) -> None:
-        """Delete these slots' hidden rows, which were kept in the hope of restoring them.
+        """Give up the rows of these slots that were hidden (suspended) while this node was away.
 
-        Slots whose restoration is already scheduled are left alone.
+        The rows were kept in the hope that they would prove unchanged. Slots whose rows are about
+        to be restored are left alone.
         """
         suspended_slots = self.suspended_slots.keys() & slots
         abandoned_slots = suspended_slots - self.restoring_slots.keys()
@@ -1053,8 +1064,8 @@ class LedgerTable:
         for slot in loaded_slots:
             suspension = self.suspended_slots[slot]
             if suspension.is_unverifiable:
-                # The slot's owner is missing entries itself, so these rows may be the last copies.
-                # Record them as possibly lost.
+                # The slot's owner cannot say which keys have changed, and is missing entries
+                # itself. So these rows may be the last copies, and are recorded as possibly lost.
                 leaves = self.index.leaves.get(slot, ())
                 for leaf, position, expires in suspension.unchanged_rows(leaves):
                     self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
@@ -1062,7 +1073,7 @@ class LedgerTable:
             self._delete_hidden_rows(slot)
 
     def _delete_hidden_rows(self, slot: int) -> None:
-        """Delete a slot's rows that are still hidden, and end the slot's suspension.
+        """Delete a slot's rows that have not proved current, and stop waiting for them to.
 
         Both changes reach the disk in the same commit.
         """
@@ -1073,14 +1084,14 @@ class LedgerTable:
             return
         self.last_hiding_commit = self.next_commit
 
-        # A node that has missed a large prefix delete would delete most rows in one huge commit.
-        # Instead, it hides the slot on the disk, which then removes the rows at its own pace.
+        # After a large prefix delete, deleting each row would make one huge commit. Instead, mark
+        # the whole slot as hidden on the disk, which then removes the rows at its own pace.
         row_count = sum(len(leaf.locations) for leaf in self.index.leaves[slot])
         are_most_rows_hidden = 2 * len(hidden_rows) > row_count
         if self.has_max_queued_deletes and are_most_rows_hidden:
             self._hide_on_disk(slot)
-            # Rows with a queued change must still be deleted one by one. The disk would apply that
-            # change after it has hidden the slot, and so make the row visible again.
+            # A row with a queued change must still be deleted by itself, or else that change would
+            # make the row visible again.
             hidden_rows = [
                 (key_hash, number)
                 for key_hash, number in hidden_rows
@@ -1110,7 +1121,10 @@ class LedgerTable:
         self.wanted_slots.update(slots)
 
     def add_loaded_slot(self, rows: SlotRows) -> None:
-        """Add a slot's index as read from the disk, and apply the changes deferred until now."""
+        """Add a slot's index, which has just been loaded from the disk after a restart.
+
+        Then catch up on everything that has happened to the slot while it was not loaded.
+        """
         slot = rows.slot
         self.unloaded_slots.remove(slot)
         self.wanted_slots.discard(slot)
@@ -1120,12 +1134,13 @@ class LedgerTable:
         for row_id in rows.replaced:  # their keys have newer rows
             self._queue_deletion(row_id)
 
-        # The slot may have been hidden before it was loaded.
+        # Hide the rows if this node may have missed writes to them.
         if slot in self.slots_to_hide:
             self.index.hide_until_checked(slot)
         if slot in self.suspended_slots:
             self._hide_suspended(slot)
 
+        # Apply the deletes (None) and the new expiries that were waiting for the index.
         for key, expires in self.deferred_changes.pop(slot, {}).items():
             self._deferred_count -= 1
             if expires is None:
@@ -1136,7 +1151,7 @@ class LedgerTable:
     def unload(self) -> list[SlotRows]:
         """Drop the uncommitted rows, and export the index for the next process to load."""
         for put in list(self.pending_rows.values()):
-            self.forget(put.key, put.id >> ROW_BITS)
+            self.forget(put.key, slot=put.id >> ROW_BITS)
 
         return [
             SlotRows(
@@ -1151,12 +1166,16 @@ class LedgerTable:
         ]
 
     def _serialize_index(self, slot: int) -> list[bytes]:
-        """Return a slot's index as one byte string for each column, joined across its leaves."""
+        """Return a slot's index as bytes, with one byte string for each of its parallel arrays.
+
+        In memory, the index is divided into sections (leaves), which are joined here.
+        """
         leaves = [
             replace(leaf, expiries=leaf.expiries[:]) for leaf in self.index.leaves.get(slot, ())
         ]
 
-        # Save suspended rows with their real expiries. The ledger's header will hide them again.
+        # Possibly outdated rows are hidden by a special expiry. Save them with their real ones, in
+        # a copy of the leaves. The ledger's header tells the next process to hide them again.
         if slot in self.suspended_slots:
             for leaf, position, expires in self.suspended_slots[slot].unchanged_rows(leaves):
                 leaf.expiries[position] = expires
@@ -1167,14 +1186,14 @@ class LedgerTable:
     def next_puts(self, max_bytes: int, max_rows: int) -> list[Put]:
         """Choose the new rows that the next commit writes, and mark them as sent.
 
-        The oldest rows are taken until ``max_bytes`` or ``max_rows`` is reached. Rows that an
-        earlier commit has already sent are included even beyond these limits, because the disk may
-        have them.
+        The oldest rows are taken until ``max_bytes`` or ``max_rows`` is reached. Rows of a commit
+        that has failed are always sent again, whatever the limits, because the disk may have them.
         """
         puts: list[Put] = []
         remaining_bytes = max_bytes
         for put in self.pending_rows.values():
             is_full = remaining_bytes <= 0 or len(puts) >= max_rows
+            # Rows are numbered in the order in which they are sent.
             if is_full and _row_number(put.id) > self.last_sent_row:  # this row has never been sent
                 if puts:
                     self.last_sent_row = max(self.last_sent_row, _row_number(puts[-1].id))

@@ -92,7 +92,7 @@ class Orphans(Job):
         return (("orphans_retired", self._retired_count),)
 
     def tick(self, now: float) -> None:
-        """Search the next page of the ledger for orphans, once the pause since the last is over."""
+        """Search the next page of rows for orphans, once the pause since the last page is over."""
         store = self.store
         ledger = store.ledger_index
         if not ledger.index.count or self._is_reading or not self._task.is_idle:
@@ -103,12 +103,12 @@ class Orphans(Job):
             self._last_seen_commit = ledger.next_commit
             self._changed_at = now
 
-        # Do not change rows while the disk takes no commits. It would then have outdated rows, and
-        # the whole ledger would have to be invalidated.
-        may_retire = ledger.is_open and not store.is_frozen_for_shutdown
+        # Do not remove orphans while the disk takes no commits. The disk would then have outdated
+        # rows, and the cluster would have to distrust the whole ledger.
+        may_change_rows = ledger.is_open and not store.is_frozen_for_shutdown
         has_all_rows = bool(store.kept_slots) and not ledger.unloaded_slots
         last_worked_at = self._task.now
-        if may_retire and has_all_rows and now >= last_worked_at + self._pause_s(now):
+        if may_change_rows and has_all_rows and now >= last_worked_at + self._pause_s(now):
             self._read_page(self._next_page(now), now)
 
     def _pause_s(self, now: float) -> float:
@@ -123,7 +123,7 @@ class Orphans(Job):
     # --- reading ----------------------------------------------------------------------------------
 
     def _next_page(self, now: float) -> list[NeedsFetch]:
-        """Choose the next batch of unexpired rows to read, and remember where to continue.
+        """Choose the next batch of rows that could be orphans, and remember where to continue.
 
         A page ends when it is full, or when PAGE_CHECKS rows of the index have been searched.
         """
@@ -132,6 +132,7 @@ class Orphans(Job):
         page_bytes = 0
         searched_rows = 0
 
+        # Each step searches one small section of a slot's index.
         for slot, candidates in self._candidates():
             if searched_rows >= PAGE_CHECKS:
                 self._next_page_start = slot, candidates.first_hash
@@ -182,7 +183,11 @@ class Orphans(Job):
     # --- judging ----------------------------------------------------------------------------------
 
     def _retire_orphans(self, rows: list[Record]) -> Steps[None]:
-        """Find the rows whose values are gone, and turn them into ordinary, expiring entries."""
+        """Find the rows whose values are gone, and *retire* them: make them expire soon.
+
+        A row may be a manifest, which lists the files of a large value, or a catalog record, which
+        describes a cached result.
+        """
         self._retired_in_last_page = 0
         orphans = yield from self._find_orphaned_manifests(rows)
         orphans += yield from self._find_orphaned_records(rows)
@@ -203,7 +208,8 @@ class Orphans(Job):
     def _find_orphaned_manifests(self, rows: list[Record]) -> Steps[list[_Orphan]]:
         """Return the manifests among these entries whose large values no longer exist.
 
-        Only a value's first part is looked for: if any other is lost, the first is removed too.
+        A manifest lists the files (parts) of a large value. Looking for the first part is enough,
+        because it is removed whenever any other part is lost.
         """
         rows_by_first_part: dict[Part, Record] = {}
         for row in rows:
@@ -220,10 +226,11 @@ class Orphans(Job):
     def _find_orphaned_records(self, rows: list[Record]) -> Steps[list[_Orphan]]:
         """Return the catalog records among these rows that describe an entry which is gone.
 
-        An entry that is no longer persistent counts as gone.
+        The entry that a record describes is its *subject*. A subject that is no longer persistent
+        counts as gone.
         """
-        # Keep the version that each record had before its subject is looked up. If a caller stores
-        # the subject again meanwhile, its new record has another version, and is not retired.
+        # Note each record's version before looking its subject up. If the subject is stored again
+        # meanwhile, its new record has another version, and so is not removed by mistake.
         candidates: list[tuple[bytes, _Orphan]] = []
         for row in rows:
             subject = subject_of(row.key, row.value)

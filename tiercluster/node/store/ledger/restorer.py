@@ -53,28 +53,30 @@ class Restorer(Job):
         return self._store.is_disk_readable and not self._store.is_frozen_for_shutdown
 
     def tick(self, now: float) -> None:
-        """Restore hidden rows, slot by slot, until a disk read is needed or the turn is over."""
+        """Restore the hidden rows of the next slots, until the disk must be read or time is up."""
         if not self.is_busy or self._is_reading:
             return
 
         restored_rows = 0
         while restored_rows < ROWS_PER_TURN:
-            suspension = self._select_slot()
+            suspension = self._select_slot()  # the slot's hidden rows, and its changed keys
             if suspension is None:
                 return
 
+            # To tell whether a prefix delete has removed a row, its key must first be read.
             unread_rows = self._find_unread_rows(suspension)
             if unread_rows:
-                self._read_heads(unread_rows, now)
+                self._read_keys(unread_rows, now)
                 return
 
             restored_rows += suspension.hidden_row_count
             self._restore(suspension)
 
     def _select_slot(self) -> Suspension | None:
-        """Choose the slot to restore, and return its suspension; None if no such slot is loaded.
+        """Choose the slot to restore, and return the record (`Suspension`) of its hidden rows.
 
-        The current slot is kept until it is done, so that the keys read for it are not wasted.
+        The current slot is kept until it is done, so that the keys read for it are not wasted. The
+        result is None if no slot is ready.
         """
         ledger = self._ledger_index
         is_in_progress = (
@@ -93,8 +95,8 @@ class Restorer(Job):
     def _find_unread_rows(self, suspension: Suspension) -> list[NeedsFetch]:
         """Return the next batch of hidden rows whose keys must be read from the disk.
 
-        A key is needed to tell whether a prefix delete has removed the row. The index has only
-        hashes, which narrow the search down to the prefix's namespace.
+        Only its key shows whether a row was removed by a prefix delete that this node has missed.
+        The index has just hashes of keys, which narrow the search down to the prefix's namespace.
         """
         hashes = self._store.hashes
         hash_ranges = dict.fromkeys(
@@ -112,7 +114,7 @@ class Restorer(Job):
                         return unread_rows
         return unread_rows
 
-    def _read_heads(self, rows: list[NeedsFetch], now: float) -> None:
+    def _read_keys(self, rows: list[NeedsFetch], now: float) -> None:
         """Start to read the heads (keys and versions) of these rows from the disk."""
         fetched = Fetched()
         on_read = partial(self._store_heads, fetched)
@@ -130,17 +132,18 @@ class Restorer(Job):
 
     def _restore(self, suspension: Suspension) -> None:
         """Finish the current slot: unhide its unchanged rows, and delete all other hidden rows."""
+        # Find the rows that missed prefix deletes have certainly, or possibly, removed.
         deleted, unverifiable = self._match_prefix_deletes(suspension.changed)
         self._ledger_index.unhide_unchanged_rows(
             self._slot, deleted_addresses=deleted, unverifiable_addresses=unverifiable
         )
 
-        # This node now knows all persistent entries of the slot, so they cannot be lost unnoticed.
+        # This node can now name all persistent entries of the slot, so none is lost unnoticed.
         slots = (self._slot,)
         self._completeness.mark_rows_known(slots)
         self._completeness.clear_unaccounted(slots)
 
-        # The slot's other holders may never have received the restored rows.
+        # The other nodes may never have received the restored rows, so offer those to them.
         if suspension.hidden:
             self._completeness.note_unshared_entries(slots)
 

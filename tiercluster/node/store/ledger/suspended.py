@@ -117,10 +117,11 @@ class ChangedKeys:
 
 @lru_cache(maxsize=8)  # most slots have the same prefixes
 def _merge_similar_prefixes(prefixes: _Prefixes) -> _Prefixes:
-    """Shorten a list of (selector, version) deletes by merging those with similar prefixes.
+    """Shorten a list of prefix deletes, by merging those with similar prefixes.
 
-    For example, "user:1" and "user:2" become "user:". A merged prefix covers more keys than were
-    deleted, so it gets ANY_VERSION. Prefixes of different namespaces are never merged.
+    For example, "user:1" and "user:2" become "user:". Each delete is a pair: a selector, which
+    describes the keys, and the highest version deleted. A merged prefix covers more keys than were
+    deleted, and is marked by ANY_VERSION. Prefixes of different namespaces are never merged.
     """
     deletes = sorted(prefixes, key=lambda delete: prefix_of(delete[0]))
     sorted_prefixes = [prefix_of(selector) for selector, _ in deletes]
@@ -216,14 +217,15 @@ class Suspension:
     def unchanged_rows(
         self, leaves: Iterable[Leaf], deleted_numbers: Container[int] = ()
     ) -> Iterator[tuple[Leaf, int, float]]:
-        """Yield the leaf, position and former expiry of each hidden row whose key is unchanged.
+        """Yield each hidden row whose key has not changed, with the expiry that it had before.
 
         Args:
-            leaves: The leaves of the slot's index.
-            deleted_numbers: The rows under a deleted prefix. Their expiry stays UNCHECKED.
+            leaves: The sections of the slot's index. A row is yielded as a leaf and a position.
+            deleted_numbers: The rows under a deleted prefix. They get the expiry UNCHECKED, which
+                keeps them hidden.
         """
-        # In the index, a row's location has its number in the low bits. Collect the expiries that
-        # were saved when the rows were hidden.
+        # Collect the expiries that were saved when the rows were hidden. Each row is identified
+        # by its `location` field: its number in the low bits, and more of its key's hash above.
         saved_expiries = {
             location: expires
             for locations, expiries in self.hidden
@@ -237,7 +239,6 @@ class Suspension:
             for position, (key_hash, location, expires, _) in enumerate(rows):
                 if expires != UNCHECKED:  # the row is not hidden
                     continue
-                # The high bits of a location have further bits of the key's hash.
                 key_fingerprint = fingerprint(key_hash, location >> ADDRESS_BITS)
                 if key_fingerprint not in changed_fingerprints:
                     yield leaf, position, saved_expiries.get(location, UNCHECKED)

@@ -188,15 +188,19 @@ class RowWorths:
         self._update_totals(slot, rows[-1], 1)
 
     def load(self, slot: int, column: bytes, versions: bytes) -> None:
-        """Load an empty slot from the serialized arrays of its packed rows and their versions."""
+        """Load an empty slot's rows from the two arrays that were saved for it.
+
+        ``column`` has one integer for each row, which packs the row's number, flags and worth.
+        ``versions`` has the rows' versions.
+        """
         if not column:
             return
         rows = array("Q", column)
         self._slots[slot] = rows
         self._versions[slot] = array("q", versions)
 
-        # Hot path: a restart loads every row. Rows that differ only in their numbers are counted
-        # together, and `map` strips those numbers without a loop in Python.
+        # Hot path: a restart loads every row. Many rows are equal except for their numbers, so
+        # mask the numbers out, and add each group of equal rows to the totals at once.
         without_number = (MAX_WORTH | _IS_MANIFEST).__and__
         for packed_row, count in Counter(map(without_number, rows)).items():
             self._update_totals(slot, packed_row, count)
@@ -229,19 +233,22 @@ class RowWorths:
             self._update_totals(id >> ROW_BITS, rows.pop(position), -1)
 
     def _update_totals(self, slot: int, packed_row: int, count: int) -> None:
-        """Add ``count`` rows like this packed one to all totals; a negative count removes them."""
+        """Add ``count`` equal rows to the statistics of a slot; a negative count removes them.
+
+        ``packed_row`` has their worth in its low bits, and flags above that.
+        """
         self.count += count
         worth = packed_row & MAX_WORTH
-        band = band_of_worth(worth)
+        band = band_of_worth(worth)  # the computing time saved per byte, on a logarithmic scale
         self._by_band.add(band, count * bytes_of_worth(worth))
 
-        # A manifest does not count, because the files of its large value are counted instead.
+        # Count the valuable rows. A manifest only lists a large value's files, which count instead.
         if is_valuable(band) and not packed_row & _IS_MANIFEST:
             self.valuable.add(slot, worth, count)
             if _seconds_in(worth) >= VERY_COSTLY_S:
                 self._by_band.very_costly[band] += count
 
-        if packed_row & _LACKS_COPY:
+        if packed_row & _LACKS_COPY:  # another node may be missing its copy
             self.lacking.add(slot, worth, count)
 
     # --- copies -----------------------------------------------------------------------------------
@@ -272,15 +279,18 @@ class RowWorths:
             self.lacking.add(slot, rows[position] & MAX_WORTH, 1)
 
     def lacking_in(self, slot: int) -> tuple[list[tuple[int, int]], int]:
-        """Return the id and band of each row in the slot that another holder may lack.
+        """Return the slot's rows of which another node may be missing its copy.
 
-        The second result is the number of rows examined, by which the caller paces its work.
+        Returns:
+            Each such row's id and band (how valuable it is); and the number of rows examined, by
+            which the caller paces its work.
         """
         if not self.lacking.has_any(slot):
             return [], 0
 
         rows = self._slots[slot]
-        # Hot path: this scans every row of the slot, so the bit fields are unpacked inline.
+        # Hot path: this scans every row, so the bits are unpacked inline. A row's id is its slot
+        # followed by its number. A packed row is its number followed by flags and its worth.
         slot_bits = slot << ROW_BITS
         lacking_rows = [
             (slot_bits | packed_row >> WORTH_BITS, band_of_worth(packed_row & MAX_WORTH))

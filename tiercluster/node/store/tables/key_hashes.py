@@ -112,9 +112,9 @@ def _hashing_for_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[
     namespace_hash = base_hash(prefix) >> (IN_NAMESPACE_BITS + 1)  # 39 of the 64 bits
     first_hash = namespace_hash << IN_NAMESPACE_BITS
 
-    # Keys are hashed with XXH3, which is much faster than BLAKE2. Scan cursors may reveal its seed,
-    # so each namespace gets a seed of its own. That would not protect the namespaces that all
-    # applications share, so those use BLAKE2.
+    # For keys, prefer the much faster XXH3 with a secret seed. A client could work the seed out
+    # from scan cursors, so each namespace has its own. Namespaces that all clients share use
+    # BLAKE2.
     if prefix in SHARED_PREFIXES or not secret:
         return first_hash, base_hash
     seed = base_hash(prefix + b"seed")

@@ -53,7 +53,10 @@ class LogTable:
     """
 
     def __init__(self, budget: DiskBudget) -> None:
-        """Create an empty table."""
+        """Create an empty table.
+
+        A block gets a *number* when it is created, and a *serial* when it is written to the disk.
+        """
         self._budget = budget
         self.first_serial = 1  # of the block at position 0
         self.oldest_serial = 1  # of the oldest block that has not been evicted
@@ -72,12 +75,12 @@ class LogTable:
         self.large_shares = array("B")  # their share of the block's bytes, in 256ths
         self.versions = array("Q")  # the version of the first entry
 
-        # One array for each group of GROUP_BLOCKS blocks. It starts with the offset at which each
-        # block's versions begin (0 if they are unknown), and the versions follow.
+        # The versions of the other entries, as far as they were read; by group of blocks.
         self._cached_versions: dict[int, array[int]] = {}
         self._cached_version_bytes = 0
 
-        # Maps block numbers to serials, as runs of blocks in which both are consecutive.
+        # Maps block numbers to serials. One run says, for example, that the 50 blocks from number
+        # 200 on have the serials from 170 on.
         self.run_numbers = array("Q")
         self.run_serials = array("Q")
         self.run_sizes = array("I")
@@ -159,7 +162,10 @@ class LogTable:
         self.ahead_bytes += HEADER_BYTES + size_bytes
 
     def add(self, number: int, serial: int, block: Block) -> None:
-        """Record a block that has been written to the disk, with its live entries."""
+        """Record a block that has been written to the disk, with its live entries.
+
+        The block got its ``number`` when it was created, and its ``serial`` when it was written.
+        """
         position = serial - self.first_serial
         self.live_masks[position] = block.live
         self.read_masks[position] = block.read
@@ -170,8 +176,8 @@ class LogTable:
         self.large_shares[position] = block.large_share
         self._update_live_totals(position, block.live, sign=1)
 
-        # Extend the previous block's run if that block was written just before this one. Otherwise
-        # start a new run.
+        # Map the number to the serial. That mapping is stored as *runs* of blocks in which both
+        # are consecutive, so extend the previous block's run if possible, or else start a new one.
         run = bisect_right(self.run_numbers, number)
         continues_run = run and position and self.position_of(number - 1) == position - 1
         if continues_run:
@@ -202,12 +208,13 @@ class LogTable:
         return 0
 
     def learn_versions(self, serial: int, versions: list[int]) -> None:
-        """Cache the versions of a block's entries, until eviction or `forget_versions`.
+        """Remember the versions of a block's entries, which have just been read from the disk.
 
-        Blocks are cached in groups of GROUP_BLOCKS, with one array for each group, to save memory.
+        To save memory, GROUP_BLOCKS blocks share one array. It begins with an offset for each
+        block, which says where in the same array that block's versions are.
         """
         if serial < self.oldest_serial or self._cached_versions_offset(serial):
-            return
+            return  # the block was evicted, or its versions are known already
 
         group_number = serial // GROUP_BLOCKS
         group = self._cached_versions.get(group_number)
@@ -216,7 +223,6 @@ class LogTable:
             self._cached_versions[group_number] = group
             self._cached_version_bytes += GROUP_BLOCKS * group.itemsize
 
-        # The array starts with each block's offset, and the versions are appended after those.
         group[serial % GROUP_BLOCKS] = len(group)
         group.extend(versions)
         self._cached_version_bytes += len(versions) * group.itemsize
@@ -242,14 +248,16 @@ class LogTable:
         return live_bits.bit_count()
 
     def _update_live_totals(self, position: int, bits: int, sign: int) -> None:
-        """Add the entries in a bit mask to the live totals, or subtract them if ``sign`` is -1.
+        """Add some entries of a block to the count and size of all live entries.
 
-        Sizes are estimates: a block's large entries count as equal in size, and so do the rest.
+        ``position`` selects the block, and the mask ``bits`` its entries. A ``sign`` of -1
+        subtracts them instead.
         """
         self.count += sign * bits.bit_count()
 
+        # The entries' sizes are not stored. But the block knows which entries are unusually large,
+        # and their share of its bytes in 256ths. Assume equal sizes within each of the two kinds.
         large_bits = self.large_masks[position]
-        # The large entries' share of the block is stored in 256ths.
         all_large_bytes = self.disk_bytes[position] * self.large_shares[position] // 256
         small_count = self.counts[position] - large_bits.bit_count()
         bytes_per_small_entry = (self.disk_bytes[position] - all_large_bytes) // small_count
@@ -280,7 +288,10 @@ class LogTable:
         self.rescue_scan_serial = self.oldest_serial
 
     def evict(self, oldest_serial: int) -> int:
-        """Forget the evicted blocks before this serial. Return their number of live entries."""
+        """Forget the blocks below this serial number, which the disk has evicted.
+
+        Return how many live entries they had.
+        """
         self.advance_rescue_scan(oldest_serial)
         positions = range(self.oldest_serial - self.first_serial, oldest_serial - self.first_serial)
         live_count = 0
@@ -295,11 +306,12 @@ class LogTable:
         return live_count
 
     def _drop_evicted(self, with_columns: bool) -> None:
-        """Free the table's memory for the blocks that the disk has evicted.
+        """Free this table's memory for the blocks that the disk has evicted.
 
-        This removes their runs, and the size limits of their files. With ``with_columns``, it also
-        removes them from the per-block arrays, which is slow because it moves the whole table.
+        With ``with_columns``, also remove the blocks from the arrays that have an item for each
+        block. That is slow, because it moves all other items.
         """
+        # Drop the runs (series of consecutive blocks) that were evicted completely.
         evicted_run_count = 0
         for first_serial, block_count in zip(self.run_serials, self.run_sizes, strict=True):
             if first_serial + block_count > self.oldest_serial:
@@ -308,6 +320,7 @@ class LogTable:
         for column in self._runs:
             del column[:evicted_run_count]
 
+        # Drop the recorded sizes of the log's files (segments) that are gone.
         self._set_segments(
             [(serial, size) for serial, size in self._segments if serial >= self.oldest_serial]
         )

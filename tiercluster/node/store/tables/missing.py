@@ -122,10 +122,11 @@ class Missing:
             del self.slots[slot]
 
     def rows_in(self, slot: int, now: float) -> tuple[Counter[Loss], int]:
-        """Count a slot's missing entries by cause, except expired and deleted ones.
+        """Count a slot's missing entries by cause, except those that were deleted or have expired.
 
         The second result is the number of records examined, by which the caller paces its work.
         """
+        # Begin with the entries that were lost one by one.
         missing_rows = self.slots[slot]
         candidates = [
             (cause, key_hash, expires)
@@ -137,7 +138,7 @@ class Missing:
         for index, worths in missing_rows.ledgers:
             for key_hash, row_number, expires in index.entries(slot, ALL_KEY_HASHES):
                 examined_count += 1
-                worth = worths.get((slot << ROW_BITS) | row_number)
+                worth = worths.get((slot << ROW_BITS) | row_number)  # 0 if it is no longer missing
                 if worth and is_valuable(band_of_worth(worth)):
                     candidates.append((Loss.GIVEN_UP, key_hash, expires))
 
@@ -177,9 +178,9 @@ class Missing:
     def count_eviction(self, size_bytes: int, band: int, now: float) -> bool:
         """Count an eviction, and return whether a fault has forced out a valuable value.
 
-        Evictions are normal, so most are not reported as losses. Two faults cause additional ones:
+        Evictions are normal, and are not reported as losses. But two faults cause additional ones:
         a full file system, and a repair that brings copies from other nodes. Each is blamed for as
-        many evicted bytes as it has taken away.
+        many evicted bytes as it has taken away. ``band`` says how valuable the value was.
         """
         shortage_bytes = self._budget.configured_bytes - self._budget.limit
         if self._evicted_for_shortage_bytes < shortage_bytes:
@@ -191,8 +192,8 @@ class Missing:
             self._copied_bytes -= size_bytes
             return is_valuable(band)
 
-        # The disk is evicting valuable values anyway. So one that a fault has forced out would have
-        # gone by now, and `count_loss` need not report it.
+        # This is an ordinary eviction. Each one of a valuable value cancels out a forced one,
+        # because the value that was forced out would have been evicted by now anyway.
         if is_valuable(band):
             self.ordinary_evictions += 1
         return False

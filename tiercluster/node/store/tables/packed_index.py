@@ -104,8 +104,9 @@ class Leaf:
             # The whole leaf is removed. Hand its arrays over and start with empty ones, so that
             # clearing a large namespace copies little.
             removed = Leaf(self.key_hashes[0], self.earliest, *self.columns)
+            removed.stems = self.stems
             self.key_hashes, self.locations, self.expiries, self.sizes = Leaf().columns
-            removed.stems, self.stems = self.stems, removed.stems
+            self.stems = _unknown_stems(0)
             return removed
 
         span = slice(start, stop)
@@ -180,20 +181,21 @@ class PackedIndex:
         Returns:
             The leaf, the position in it, the key's two hashes, and whether the index entry exists.
         """
-        key_hash, check = self._hashes.hash_and_check(key)
+        key_hash, check_hash = self._hashes.hash_and_check(key)
         if len(leaves) > 1:
             leaf = leaves[bisect_right(leaves, key_hash, key=_first_hash_of) - 1]
         else:
             leaf = leaves[0]
 
-        # Several keys may share a hash. The check, in the location's high bits, tells them apart.
+        # Several keys may share a hash. A second hash tells them apart, and is stored in
+        # `locations`, above the bits of the address.
         key_hashes = leaf.key_hashes
         position = bisect_left(key_hashes, key_hash)
         while position < len(key_hashes) and key_hashes[position] == key_hash:
-            if leaf.locations[position] >> ADDRESS_BITS == check:
-                return leaf, position, key_hash, check, True
+            if leaf.locations[position] >> ADDRESS_BITS == check_hash:
+                return leaf, position, key_hash, check_hash, True
             position += 1
-        return leaf, position, key_hash, check, False
+        return leaf, position, key_hash, check_hash, False
 
     def find(self, key: bytes, slot: int) -> tuple[int, float] | None:
         """Return the address and the expiry of the key's entry, or None if it is not indexed."""
@@ -207,16 +209,20 @@ class PackedIndex:
         return self.address(leaf.locations[position]), leaf.expiries[position] + self.shift_s
 
     def put(self, key: bytes, slot: int, address: int, expires: float, size_bytes: int = 1) -> None:
-        """Add the key's index entry, or change its address and its expiry."""
+        """Add the key to the index, or change its address and its expiry.
+
+        An index entry is one item in each of a leaf's parallel arrays.
+        """
         leaves = self.leaves.get(slot) or self.leaves.setdefault(slot, [Leaf()])
-        leaf, position, key_hash, check, exists = self._search(leaves, key)
-        location = (check << ADDRESS_BITS) | (address & _ADDRESS_MASK)
-        expires -= self.shift_s  # convert to the clock of the stored expiries
+        leaf, position, key_hash, check_hash, exists = self._search(leaves, key)
+        # A location packs a second hash of the key together with the entry's address.
+        location = (check_hash << ADDRESS_BITS) | (address & _ADDRESS_MASK)
+        expires -= self.shift_s  # the stored expiries may be on an earlier process's clock
         leaf.earliest = min(leaf.earliest, expires)
 
         if exists:
-            # A stem is the leading part of a key, by which scans skip entries. Update it unless
-            # this is the same entry, because another key may have had the same hashes.
+            # The index also has a hash of the key's stem ("user:" for "user:7"), for scans. At a
+            # new address there may be another key with the same two hashes, so compute it again.
             if location != leaf.locations[position]:
                 leaf.stems[position] = _hash_stem(stem_of(key))
             leaf.locations[position] = location
@@ -351,16 +357,18 @@ class PackedIndex:
     def pick(
         self, slot: int, key_hashes: range, address_bit: int, namespace: range
     ) -> Iterator[LeafMatches]:
-        """Yield, leaf by leaf, the entries in a range of key hashes that match either of two tests.
+        """Search a range of key hashes for two kinds of entries, and yield the matches by leaf.
 
         An entry matches if its address has ``address_bit`` set, or if its key hash is in the range
-        ``namespace``. This is much faster than filtering the result of `entries`. The index must
-        not change during the iteration.
+        ``namespace``. This is much faster than testing each entry in Python. The index must not
+        change during the iteration.
         """
         for leaf, start, stop in self._spans(slot, key_hashes):
+            # The low bits of a location are the entry's address.
             locations = enumerate(leaf.locations[start:stop], start)
             positions = {position for position, location in locations if location & address_bit}
 
+            # The hashes are sorted, so those in `namespace` are adjacent.
             namespace_start = bisect_left(leaf.key_hashes, namespace.start, start, stop)
             namespace_stop = bisect_left(leaf.key_hashes, namespace.stop, namespace_start, stop)
             positions.update(range(namespace_start, namespace_stop))
@@ -408,7 +416,7 @@ class PackedIndex:
         for hash_range in ranges:
             start = bisect_left(key_hashes, hash_range.start)
             if start == len(key_hashes) or key_hashes[start] >= hash_range.stop:
-                continue
+                continue  # the leaf has no entry in this range
 
             for position in range(start, bisect_left(key_hashes, hash_range.stop)):
                 if after < leaf.expiries[position] <= until:

@@ -7,7 +7,7 @@ All three count against one `limit`. Rows and parts are *ranked* together for ev
 (`operations/ranking.py`). Either they or the log may fill the tier. The log can claim half of the
 space that valuable rows and parts leave, and at least a fifth of the tier.
 
-- A *newcomer* is a recently written value, which eviction spares.
+- A recently written value is evicted last.
 - A *loan* lets the tier exceed its configured capacity for a while.
 - The *rescue scan* runs ahead of the log's eviction, and rewrites the entries that are to stay.
 """
@@ -115,14 +115,15 @@ class DiskBudget:
         self.requested_bytes = 0  # the size of a part that is waiting for room
         # The size of the whole value that the waiting part belongs to.
         self._waiting_value_bytes = 0
-        self._largest_recent_value = 0, 0  # the stamp and the size of the largest recent value
+        # The largest recently written value: its position in the order of writes, and its size.
+        self._largest_recent_value = 0, 0
 
-        # The limits. A loan lets the tier exceed its configured size for a while.
+        # The limits. For a while, the tier may be allowed to exceed its configured size (a loan).
         self.configured_bytes = capacity_bytes
         self._space_bytes = sys.maxsize  # what the file system has room for
         self._loan_limit = 0  # the capacity that the present loan allows
         self._highest_loan_limit = 0  # the most that any loan has allowed
-        self._borrowed_capacity = 0  # what the last `grow_to_fit` reached within the loan
+        self._borrowed_capacity = 0  # how far the capacity has grown under the present loan
 
     @property
     def is_shrunk(self) -> bool:
@@ -258,16 +259,16 @@ class DiskBudget:
         self._waiting_value_bytes = value_bytes
 
     def log_share(self, value_bytes: int = 0) -> int:
-        """Return the disk space that is reserved for the block log.
+        """Return the disk space that is reserved for the log of non-persistent entries.
 
-        Args:
-            value_bytes: The size of a large value that is being written. A single large value may
-                take most of the log's share.
+        ``value_bytes`` is the size of a large value that is being written. A single large value may
+        take most of the log's share.
         """
         limit = self.limit
         needed_bytes = self._log_needed_bytes
 
-        # The log gets a fixed share, or, if it needs more, half of what valuable data leaves free.
+        # The log may always have a fifth of the disk. If it needs more, it may have half of the
+        # space that valuable data leaves free.
         share_bytes = limit // NEWCOMERS_SHARE
         if needed_bytes > share_bytes:
             share_bytes = max(share_bytes, (limit - self.valuable_bytes) // 2)
@@ -277,7 +278,8 @@ class DiskBudget:
         remaining_bytes = (
             limit - largest_value_bytes - min(self.ledger_bytes, self.min_reserve_bytes)
         )
-        return min(needed_bytes, share_bytes, max(remaining_bytes, self.min_reserve_bytes))
+        max_bytes = max(remaining_bytes, self.min_reserve_bytes)
+        return min(needed_bytes, share_bytes, max_bytes)
 
     @property
     def min_reserve_bytes(self) -> int:
@@ -413,16 +415,19 @@ class DiskBudget:
         return value_bytes if stamp >= self.ranking.oldest_newcomer(self.limit) else 0
 
     def _room_up_to(self, highest_band: int) -> int:
-        """Return the bytes that are free, or can be freed by evicting up to this band."""
+        """Return the bytes that are free, or could be freed by evicting cheap values.
+
+        A value's *band* grows with the computing time that it saves per byte. The values in the
+        bands up to ``highest_band`` count as cheap.
+        """
         row_bytes = self.ranking.rows.up_to(highest_band)
         part_bytes = self.ranking.parts.up_to(highest_band)
 
-        # Recently written values cannot be evicted, so their space must be subtracted. Assume the
-        # worst case, that all of them are in these bands. They normally take a fixed share of the
-        # disk.
+        # The most recently written fifth of the disk cannot be evicted. Assume the worst case,
+        # that all of it is cheap values.
         recent_bytes = self.limit // NEWCOMERS_SHARE
 
-        # They take more if they are rows, which have overhead, or if one of them is very large.
+        # Recent values take more space if they are rows, which have overhead, or if one is huge.
         recent_row_bytes = min(row_bytes, recent_bytes)
         row_overhead_bytes = self.disk_bytes_of_rows(recent_row_bytes) - recent_row_bytes
         largest_recent_bytes = min(self._largest_recent_value_bytes, part_bytes)

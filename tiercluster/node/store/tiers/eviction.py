@@ -51,8 +51,12 @@ class Ghosts:
         self.count = 0  # an upper bound on the number of remembered keys
 
     def pop(self, key: bytes) -> bool:
-        """Forget a key, and return whether it was among the recently evicted ones."""
-        if not self._max_age:
+        """Forget a key, and return whether it was among the recently evicted ones.
+
+        The evicted keys are remembered in a hash table with small buckets. Each item (*ghost*) is
+        one integer, with the key's hash in the high 32 bits and its eviction time in the low 32.
+        """
+        if not self._max_age:  # nothing is remembered
             return False
 
         key_hash = xxh3_64_intdigest(key) >> 32
@@ -60,7 +64,7 @@ class Ghosts:
         # The table's length is a power of two, so the mask acts as a modulo.
         bucket_start = (key_hash * BUCKET_SIZE) & (len(table) - 1)
         for index in range(bucket_start, bucket_start + BUCKET_SIZE):
-            ghost = table[index]  # the hash in the high 32 bits, the time in the low 32
+            ghost = table[index]
             if ghost >> 32 == key_hash and self._age(ghost) < self._max_age:
                 table[index] = 0
                 self.count = max(0, self.count - 1)
@@ -72,15 +76,17 @@ class Ghosts:
         return (self._eviction_count - ghost) & _TIME_MASK
 
     def remember(self, key: bytes, max_keys: float) -> None:
-        """Remember an evicted key, keeping about ``max_keys`` keys in total.
+        """Remember an evicted key in a hash table, keeping about ``max_keys`` keys in total.
 
-        The table is first doubled or halved if its size does not suit ``max_keys``.
+        Each item (*ghost*) is one integer, with the key's hash and the time of its eviction. Time
+        is counted in evictions, so a limit on a ghost's age also limits the number of ghosts.
         """
-        # A ghost's age is the number of evictions since its own, so this also limits their number.
         self._max_age = int(min(max_keys, MAX_GHOSTS))
+
+        # Double or halve the table if its size does not suit that limit.
         if 2 * self._max_age > len(self._table):
-            # Rehashing would take up to a second. Repeating the table puts each ghost into both
-            # buckets that it may now belong to. The wrong copy is never found, and ages out.
+            # Rehashing would be slow. Repeating the table puts each ghost into both buckets to
+            # which it may now belong. The wrong copy is never found, and is soon overwritten.
             self._table *= 2
         elif len(self._table) > max(16 * self._max_age, MIN_GHOSTS):
             del self._table[len(self._table) // 2 :]  # the remaining ghosts stay in their buckets
@@ -92,7 +98,10 @@ class Ghosts:
         self.count = min(self.count + 1, self._max_age)
 
     def _insert(self, ghost: int) -> None:
-        """Store an evicted key's hash and timestamp, replacing the oldest item in its bucket."""
+        """Put an evicted key into the hash table, in place of the oldest item in its bucket.
+
+        An item (*ghost*) has the key's hash in its high 32 bits, and its eviction time in the low.
+        """
         table = self._table
         now = self._eviction_count
         key_hash = ghost >> 32
@@ -129,25 +138,25 @@ class S3Fifo:
     """
 
     def __init__(self) -> None:
-        """Create the empty queues.
+        """Create the empty queues: *small* ones for new entries, and *main* ones for proven ones.
 
         Each queue is a circular, doubly linked list of positions in the arrays below. The first
         _QUEUES positions hold no entries: each is the sentinel at which one queue begins and ends.
         """
-        self._small_share = SMALL_SHARE  # the small queue's share of a size class's bytes
-        self._ghosts = Ghosts(), Ghosts()  # of the small and of the main queues
-        self._age_clock_bytes = 0  # the total ever added, which is the clock by which entries age
+        self._small_share = SMALL_SHARE  # a small queue's share of its and its main queue's bytes
+        self._ghosts = Ghosts(), Ghosts()  # the keys evicted from the small and the main queues
+        self._age_clock_bytes = 0  # all bytes ever added; an entry's age is measured in these
 
         # These are indexed by position. `_older` and `_newer` link the entries of each queue.
         self.keys = [b""] * _QUEUES
         self.read_counts = bytearray(_QUEUES)
-        self._queues = bytearray(_QUEUES)
-        self._costs = array("I", (0,)) * _QUEUES
-        self._age_origins = array("Q", (0,)) * _QUEUES
+        self._queues = bytearray(_QUEUES)  # the queue that each entry is in
+        self._costs = array("I", (0,)) * _QUEUES  # its size in bytes
+        self._age_origins = array("Q", (0,)) * _QUEUES  # the `_age_clock_bytes` at its age 0
         self._older = list(range(_QUEUES))
         self._newer = list(range(_QUEUES))
 
-        self.pinned: set[int] = set()  # positions
+        self.pinned: set[int] = set()  # the positions of the entries that are protected
         self._queue_bytes = [0] * _QUEUES
         self._lengths = [0] * _QUEUES
         self._free = array("I")  # the unused positions
@@ -247,8 +256,8 @@ class S3Fifo:
     def resize(self, position: int, more_bytes: int) -> None:
         """Record that an entry has grown by ``more_bytes``, or shrunk if that is negative.
 
-        The entry keeps its place in its queue, unless it crosses the threshold for bulky entries.
-        Then it starts again as a new entry of the other size class.
+        Entries above BULKY_BYTES have queues of their own. So an entry that crosses this threshold
+        starts again as a new entry in the other queues. Any other entry keeps its place.
         """
         queue = self._queues[position]
         was_bulky = self._costs[position] > BULKY_BYTES
@@ -280,9 +289,12 @@ class S3Fifo:
         self.size_bytes -= self._costs[position]
 
     def victim(self) -> int:
-        """Return the next position to evict, or 0. The caller must `remove` or `pin` it next."""
+        """Return the position of the next entry to evict, or 0 if there are no entries.
+
+        The oldest entry of a queue is evicted, unless it was read. Then it gets a second chance in
+        the main queue. The caller must `remove` or `pin` the result next.
+        """
         read_counts = self.read_counts
-        # Each iteration moves an entry to the main queue, or uses up one of its second chances.
         while self.count:
             queue = self._next_queue()
             position = self._newer[queue]  # the list is circular, so this is the oldest entry
@@ -298,29 +310,34 @@ class S3Fifo:
             read_counts[position] = 0 if is_new else read_counts[position] - 1
             self._unlink(position)
             self._push(position, _MAIN)
-            # Reset the entry's age, unless it is a bulky entry that leaves the small queue. Many of
-            # those may move together, and if they all looked young, small entries would be evicted
-            # in their place.
+            # Reset the entry's age, unless it is a new, very large (bulky) one. Many of those may
+            # move together. If they all looked young, small entries would be evicted instead.
             if queue != _BULKY + _SMALL:
                 self._age_origins[position] = self._age_clock_bytes
         return 0
 
     def _next_queue(self) -> int:
-        """Return the queue that must give up an entry. It is empty only if all queues are."""
+        """Return the number of the queue that must give up an entry.
+
+        New entries are in a *small* queue, and those that were read in a *main* queue. Very large
+        (*bulky*) entries have a pair of queues of their own. The result is an empty queue only if
+        all are empty.
+        """
         sizes = self._queue_bytes
-        # Pinned entries are evicted only while they take more than their share of the tier.
+        # Protected (pinned) entries are evicted only while they exceed their share of the tier.
         for queue in _PINNED:
             if sizes[queue] * PINNED_LIMIT_DIVISOR > self.size_bytes:
                 return queue
 
-        # Choose between ordinary and bulky entries. Each class is identified by its small queue.
+        # Choose the ordinary or the bulky pair of queues, whichever has more of size times age.
         has_bulky = sizes[_BULKY + _SMALL] or sizes[_BULKY + _MAIN]
         if has_bulky:
             small_queue = max(_BULKY + _SMALL, _SMALL, key=self._size_adjusted_age)
         else:
             small_queue = _SMALL
-        main_queue = small_queue + _MAIN  # the number of a queue is its class plus its kind
+        main_queue = small_queue + _MAIN
 
+        # Within that pair, evict from the small queue if it is above its share.
         class_bytes = sizes[small_queue] + sizes[main_queue]
         is_small_over_share = sizes[small_queue] > self._small_share * class_bytes
         return small_queue if is_small_over_share else main_queue
@@ -340,12 +357,13 @@ class S3Fifo:
         return weighted_age / max(entry_count, 1)
 
     def _push(self, position: int, queue: int) -> None:
-        """Append an entry to a queue. _SMALL and _MAIN stand for those of its size class."""
+        """Append the entry at this position to a queue, as its newest entry."""
         cost = self._costs[position]
         if cost > BULKY_BYTES and queue not in _PINNED:
-            queue += _BULKY
+            queue += _BULKY  # very large entries have queues of their own
 
-        # The queue's number is also the position of its sentinel in the circular list.
+        # A queue is a circular linked list, whose sentinel is at the position `queue`. Link the
+        # entry in between the newest entry and that sentinel.
         older = self._older
         newer = self._newer
         newest_position = older[queue]

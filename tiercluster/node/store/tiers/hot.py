@@ -69,13 +69,16 @@ class HotTier:
         """Create the tier's parallel arrays, with only position 0, which means no entry."""
         self.capacity = settings.capacity_bytes
         self.largest = settings.capacity_bytes // LARGEST_SHARE
-        self.policy = S3Fifo()
+        self.policy = S3Fifo()  # decides what to evict, and gives out the positions
         self.faults = MemoryFaults(settings.deadline_s)
+
+        # These have one item for each position.
         self.values: list[bytes] = []
         self.versions = array("Q")
         self.flags = bytearray()
         self.expires = array("d")
-        self.stamps: list[Stamp] = []  # (epoch, generation), which reveal outdated entries
+        self.stamps: list[Stamp] = []  # two counters at the write, which reveal outdated entries
+
         self._stamp = 0, 0  # the latest stamp
         self._grow(1)
 
@@ -137,9 +140,9 @@ class HotTier:
     ) -> int:
         """Store an entry at this position, or at a new one if it is 0. Return the position.
 
-        ``stamp`` has the current epoch and generation, by which outdated entries are recognized.
-        ``skips_probation`` puts a new entry straight into the eviction policy's main queue, because
-        it was often read in a lower tier.
+        ``stamp`` has two counters by which the entry is later recognized as outdated.
+        ``skips_probation`` makes eviction treat a new entry as a popular one, because it was often
+        read in a lower tier.
         """
         values = self.values
         if not position:
@@ -198,8 +201,8 @@ class LargeSlot(dict[bytes, int]):
         self._is_used = False
         self._kept_until = 0.0
 
-        # Each collection of the young generation would visit all keys, however many there are by
-        # then. So move this dict to the old generation now, while it is still small.
+        # While this dict is young, each run of the garbage collector would visit all its keys.
+        # So move it to the old generation now, while it is still small.
         gc.collect(1)
 
     def __setitem__(self, key: bytes, position: int) -> None:
@@ -213,11 +216,13 @@ class LargeSlot(dict[bytes, int]):
         return super().pop(key, *default)
 
     def bucket(self, key_hashes: range) -> tuple[Collection[bytes], range]:
-        """Find the bucket in which a range of key hashes begins.
+        """Return the next keys for a scan, which goes through them in the order of their hashes.
+
+        The keys are sorted into buckets by ranges of hashes, a few at each call.
 
         Returns:
-            The bucket's keys, and the part of ``key_hashes`` that it covers. Both are empty while
-            the buckets are still being built; then call again.
+            The keys of the bucket in which ``key_hashes`` begins, and the part of that range which
+            the bucket covers. Both are empty until all keys are sorted; then call again.
         """
         self._is_used = True
         if not self._buckets:

@@ -106,7 +106,10 @@ class Blocks:
         self.size_bytes = 0
 
     def add(self, record: Record) -> int:
-        """Add an entry to the open block, or to a block of its own if large. Return its address."""
+        """Add an entry to the block that is being filled (the open one), and return its address.
+
+        A large entry gets a block of its own.
+        """
         size_bytes = len(record.key) + len(record.value)
         needs_own_block = size_bytes >= self._block_bytes
         if needs_own_block:
@@ -154,7 +157,8 @@ class Blocks:
         block.version = records[0].version
         self.size_bytes += _memory_bytes_of(block)
 
-        # The log uses this to estimate how many of a block's bytes are still alive.
+        # The sizes of single entries are not kept. So note the large ones in a bit mask, with their
+        # share of the block. That is enough to estimate later how many bytes are still alive.
         sizes = [len(key) + len(value) for key, _, _, value in records]
         total_bytes = sum(sizes)
         threshold_bytes = LARGE_ENTRY_FACTOR * total_bytes / len(sizes)
