@@ -41,7 +41,7 @@ def candidates(tier_map: TierMap) -> list[Member]:
     return eligible if len(eligible_machines) >= missing_voters else []
 
 
-def standby(tier_map: TierMap) -> Member | None:
+def designated_third_voter(tier_map: TierMap) -> Member | None:
     """Return the member that waits to become the third Raft voter, or None.
 
     It has already tested its disk and its connections to the voters, and has not rejoined since.
@@ -53,27 +53,28 @@ def standby(tier_map: TierMap) -> Member | None:
 
 
 def next_in_line(tier_map: TierMap) -> list[Member]:
-    """Return the members that may be promoted to Raft voter now, preferring zones without one.
+    """Return the members that may be promoted to Raft voter now.
 
-    The third voter (the standby) is chosen before the second, but is promoted after it. Members on
-    a machine that has a voter are left out.
+    Two voters are less reliable than one. So the cluster first designates its third voter, then
+    promotes a second, and then the third at once. Each voter must be on a machine of its own, and
+    preferably in a zone of its own.
     """
-    is_change_pending = bool(tier_map.voter_change.since)
-    if is_change_pending or tier_map.is_stopped:
+    if tier_map.voter_change.is_pending or tier_map.is_stopped:
         return []
 
     future_voters = list(tier_map.voters)
-    designated_third = standby(tier_map)
-    if designated_third is not None:
-        if len(tier_map.voters) > 1:
-            return [designated_third]
-        future_voters.append(designated_third)
+    third_voter = designated_third_voter(tier_map)
+    if third_voter is not None:
+        has_second_voter = len(tier_map.voters) > 1
+        if has_second_voter:
+            return [third_voter]
+        future_voters.append(third_voter)
 
     used_machines = {voter.machine for voter in future_voters}
-    used_domains = {voter.domain for voter in future_voters}
+    used_zones = {voter.domain for voter in future_voters}
     on_other_machines = [m for m in candidates(tier_map) if m.machine not in used_machines]
-    in_other_domains = [m for m in on_other_machines if m.domain not in used_domains]
-    return in_other_domains if in_other_domains else on_other_machines
+    in_other_zones = [m for m in on_other_machines if m.domain not in used_zones]
+    return in_other_zones if in_other_zones else on_other_machines
 
 
 def unfinished_since(tier_map: TierMap) -> int:
@@ -88,14 +89,14 @@ def unfinished_since(tier_map: TierMap) -> int:
     return 0
 
 
-def is_stranded(tier_map: TierMap) -> bool:
+def is_third_voter_gone(tier_map: TierMap) -> bool:
     """Return whether a second voter was added automatically, but the intended third is gone."""
     second_voter = tier_map.autopilot.second
     if not second_voter:
         return False
 
     is_being_removed = tier_map.voter_change.node == second_voter
-    return not is_being_removed and standby(tier_map) is None
+    return not is_being_removed and designated_third_voter(tier_map) is None
 
 
 def _are_all_voters_up(tier_map: TierMap) -> bool:

@@ -506,6 +506,16 @@ class Member:
         return self.tiers[TIERS.index(tier)]
 
     @property
+    def disk(self) -> TierRecord:
+        """The record of the member's disk, which is its cold tier."""
+        return self.tier(Tier.COLD)
+
+    @property
+    def has_saved_disk(self) -> bool:
+        """Whether the entries that the member left on its disk at a cluster stop are valid."""
+        return bool(self.saved_incarnation)
+
+    @property
     def process(self) -> str:
         """The id of the operating system process with which the member has joined.
 
@@ -754,6 +764,10 @@ class VoterChange:
     is_automatic: bool = False
 
     @property
+    def is_pending(self) -> bool:
+        return bool(self.since)
+
+    @property
     def learner(self) -> str:
         """The node that is to get a vote, if any."""
         return self.node if self.raft else ""
@@ -950,6 +964,11 @@ class TierMap:
     def is_stopped(self) -> bool:
         return self.stop.since > 0
 
+    @property
+    def is_rebalancing(self) -> bool:
+        """Whether keys are about to move to new owners, which are still copying the entries."""
+        return bool(self.old_ring)
+
     @_CachedProperty
     def up(self) -> tuple[Member, ...]:
         return tuple([m for m in self.members if m.state is NodeState.UP])
@@ -1020,19 +1039,22 @@ class TierMap:
 
     @_CachedProperty
     def is_replicating(self) -> bool:
-        """Return whether any slot may have replicas now."""
+        """Return whether any owner may have to send its writes to other nodes now."""
         if self.copies > 1:
             return True
 
-        # Even with one copy of each entry, a slot that is about to move is replicated to its next
-        # owner, and other members store the data of a member whose disk is out of service.
-        is_rebalancing = bool(self.old_ring)
+        # Even a cluster that keeps one copy of each entry replicates at times. A slot that is about
+        # to move is copied to its next owner.
         is_any_joining_or_leaving = any(
             member.lifecycle in (MemberState.BACKFILLING, MemberState.LEAVING)
             for member in self.members
         )
+        are_slots_moving = self.is_rebalancing or is_any_joining_or_leaving
+
+        # Other members also stand in for a failed disk. And a member that has returned with old
+        # values is a temporary (guest) replica, until it has passed them on.
         has_extra_replicas = bool(self.excluded_disks or self.guests)
-        return is_rebalancing or is_any_joining_or_leaving or has_extra_replicas
+        return are_slots_moving or has_extra_replicas
 
     @_CachedProperty
     def guests(self) -> tuple[tuple[str, Slots], ...]:
@@ -1086,6 +1108,11 @@ class TierMap:
             addresses[voter.id] = voter.raft
         return tuple(sorted(addresses.items()))
 
+    @property
+    def voter_ids(self) -> tuple[str, ...]:
+        """The sorted ids of `raft_voters`."""
+        return tuple([node for node, _ in self.raft_voters])
+
     @_CachedProperty
     def lease_grantors(self) -> tuple[str, ...]:
         """Return the ids of the nodes, UP or not, that grant leases and report silent members.
@@ -1094,7 +1121,7 @@ class TierMap:
         members are grantors.
         """
         if self.raft_voters:
-            return tuple([node for node, _ in self.raft_voters])
+            return self.voter_ids
 
         chosen = tuple([m.id for m in self.members if m.votes or m.grants_leases])
         if chosen:
@@ -1121,6 +1148,11 @@ class TierMap:
     def ring(self) -> RingEntries:
         """The nodes among which keys are placed now, with their weights and domains."""
         return self.old_ring or self.new_ring
+
+    @property
+    def ids_in_ring(self) -> set[str]:
+        """The ids of the nodes among which keys are placed now."""
+        return {node for node, *_ in self.ring}
 
     @_CachedProperty
     def roles(self) -> object:
@@ -1206,27 +1238,25 @@ class TierMap:
         return last_possible_loss <= earlier.version
 
     def invalidates_ledger(self, node: str, earlier: TierMap) -> bool:
-        """Return whether a node's ledger may have missed a write, and so must not be trusted.
+        """Return whether the persistent entries on a node's disk (its ledger) may be outdated.
 
-        Args:
-            node: The node's id. Only the slots that it owns in both maps are considered.
-            earlier: The map under which the ledger was last written.
+        The ledger was last written under the map ``earlier``. The result applies only to the slots
+        that the node owns both in that map and in this one.
         """
         member_then = earlier.member(node)
         member_now = self.member(node)
-        if member_then is None or member_now is None or self.distrusts_ledger(node, earlier):
+        if member_then is None or member_now is None:
+            return True
+        if self.distrusts_ledger(node, earlier):
             return True
 
-        was_disk_emptied = (
-            member_then.tier(Tier.COLD).generation != member_now.tier(Tier.COLD).generation
-        )
+        was_disk_emptied = member_then.disk.generation != member_now.disk.generation
 
-        # It is not enough to own a slot then and now, if it was elsewhere in between:
-        # 1. A's disk hangs. B joins, takes the slot of x, and acknowledges a delete of x.
+        # It is not enough to own a slot then and now, if another node owned it in between:
+        # 1. A's disk hangs. B joins, takes the slot of the key x, and deletes x.
         # 2. B dies, so the slot is A's again. Then the power fails, and A's ledger still has x.
-        # `slot_returned_after` is the last version that took away a slot which may be back by now.
-        may_have_regained_slot = self.slot_returned_after > earlier.version
-        return was_disk_emptied or may_have_regained_slot
+        may_have_lost_and_regained_slot = self.slot_returned_after > earlier.version
+        return was_disk_emptied or may_have_lost_and_regained_slot
 
     def distrusts_ledger(self, node: str, earlier: TierMap) -> bool:
         """Return whether this map ensures that a node's ledger would be ignored after a crash.

@@ -78,11 +78,15 @@ class AdminRequests:
     def begin(
         self, event: AdminRequested, state: MapState, now: float
     ) -> AdminAnswer | Tier | RecoverVoters | None:
-        """Accept a request, and return what the caller has to do about it.
+        """Accept a request to commit a command or to test (probe) a tier, and return the next step.
 
         Returns:
-            An answer to send, a tier to probe, or a command to pass to `force_recovery`. None means
-            that the requested command was queued, and that `tick` will propose it.
+            One of these, for the caller to act on:
+
+            - An `AdminAnswer`, to be sent to the requester.
+            - A `Tier`, to be probed.
+            - A `RecoverVoters` command, to be passed to `force_recovery`.
+            - None, if the command was queued and there is nothing to do yet.
         """
         request_id = event.request_id
         if self._count_pending() >= REQUESTS_LIMIT:
@@ -161,10 +165,9 @@ class AdminRequests:
         return [AdminAnswer(request.request_id, Status.OK, report) for request in requests]
 
     def reschedule_denied_probe(self, denial: ProbeDenied, now: float) -> list[AdminAnswer]:
-        """Schedule another try of a probe that the tier's open circuit breaker has denied.
+        """Schedule another try of a tier's test (probe), which its circuit breaker has denied.
 
-        Returns:
-            The answers to the requests that would time out before the next try.
+        Some requests for the probe cannot wait that long. Return the answers that tell them so.
         """
         tier = denial.tier
         retry_at = now + denial.wait_s
@@ -174,9 +177,10 @@ class AdminRequests:
             f"{denial.wait_s:.1f} s"
         )
         report = _encode_report(tier, ok=False, failure="not_now", detail=detail, took_s=0.0)
-        answers = self._expire_probe_requests(tier, cutoff=retry_at, report=report)
+        answers = self._expire_probe_requests(tier, due_by=retry_at, report=report)
 
-        if self._probes[tier]:  # Some requests can wait that long.
+        is_any_request_left = bool(self._probes[tier])
+        if is_any_request_left:
             self._retry_probe_at[tier] = retry_at
         return answers
 
@@ -241,20 +245,20 @@ class AdminRequests:
             report = _encode_report(
                 tier, ok=False, failure="timeout", detail=detail, took_s=PROBE_RESULT_TIMEOUT_S
             )
-            answers += self._expire_probe_requests(tier, cutoff=now, report=report)
+            answers += self._expire_probe_requests(tier, due_by=now, report=report)
         return answers
 
     def _expire_probe_requests(
-        self, tier: Tier, cutoff: float, report: Result
+        self, tier: Tier, due_by: float, report: Result
     ) -> list[AdminAnswer]:
-        """Remove a tier's probe requests whose deadline is at or before ``cutoff``.
+        """Remove a tier's probe requests whose deadline is at or before ``due_by``.
 
         Returns:
             An answer with ``report`` for each removed request.
         """
         requests = self._probes[tier]
-        expired = [request for request in requests if request.deadline <= cutoff]
-        self._probes[tier] = [request for request in requests if request.deadline > cutoff]
+        expired = [request for request in requests if request.deadline <= due_by]
+        self._probes[tier] = [request for request in requests if request.deadline > due_by]
         return [AdminAnswer(request.request_id, Status.OK, report) for request in expired]
 
 

@@ -1,7 +1,7 @@
 """Automatically grows a cluster from one Raft voter to three, once it has three machines.
 
-A candidate offers its vote, and is the *learner* while its promotion is under way. The *standby*
-has shown that it could vote, and waits to become the third voter.
+A candidate offers its vote, and is the *learner* while its promotion is under way. The *designated
+third voter* has shown that it could vote, and stands by until there is a second voter.
 
     one voter --C offers, and is ready--> C stands by --B offers, and is ready--> two voters
         ^                                                                          |      |
@@ -64,12 +64,9 @@ class Autopilot:
         self.obstacle: str | None = None
 
     def proposals(self, tier_map: TierMap, obstacle: str | None, now: float) -> list[Proposal]:
-        """Return the command, if any, that makes this node a voter or cancels a stuck promotion.
+        """Offer this node as a Raft voter or, if it votes already, cancel a stuck promotion.
 
-        Args:
-            tier_map: The current map.
-            obstacle: Why this node cannot vote yet, if it is being promoted to a voter.
-            now: Monotonic seconds.
+        While this node's own promotion is under way, ``obstacle`` says why it cannot vote yet.
         """
         me = tier_map.member(self._settings.id)
         if me is None:
@@ -81,7 +78,8 @@ class Autopilot:
 
         if me.votes:
             return self._cancel_stuck_promotion(tier_map, now)
-        if not is_stable or me not in growth.next_in_line(tier_map):
+        may_offer_vote = is_stable and me in growth.next_in_line(tier_map)
+        if not may_offer_vote:
             return []
 
         offer = OfferVote(
@@ -96,41 +94,42 @@ class Autopilot:
     def _track_own_promotion(
         self, tier_map: TierMap, me: Member, obstacle: str | None, now: float
     ) -> None:
-        """Follow this node's attempt to become a Raft voter, and back off if the attempt fails.
+        """Notice when this node's promotion to Raft voter has failed, and delay the next attempt.
 
-        ``obstacle`` is the reason why this node cannot vote yet, if there is one.
+        During the promotion, ``obstacle`` says why this node cannot vote yet. That reason is kept
+        after a failure, so that the operator can see it.
         """
         was_being_promoted = self._is_being_promoted
         self._is_being_promoted = tier_map.voter_change.learner == me.id
-
         if self._is_being_promoted:
             self.obstacle = obstacle
-        elif me not in growth.candidates(tier_map) or me == growth.standby(tier_map):
-            # This node needs no vote any more, or has shown that it could vote.
+            return
+
+        is_candidate = me in growth.candidates(tier_map)
+        is_accepted_as_third_voter = me == growth.designated_third_voter(tier_map)
+        if is_accepted_as_third_voter or not is_candidate:
             self.obstacle = None
-        elif was_being_promoted:
-            # The promotion has ended, and this node is still only a candidate.
+        elif was_being_promoted:  # The promotion has just ended, without success.
             self._backoff_factor = min(2 * self._backoff_factor, MAX_BACKOFF_FACTOR)
             self._offer_failed_at = now
 
     def _is_stable_candidate(self, tier_map: TierMap, me: Member, now: float) -> bool:
-        """Return whether this node has been healthy for long enough to offer itself as a voter.
-
-        A change of voters restarts the wait, so that the autopilot does not interfere with an
-        operator who adds one voter after another.
-        """
+        """Return whether this node has been healthy for long enough to offer itself as a voter."""
         is_healthy = me.serves and not me.unreachable_by and me in growth.candidates(tier_map)
-        situation = (is_healthy, me.incarnation, tier_map.voters_since)
-        unchanged_s = self._health_timer.observe(situation, now)  # restarts at any change
 
-        # Two voters are worse than one, so the designated third voter follows without a wait.
+        # The timer restarts if this node's health changes, if it rejoins, or if the voters change.
+        # The last of these keeps us out of the way of an operator who adds several voters by hand.
+        situation = (is_healthy, me.incarnation, tier_map.voters_since)
+        unchanged_s = self._health_timer.observe(situation, now)
+
+        # Two voters are less reliable than one, so the third follows the second without a wait.
         has_second_voter = bool(tier_map.autopilot.second)
-        if has_second_voter and me == growth.standby(tier_map):
+        if has_second_voter and me == growth.designated_third_voter(tier_map):
             return True
 
-        stable_s = self._settings.stable_s
-        is_backing_off = now - self._offer_failed_at < self._backoff_factor * stable_s
-        return is_healthy and unchanged_s >= stable_s and not is_backing_off
+        required_s = self._settings.stable_s
+        has_failed_recently = now - self._offer_failed_at < self._backoff_factor * required_s
+        return is_healthy and unchanged_s >= required_s and not has_failed_recently
 
     def _cancel_stuck_promotion(self, tier_map: TierMap, now: float) -> list[Proposal]:
         """Propose cancelling the addition of a voter, if that has timed out or cannot finish."""
@@ -140,7 +139,7 @@ class Autopilot:
             return []
 
         has_timed_out = pending_s >= PROMOTION_TIMEOUT_FACTOR * self._settings.stable_s
-        if not has_timed_out and not growth.is_stranded(tier_map):
+        if not has_timed_out and not growth.is_third_voter_gone(tier_map):
             return []
 
         command = AbandonStep(id="", by=self._settings.id, since=began_in_version)

@@ -178,7 +178,7 @@ class Coordinator:
         self._last_ran_at = now
 
         # What the shard was last told, so that only changes are sent. None forces a resend.
-        self._sent_withhold: Withhold | None = None
+        self._sent_lease_order: Withhold | None = None
         self._sent_report: ConsensusReport | None = None
 
         # The actions collected for the result of the next `handle` or `tick`.
@@ -220,26 +220,26 @@ class Coordinator:
         )
 
     def _consensus_report(self) -> ConsensusReport:
-        """Return the control plane's part of this node's status.
+        """Return what `tiercluster status` shows about this node's part in the consensus.
 
-        It covers the quorum, the tiers that stay out until an operator restores them, and any node
-        of another cluster that answers at a member's address.
+        The report also carries two warnings: about tiers that only an operator can bring back, and
+        about members at whose address a different cluster answers.
         """
         report = self._quorum.report(map_mismatches=self.counters["digest_mismatches"])
-        voting_obstacle = self._next_voters.obstacle(self._state.map) or self._autopilot.obstacle
-        latched_tiers = self._tiers.prober.latched
-        foreign_nodes = self._identity.strangers
+        why_cannot_vote = self._next_voters.obstacle(self._state.map) or self._autopilot.obstacle
+        tiers_awaiting_operator = self._tiers.prober.latched
+        members_with_taken_address = self._identity.strangers
 
         # Usually there is nothing to add, and `replace` is too slow to call at every tick.
-        if not (voting_obstacle or latched_tiers or foreign_nodes):
+        if not (why_cannot_vote or tiers_awaiting_operator or members_with_taken_address):
             return report
 
         return replace(
             report,
-            note=voting_obstacle or report.note,
-            cannot_vote_yet=bool(voting_obstacle),
-            latched=latched_tiers,
-            strangers=foreign_nodes,
+            note=why_cannot_vote or report.note,
+            cannot_vote_yet=bool(why_cannot_vote),
+            latched=tiers_awaiting_operator,
+            strangers=members_with_taken_address,
         )
 
     # --- events ---------------------------------------------------------------------------------
@@ -257,21 +257,21 @@ class Coordinator:
             return self._take_actions()
 
         # Any other event may need a reaction, so it is followed by a run of all checks.
-        self._skip_checks_until = None
+        self._stop_skipping_checks()
         if isinstance(event, TierTripped | RecoveryAttempted | DrainDone | ServingChanged):
             self._actions.append(_make_log_line(event))
         self._dispatch(event, now)
         return self.tick(now, wall)
 
     def _on_shard_report(self, report: ShardTurn, now: float) -> None:
-        """Pass the periodic report of the shard, which serves the requests, on to the components.
+        """Pass on a periodic report from the shard, this node's thread that serves requests.
 
         The report says how far the node has got with copying entries, and which members it cannot
         reach. Its arrival also shows that the shard is not hung.
         """
         self._shard_report = report
-        if report.is_news:
-            self._skip_checks_until = None  # The next tick has to react.
+        if report.is_news:  # It differs from the previous report.
+            self._stop_skipping_checks()
 
         stalled_s = self._detector.record_shard_report(report)
         self._log_stall(stalled_s, worker="shard")
@@ -284,9 +284,14 @@ class Coordinator:
         )
         self._record_copy_progress(node, report, now)
 
-        # A node that is not voting gets its maps from a peer, and must replace a silent one.
+        # A node that is not voting gets its maps from a peer, and must switch if that one is
+        # silent.
         if not self._quorum.is_voting:
             self._actions += [Suspect(member_id) for member_id in sorted(report.unreachable)]
+
+    def _stop_skipping_checks(self) -> None:
+        """Make the next tick run all checks, even if this node has been idle."""
+        self._skip_checks_until = None
 
     def _dispatch(self, event: ControlEvent, now: float) -> None:
         """Pass an event to the component that is responsible for it."""
@@ -328,7 +333,7 @@ class Coordinator:
                 self._lifecycle.joining.wait_for_disk_until = until
             case ColdReady():
                 self._lifecycle.joining.disk_report = event
-                self._identity.values_map = event.values_map
+                self._identity.map_of_disk_values = event.values_map
             case MissedChangesFound():
                 self._lifecycle.joining.missed_changes = event
             case ServingChanged():
@@ -384,20 +389,20 @@ class Coordinator:
         self._actions += self._quorum.handle(done, self._state, now)
 
     def _adopt_state(self, state: MapState, now: float, is_forced_by_us: bool = False) -> None:
-        """Adopt a newly committed tier map, pass it to the shard, and react to its changes.
+        """Adopt the state that results from a committed command, and react to its tier map.
 
-        ``is_forced_by_us`` says that this process made the map by replacing the voters by force.
+        ``is_forced_by_us`` is True if this process made the map, by replacing lost voters by force.
         """
         old_map = self._state.map
         if state.map.version < old_map.version:
-            # A recovering Raft worker replays maps that another member has already delivered.
+            # Our Raft worker is replaying its log, and a peer has sent us newer maps meanwhile.
             return
 
         self._state = state
         self._deliver_outcomes(state, now)
         self._actions.append(TellShard(UseMap(state)))
         if state.map.version == old_map.version:
-            return
+            return  # The command has not changed the map.
 
         self._identity.use_map(state.map)
         self._follow_voter_changes(old_map, state, is_forced_by_us)
@@ -429,7 +434,7 @@ class Coordinator:
             tier_map,
             now,
             is_caught_up=self._quorum.is_caught_up,
-            has_lost_split_brain=self._quorum.missed_recovery_version is not None,
+            were_voters_replaced_without_us=self._quorum.missed_recovery_version is not None,
         )
 
         # The commit of this node's own join proves that there is a quorum.
@@ -440,22 +445,23 @@ class Coordinator:
     def _follow_voter_changes(
         self, old_map: TierMap, state: MapState, is_forced_by_us: bool
     ) -> None:
-        """Start or stop voting in Raft if the new map has changed the voters.
+        """Start or stop voting in Raft, if a new tier map has changed the voters.
 
-        The map decides who votes, and overrides this node's flags and its Raft directory.
+        The map decides who votes. It overrides this node's command line, and its files on disk.
         """
         new_map = state.map
-        has_vote = self._settings.id in dict(new_map.raft_voters)
-        is_new_voter_group = new_map.voters_since != old_map.voters_since
-        names_any_voters = bool(new_map.raft_voters)
-        has_wrong_role = names_any_voters and has_vote != self._quorum.is_voter
-        if is_new_voter_group or has_wrong_role:
-            self._quorum.use_role(has_vote)
+        have_voters_changed = new_map.voters_since != old_map.voters_since
 
-        # Pass on any change to the voters, including one that is only being prepared.
+        # Update this node's own role. A map that lists no voters says nothing about that.
+        should_vote = self._settings.id in new_map.voter_ids
+        has_wrong_role = bool(new_map.voter_ids) and should_vote != self._quorum.is_voter
+        if have_voters_changed or has_wrong_role:
+            self._quorum.use_role(should_vote)
+
+        # The Raft worker must also hear of new addresses, and of a change that is being prepared.
+        have_addresses_changed = new_map.raft_voters != old_map.raft_voters
         is_pending_change_different = new_map.voter_change.since != old_map.voter_change.since
-        are_voters_different = new_map.raft_voters != old_map.raft_voters
-        if is_new_voter_group or is_pending_change_different or are_voters_different:
+        if have_voters_changed or have_addresses_changed or is_pending_change_different:
             self._actions.append(UseVoters(state, is_forced_by_us=is_forced_by_us))
 
     def _warn_about_dropped_entries(self, stats: ShardStats) -> None:
@@ -524,7 +530,7 @@ class Coordinator:
         self, node: str, report: ShardTurn | PingReceived, now: float
     ) -> None:
         """Record what a member has yet to copy to others; if it made progress, extend timeouts."""
-        self._rebalance.sole_parts[node] = report.sole_parts
+        self._rebalance.uncopied_parts[node] = report.sole_parts
         self._rebalance.keeps_last_copies[node] = report.keeps_last_copies
 
         has_made_progress = report.progress > self._copy_progress.get(node, 0)
@@ -540,12 +546,26 @@ class Coordinator:
         return [deadline for deadline in deadlines if deadline is not None]
 
     def _on_ping(self, ping: PingReceived) -> None:
-        """Pass a member's ping to all components that track members; compare its map with ours."""
+        """Record what another member's ping says: that it is alive, its progress and its map."""
         our_map = self._state.map
         has_quorum = self._quorum.has_quorum
         self._quorum.record_peer_version(ping.map_version, ping.node)
+        self._record_peer_progress(ping)
+        self._resumption.ping_received(ping, has_quorum)
 
-        # Record how far the member has got with copying entries.
+        # A member that stays behind our map is soon treated as dead, but only while there is a
+        # quorum. Without one, nobody can be marked DOWN, and we may need leases from that member.
+        is_member_behind = has_quorum and ping.map_version < our_map.version
+        self._detector.ping_received(ping, is_member_behind)
+
+        is_member_ahead = ping.map_version > our_map.version
+        if is_member_ahead or ping.leaving:
+            self._stop_skipping_checks()
+        if ping.map_version == our_map.version and ping.digest != our_map.digest:
+            self._report_map_mismatch(ping)
+
+    def _record_peer_progress(self, ping: PingReceived) -> None:
+        """Record how far the sender of a ping has got with copying entries."""
         self._rebalance.record_sync_state(
             ping.node,
             ping.incarnation,
@@ -557,22 +577,10 @@ class Coordinator:
             deadline.missing_slots[ping.node] = ping.lacking
         self._record_copy_progress(ping.node, ping, ping.at)
 
-        # Record that the member is alive. If it is stuck at an old map, its pings soon stop
-        # counting. That applies only while there is a quorum: otherwise it could not be marked
-        # DOWN anyway, and this node may need the leases that it grants.
-        self._resumption.ping_received(ping, has_quorum)
-        is_member_behind = has_quorum and ping.map_version < our_map.version
-        self._detector.ping_received(ping, is_member_behind)
-
-        if ping.map_version > our_map.version or ping.leaving:
-            self._skip_checks_until = None  # The next tick has to react.
-        if ping.map_version == our_map.version and ping.digest != our_map.digest:
-            self._report_map_mismatch(ping)
-
     def _report_map_mismatch(self, ping: PingReceived) -> None:
         """Count and log, once per version, that a peer has a different map of the same version.
 
-        That should never happen: a version must identify exactly one map (invariant I7).
+        That should never happen: a version must identify exactly one map.
         """
         if self._last_mismatched_version == ping.map_version:
             return
@@ -631,7 +639,7 @@ class Coordinator:
     def resend_essential_orders(self) -> None:
         """Resend all orders that the shard must not miss, after its full inbox has dropped one."""
         # Forgetting what was sent makes the next tick send these two again.
-        self._sent_withhold = None
+        self._sent_lease_order = None
         self._sent_report = None
 
         self._actions.append(TellShard(UseMap(self._state)))
@@ -652,16 +660,19 @@ class Coordinator:
         self._advance_clean_stop(now)
         self._update_shard()
 
+        # While all is well, the remaining checks run only now and then, to save CPU.
         may_skip_checks = self._skip_checks_until is not None and now < self._skip_checks_until
         if may_skip_checks and self._detector.is_idle:
             return self._take_actions()
 
+        # Propose the changes to the map that this node wants.
         self._quorum.compare_voters(self._state.map, now)
         proposals = self._collect_proposals(now, wall)
         is_busy = bool(proposals) or self.is_stopping or self._may_cluster_be_stopped
         self._choose_tick_rate(is_busy, now)
         self._propose(proposals, now, wall)
 
+        # Advance whatever else is under way, including this process's start and exit.
         self._log_finished_failovers(now)
         self._advance_admin_requests(now)
         self._request_barrier_if_due(now)
@@ -678,33 +689,37 @@ class Coordinator:
 
     def _collect_proposals(self, now: float, wall: float) -> list[Proposal]:
         """Ask each component which changes to the tier map it currently wants."""
-        tier_map = self._state.map
-        is_caught_up = self._quorum.is_caught_up
-
+        # Changes about this node's own storage.
         disk_reports = self._disk_reports(now)
         proposals = self._check_own_tiers(disk_reports, now)
 
-        # An outdated map would lead to wrong proposals about the rest of the cluster.
-        if is_caught_up:
+        # Changes about the rest of the cluster. An outdated map would lead to wrong ones.
+        is_map_current = self._quorum.is_caught_up
+        if is_map_current:
             proposals += self._resumption_proposals(now)
-            self._actions += self._room.begin(tier_map)  # Checks the disks' sizes before a join.
+            self._actions += self._room.begin(self._state.map)  # Checks disk sizes before a join.
             if self._lifecycle.is_active_member and not self._may_cluster_be_stopped:
                 proposals += self._running_cluster_proposals(now)
+        proposals += self._conflict_proposals()
 
-        # Two histories of the map conflict after a split brain, or after a backup was restored.
-        for conflict in (self._quorum.split_brain, self._identity.rollback):
-            proposals += split_brain_proposals(self._settings.id, conflict, tier_map)
-
-        membership_proposals, actions = self._lifecycle.proposals(
-            self._state, is_caught_up, now, wall, may_join=self._may_join(now)
+        # This node's own join or stop.
+        join_or_stop, actions = self._lifecycle.proposals(
+            self._state, is_map_current, now, wall, may_join=self._may_join(now)
         )
         self._actions += actions
 
-        # When the whole cluster stops, the reports about this node's disk must be committed before
-        # its own stop is, or the exit would drop them.
-        must_report_first = bool(disk_reports) and self.is_stopping and tier_map.is_stopped
-        if not must_report_first:
-            proposals += membership_proposals
+        # When the whole cluster stops, this node exits once its stop is committed. Reports about
+        # its disk would then be lost, so the stop waits for them.
+        is_stopping_with_cluster = self.is_stopping and self._state.map.is_stopped
+        if disk_reports and is_stopping_with_cluster:
+            return proposals
+        return proposals + join_or_stop
+
+    def _conflict_proposals(self) -> list[Proposal]:
+        """Propose repairing the map's history, after a split brain or a restored backup."""
+        proposals = []
+        for conflict in (self._quorum.split_brain, self._identity.rollback):
+            proposals += split_brain_proposals(self._settings.id, conflict, self._state.map)
         return proposals
 
     def _disk_reports(self, now: float) -> list[Proposal]:
@@ -721,77 +736,80 @@ class Coordinator:
         return reports
 
     def _check_own_tiers(self, disk_reports: list[Proposal], now: float) -> list[Proposal]:
-        """Start the tier probes that are due, and return all proposals about this node's storage.
+        """Check the health of this node's storage tiers, and return all proposals about them.
 
-        The result includes ``disk_reports``.
+        The caller's ``disk_reports`` are included in the result.
         """
         tier_map = self._state.map
         is_active_member = self._lifecycle.is_active_member
         me = tier_map.member(self._settings.id) if is_active_member else None
 
+        # Find out which tiers have failed or recovered, and which are due for a test (a probe).
         jitter = self._jitter()
         self._tiers.sync_with_map(me, now, jitter)
         tiers_to_probe, proposals = self._tiers.tick(now, jitter)
 
+        # Add the proposals that concern only the disk.
         proposals += disk_reports
         if is_active_member:
             proposals += self._tiers.ledger_proposals(self._shard_report, tier_map)
             proposals += self._tiers.slow_disk_proposals(self._slow_disk)
 
+        # Start the probes, including those that an operator is waiting for.
         tiers_to_probe += self._admin.pop_probes_to_retry(now)
         for tier in dict.fromkeys(tiers_to_probe):  # without duplicates, in order
             self._actions.append(TellShard(RunProbe(tier)))
         return proposals
 
     def _running_cluster_proposals(self, now: float) -> list[Proposal]:
-        """Return the proposals about other members, replicas, moving keys and Raft voters.
-
-        Call this only on a member of a running cluster, whose map is known to be current.
-        """
+        """Return the proposals that need a running cluster, and a map that is known to be current."""
         tier_map = self._state.map
+
+        # Report failed members and replicas.
         proposals = list(self._detector.proposals)
         proposals += self._replication_proposals(now)
 
+        # Move keys to members that have joined, or away from this node if it is leaving.
         proposals += self._rebalance.proposals(tier_map)
         may_leave = self._lifecycle.stopping.may_leave(now)
         proposals += self._rebalance.hand_over_proposals(tier_map, is_stopping=may_leave)
 
+        # Change the Raft voters.
         proposals += self._next_voters.proposals(tier_map, self._quorum.is_voting)
-        voting_obstacle = self._next_voters.obstacle(tier_map)
-        proposals += self._autopilot.proposals(tier_map, voting_obstacle, now)
+        why_cannot_vote = self._next_voters.obstacle(tier_map)
+        proposals += self._autopilot.proposals(tier_map, why_cannot_vote, now)
         return proposals
 
     def _replication_proposals(self, now: float) -> list[Proposal]:
-        """Return the proposals that keep the map's record of replicas and of this disk accurate.
-
-        They say which replicas have stopped or resumed answering, whether this node's disk counts
-        as a copy, and whether a forced drain has timed out.
-        """
+        """Return the proposals that keep the map's record of replicas and of this disk accurate."""
         tier_map = self._state.map
         if not self._quorum.has_quorum:
             self._replicas.record_missing_quorum(now)
 
+        # Report the replicas that have stopped or resumed answering.
         others_are_synced = self._rebalance.are_serving_members_synced(tier_map)
         timeout_multiplier = self._detector.timeout_multiplier
+        incarnation = self._lifecycle.joining.incarnation
         proposals = self._replicas.proposals(
-            tier_map,
-            self._lifecycle.joining.incarnation,
-            now,
-            timeout_multiplier,
-            others_are_synced,
+            tier_map, incarnation, now, timeout_multiplier, others_are_synced
         )
 
         me = tier_map.member(self._settings.id)
-        if me is not None:
-            has_all_copies = self._replicas.has_all_copies(me, tier_map)
-            proposals += self._placement.proposals(
-                tier_map, me, self._shard_report, has_all_copies, now
-            )
-            proposals += self._forced_drains.proposals(me, tier_map.version, now)
+        if me is None:
+            return proposals
+
+        # Report whether this node's disk still counts as a copy of its entries.
+        has_all_copies = self._replicas.has_all_copies(me, tier_map)
+        proposals += self._placement.proposals(
+            tier_map, me, self._shard_report, has_all_copies, now
+        )
+
+        # Give up on moving the data off a tier, if the operator has forced that and it has stalled.
+        proposals += self._forced_drains.proposals(me, tier_map.version, now)
         return proposals
 
     def _may_join(self, now: float) -> bool:
-        """Return whether all checks that prepend_saved a join have passed."""
+        """Return whether all checks that precede a join have passed."""
         return (
             self._identity.allows_join(self._state.map, now)
             and not self._resumption.must_delay_join
@@ -816,45 +834,47 @@ class Coordinator:
             deadline.expires_at += paused_s
 
     def _resumption_proposals(self, now: float) -> list[Proposal]:
-        """Return the proposals that record a crash of the cluster, or resume a stopped cluster."""
-        lifecycle = self._lifecycle
+        """Return the proposals that bring a cluster back after all its nodes stopped or crashed.
+
+        After a crash the map still shows the cluster as running, so it is first marked as stopped.
+        A stopped cluster resumes once its members are back.
+        """
         tier_map = self._state.map
+        joining = self._lifecycle.joining
         timeout_multiplier = self._detector.timeout_multiplier
 
-        # Which incarnation has saved this node's disk is unknown until the disk is open.
-        has_disk_reported = lifecycle.joining.disk_report is not None
-        saved_incarnation = lifecycle.joining.saved_incarnation if has_disk_reported else None
+        # Which earlier run of this node saved the entries on its disk is unknown until that is
+        # open.
+        is_disk_open = joining.disk_report is not None
+        disk_saved_by = joining.saved_incarnation if is_disk_open else None
         proposals = self._resumption.detect_unrecorded_stop(
-            tier_map, lifecycle.joining.incarnation, saved_incarnation, timeout_multiplier, now
+            tier_map, joining.incarnation, disk_saved_by, timeout_multiplier, now
         )
-        if not lifecycle.is_joined:
+        if not self._lifecycle.is_joined:
             return proposals
 
         if not self.is_stopping:
-            resume_proposals, actions = self._resumption.resume(tier_map, timeout_multiplier, now)
+            resume_proposals, log_lines = self._resumption.resume(tier_map, timeout_multiplier, now)
             proposals += resume_proposals
-            self._actions += actions
+            self._actions += log_lines
 
-        # Silent members are reported during a stop too, because a dead member that stayed UP would
-        # keep the cluster from resuming.
+        # Report dead members too. The cluster could not resume while the map shows one as UP.
         if tier_map.is_stopped:
             proposals += self._detector.proposals
         return proposals
 
     def _choose_tick_rate(self, is_busy: bool, now: float) -> None:
-        """Save CPU by running the periodic checks less often while nothing is pending.
-
-        If the tiers are healthy as well, and no keys are moving, most checks are skipped for a
-        while.
-        """
+        """Save CPU on a node that has nothing to do, by running its periodic checks less often."""
+        # An idle node sleeps longer between two ticks.
         self._is_idle = self._lifecycle.is_ready and self._detector.is_idle and not is_busy
 
         tier_map = self._state.map
         me = tier_map.member(self._settings.id)
         is_being_drained = me is not None and me.is_draining_all_tiers
-        are_keys_moving = bool(tier_map.old_ring) or is_being_drained
-
+        are_keys_moving = tier_map.is_rebalancing or is_being_drained
         is_storage_quiet = not are_keys_moving and self._tiers.are_all_healthy
+
+        # If its storage needs no attention either, the ticks skip most checks for a while.
         if self._is_idle and is_storage_quiet and self._admin.is_idle:
             self._skip_checks_until = now + SKIP_CHECKS_S
         else:
@@ -904,34 +924,43 @@ class Coordinator:
             self._actions += self._lifecycle.exit_with_error(self._identity.refusal, now)
 
     def _advance_clean_stop(self, now: float) -> None:
-        """Advance a clean stop: tell the shard when to stop serving, and when to end."""
+        """On a stopping node, tell the thread that serves requests (the shard) what to do next."""
         if not self.is_stopping:
             return
-
+        stopping = self._lifecycle.stopping
         tier_map = self._state.map
-        has_keys_to_hand_over = self._rebalance.has_to_hand_over(tier_map)
         quorum_lost_s = self._quorum.quorum_lost_s(now)
-        silent_members = self._detector.withheld
-        self._actions += self._lifecycle.stopping.advance_handover(
+
+        # The shard stops serving once other members have taken over its keys.
+        has_keys_to_hand_over = self._rebalance.has_to_hand_over(tier_map)
+        self._actions += stopping.advance_handover(
             tier_map, has_keys_to_hand_over, quorum_lost_s, now
         )
-        self._actions += self._lifecycle.stopping.dismiss_shard(silent_members, quorum_lost_s, now)
+
+        # If the whole cluster stops, the shard ends only when no other member needs it any more.
+        silent_members = self._detector.withheld
+        self._actions += stopping.dismiss_shard(silent_members, quorum_lost_s, now)
 
     def _update_shard(self) -> None:
-        """Send the shard any change in this node's readiness, or in its view of the cluster.
+        """Tell the shard, the thread that answers pings and requests, what has changed.
 
-        That includes the consensus status, and the members that must get no more leases. Call this
-        before proposing commands: a member must get no lease once it is reported as unreachable.
+        The shard answers each ping with a lease, which lets the sender serve. So it must know which
+        members get no more leases. Call this before proposing to report a member as unreachable.
         """
         is_member = self._quorum.is_caught_up and self._lifecycle.is_joined
-        has_lost_split_brain = self._quorum.missed_recovery_version is not None
-        is_ready = is_member and not has_lost_split_brain and not self._lifecycle.is_rejected
+        were_voters_replaced_without_us = self._quorum.missed_recovery_version is not None
+        is_shut_out = were_voters_replaced_without_us or self._lifecycle.is_rejected
 
-        lease_order = Withhold(self._detector.withheld, is_ready, self._detector.timeout_multiplier)
-        if lease_order != self._sent_withhold:
-            self._sent_withhold = lease_order
+        lease_order = Withhold(
+            nodes=self._detector.withheld,
+            ready=is_member and not is_shut_out,  # If not, nobody gets a lease.
+            timeout_multiplier=self._detector.timeout_multiplier,
+        )
+        if lease_order != self._sent_lease_order:
+            self._sent_lease_order = lease_order
             self._actions.append(TellShard(lease_order))
 
+        # The shard also answers requests for this node's status.
         consensus_report = self._consensus_report()
         if consensus_report != self._sent_report:
             self._sent_report = consensus_report

@@ -89,9 +89,9 @@ class DiskPlacement:
     def _exclude_after_long_outage(
         self, tier_map: TierMap, me: Member, now: float
     ) -> list[Proposal]:
-        """Time the disk's outage, and propose that it stops counting as a copy if that is long.
+        """Let other nodes store this node's values instead, if its disk has been failing for long.
 
-        Called at every tick at which the disk accepts no writes.
+        Call this at every tick at which the disk accepts no writes.
         """
         # A disk that fails again soon continues its previous outage.
         is_new_outage = now > self._last_unwritable_at + MIN_HEALTHY_PERIOD_S

@@ -87,17 +87,23 @@ class FailureDetector:
     def __init__(self, settings: DetectorSettings, node: str) -> None:
         self._settings = settings
         self._node = node
-        self._incarnation = ""  # of this node; empty, as in the commands, unless it is UP
+        self._incarnation = ""  # the id of this node's current join; empty unless it is UP
         self._map: TierMap | None = None
-        self._monitored: list[Member] = []  # the other UP members, if this node is a grantor
+
+        # The members whose pings this node monitors, and what those pings have shown.
+        self._monitored: list[Member] = []
         self._peers: dict[str, _Peer] = {}
-        self._timeout_multiplier = TimeoutMultiplier(settings)
+
+        # If this node's own loops run late, the host is busy, and all timeouts are lengthened.
         self._ticked_at: float | None = None
         self._shard_reported_at: float | None = None
-        self._withheld_by_shard: frozenset[str] = frozenset()
-        self.withheld: frozenset[str] = frozenset()
+        self._timeout_multiplier = TimeoutMultiplier(settings)
+        self.timeout_multiplier = 1.0  # its value at the last tick
+
+        self.withheld: frozenset[str] = frozenset()  # the members that must get no more leases
+        # Those of them for which the thread that grants the leases has confirmed that it stopped.
+        self._confirmed_withheld: frozenset[str] = frozenset()
         self.proposals: list[Proposal] = []
-        self.timeout_multiplier = 1.0
 
     @property
     def is_idle(self) -> bool:
@@ -119,10 +125,10 @@ class FailureDetector:
     # --- the shard's reports --------------------------------------------------------------------
 
     def ping_received(self, ping: PingReceived, is_behind: bool = False) -> None:
-        """Restart a member's silence timer, and record the lease that was granted in reply.
+        """Record that a member is alive, and until when our reply has extended its lease.
 
-        ``is_behind`` says that the member's map is older than this node's. A member that is stuck
-        at such a map cannot serve, so its pings stop counting after MAX_MAP_LAG_S seconds.
+        ``is_behind`` says that the member's tier map is older than ours. A member cannot serve with
+        an outdated map. If it stays behind for long, it is treated as silent despite its pings.
         """
         peer = self._peers.get(ping.node)
         if peer is None or peer.incarnation != ping.incarnation:
@@ -132,16 +138,17 @@ class FailureDetector:
             peer.is_leaving = True
         _track_map_lag(peer, ping, is_behind)
 
-        stuck_limit_s = MAX_MAP_LAG_S * self._timeout_multiplier.factor(ping.at)
-        is_stuck = peer.behind_since is not None and ping.at - peer.behind_since > stuck_limit_s
+        max_lag_s = MAX_MAP_LAG_S * self._timeout_multiplier.factor(ping.at)
+        is_stuck = peer.behind_since is not None and ping.at - peer.behind_since > max_lag_s
         if is_stuck:
-            # A reply that granted no lease must not delay reporting the member.
+            # The ping does not count. But if it got a lease, our report must wait until that ends.
             was_granted_lease = ping.leased_until > ping.at
             if was_granted_lease:
                 peer.leased_until = max(peer.leased_until, ping.leased_until)
             return
 
-        self._timeout_multiplier.silence_ended(ping.at - peer.heard_at, ping.at)
+        silent_s = ping.at - peer.heard_at
+        self._timeout_multiplier.silence_ended(silent_s, ping.at)
         peer.heard_at = max(peer.heard_at, ping.at)
         peer.leased_until = max(peer.leased_until, ping.leased_until)
         peer.is_silent = False
@@ -150,10 +157,13 @@ class FailureDetector:
         """Record an iteration of the shard's loop, and return for how many seconds it was stalled.
 
         Pings arrive through that loop, so a stalled shard makes all members look silent.
+
+        The shard reports each lease before it confirms that it withholds further ones. So after the
+        confirmation, `_Peer.leased_until` covers all of a member's leases.
         """
         previous_report_at = self._shard_reported_at
         self._shard_reported_at = report.at
-        self._withheld_by_shard = report.withheld
+        self._confirmed_withheld = report.withheld
         return self._detect_local_stall(previous_report_at, report.at)
 
     def _detect_local_stall(self, last_ran_at: float | None, now: float) -> float:
@@ -175,16 +185,14 @@ class FailureDetector:
 
     # --- decisions ------------------------------------------------------------------------------
 
-    def tick(self, now: float, tier_map: TierMap, in_flight: frozenset[str]) -> float:
-        """Update which members get no leases (`withheld`), and what to report (`proposals`).
+    def tick(self, now: float, tier_map: TierMap, pending_reports: frozenset[str]) -> float:
+        """Decide which members get no more leases, and which to report as unreachable.
 
-        Args:
-            now: Monotonic seconds.
-            tier_map: The current map.
-            in_flight: The members for which a report by this node has no outcome yet.
+        The results are stored in `withheld` and `proposals`. ``pending_reports`` names the members
+        that this node has already reported, in commands that are not committed yet.
 
         Returns:
-            For how many seconds the control worker was stalled, or 0.
+            For how many seconds this thread was stalled before the call; 0 if it ran on time.
         """
         if tier_map is not self._map:
             self._use_map(tier_map, now)
@@ -194,11 +202,13 @@ class FailureDetector:
         self.timeout_multiplier = self._timeout_multiplier.factor(now)
 
         suspects = [
-            member for member in self._monitored if self._must_deny_lease(member, now, in_flight)
+            member
+            for member in self._monitored
+            if self._must_deny_lease(member, now, pending_reports)
         ]
         self.withheld = frozenset(member.id for member in suspects)
 
-        reportable = [member for member in suspects if member.id not in in_flight]
+        reportable = [member for member in suspects if member.id not in pending_reports]
         commands = self._choose_commands(reportable, tier_map, now)
         self.proposals = [self._make_proposal(command) for command in _batch_commands(commands)]
         return stalled_s
@@ -206,11 +216,7 @@ class FailureDetector:
     def _choose_commands(
         self, suspects: list[Member], tier_map: TierMap, now: float
     ) -> list[_Command]:
-        """Return the commands to propose now about the suspects, the members that get no leases.
-
-        Reports of unreachable members are held back if they would only lose data, or if they can
-        soon be combined with further reports.
-        """
+        """Return the commands to propose now about the members that no longer get leases."""
         commands = []
         for member in suspects:
             command = self._choose_command_about(member, now)
@@ -220,50 +226,48 @@ class FailureDetector:
         if not commands:
             return []
 
+        # Report nobody as unreachable if that would only lose data.
         if self._would_invalidate_disks_needlessly(tier_map, now):
             return [command for command in commands if not isinstance(command, ReportUnreachable)]
+
+        # Hold new reports back for a moment if more are about to follow, to send them together.
         if self._should_wait_for_more_timeouts(commands, now):
             return [command for command in commands if not _is_first_report(command)]
         return commands
 
     def _use_map(self, tier_map: TierMap, now: float) -> None:
-        """Start monitoring the live members of a new tier map, if this node grants leases.
-
-        A member that has rejoined gets a fresh silence timer. All members get one if this node has
-        just joined or begun to grant leases, because they had no reason to ping it before.
-        """
+        """Choose from a new tier map the members to monitor, and start timers for the new ones."""
         self._map = tier_map
         me = tier_map.member(self._node)
 
+        # If this node has just joined, all timers restart: nobody had a reason to ping it before.
         incarnation = me.incarnation if me is not None and me.state is NodeState.UP else ""
         if incarnation != self._incarnation:
             self._incarnation = incarnation
             self._peers = {}
 
+        # Only the few nodes that grant leases monitor the others.
         self._monitored = []
         if self._node in tier_map.lease_grantors:
-            self._monitored = [
-                member
-                for member in tier_map.members
-                if member.state is NodeState.UP and member is not me
-            ]
+            self._monitored = [member for member in tier_map.up if member is not me]
 
         old_peers = self._peers
         self._peers = {}
         for member in self._monitored:
             peer = old_peers.get(member.id)
-            if peer is None or peer.incarnation != member.incarnation:
+            if peer is None or peer.incarnation != member.incarnation:  # new, or has rejoined
                 peer = _Peer(member.incarnation, heard_at=now)
             self._peers[member.id] = peer
 
     def _would_invalidate_disks_needlessly(self, tier_map: TierMap, now: float) -> bool:
         """Return whether reporting the silent members would lose data without restoring service.
 
-        A member that is voted out loses its persistent values. That is pointless unless the rest
-        can get leases, which takes a majority of the grantors. Two of four, for example, could vote
-        the others out, but would still get no leases.
+        A member that is marked DOWN loses the persistent values on its disk. That is worthwhile
+        only if the others can then serve, for which they need leases from a majority of the nodes
+        that grant them. If two of four such nodes are silent, for example, nobody could serve.
         """
-        if not tier_map.has_ledgers or tier_map.is_stopped:
+        has_persistent_values = tier_map.has_ledgers
+        if not has_persistent_values or tier_map.is_stopped:
             return False
 
         grantors = tier_map.lease_grantors
@@ -273,7 +277,8 @@ class FailureDetector:
             if member.id in grantors and not self._may_declare_gone(member, now)
         ]
         live_count = len(other_live_grantors) + 1  # including this node
-        return live_count <= len(grantors) / 2
+        has_live_majority = live_count > len(grantors) / 2
+        return not has_live_majority
 
     def _should_wait_for_more_timeouts(self, commands: list[_Command], now: float) -> bool:
         """Return whether to delay new reports briefly, because another member is about to time out.
@@ -315,10 +320,10 @@ class FailureDetector:
         has_lease_ended = now > peer.leased_until + LEASE_MARGIN_S
         return has_timed_out and has_lease_ended
 
-    def _must_deny_lease(self, member: Member, now: float, in_flight: frozenset[str]) -> bool:
+    def _must_deny_lease(self, member: Member, now: float, pending_reports: frozenset[str]) -> bool:
         """Return whether to deny a member leases, because it is or soon will be reported as silent.
 
-        ``in_flight`` has the members about which this node has proposed a report that is undecided.
+        ``pending_reports`` names the members whose report by this node is not committed yet.
         """
         silent_s = now - self._peers[member.id].heard_at
         is_about_to_time_out = silent_s > self._timeout_s - LEASE_MARGIN_S
@@ -327,30 +332,27 @@ class FailureDetector:
         # 1. We report A. A pings again, and we grant it a lease.
         # 2. Our report is committed, and marks A as DOWN. B takes over its keys.
         # 3. A still has the lease, and serves the same keys.
-        is_reported = member.id in in_flight or self._node in member.unreachable_by
+        is_reported = member.id in pending_reports or self._node in member.unreachable_by
 
         # A member that has announced its exit may be gone without ever having been silent.
         return is_about_to_time_out or is_reported or self._may_declare_gone(member, now)
 
     def _choose_command_about(self, member: Member, now: float) -> _Command | None:
-        """Return the command to propose about a member that is denied leases, if one is needed.
-
-        The command records the member's stop, reports it as unreachable, or withdraws that report.
-        """
+        """Return the command, if any, to propose about a member that no longer gets leases."""
         peer = self._peers[member.id]
+        is_gone = self._may_declare_gone(member, now)
 
-        if self._may_declare_gone(member, now):
-            if peer.is_leaving:
-                # Every node that received the member's last ping proposes this on its behalf.
-                return NodeStopped(
-                    id="", by=member.id, node=member.id, incarnation=member.incarnation
-                )
+        if is_gone and peer.is_leaving:
+            # Its last ping has announced its exit. Each receiver records that on its behalf.
+            return NodeStopped(id="", by=member.id, node=member.id, incarnation=member.incarnation)
+        if is_gone:
             return self._report_unreachable(member, now)
 
-        # Only a ping, which clears `is_silent`, shows that the member is alive. It may also have
-        # stopped being overdue merely because this node stalled, or because the timeout grew.
-        is_reported = self._node in member.unreachable_by
-        if is_reported and not peer.is_silent:
+        # Withdraw our report only after a new ping. A member can also stop looking overdue without
+        # one, if this node has stalled or the timeout has grown.
+        is_reported_by_us = self._node in member.unreachable_by
+        has_pinged_again = not peer.is_silent
+        if is_reported_by_us and has_pinged_again:
             return ReportReachable(
                 id="", by=self._node, node=member.id, incarnation=member.incarnation
             )
@@ -359,7 +361,7 @@ class FailureDetector:
     def _report_unreachable(self, member: Member, now: float) -> ReportUnreachable | None:
         """Return the report that a member has timed out; None if it is redundant or not yet safe.
 
-        A member is reported a second time, as "lost", after several timeouts without a ping.
+        A member is reported twice: after one timeout without a ping, and as "lost" after several.
         """
         peer = self._peers[member.id]
         silent_s = now - peer.heard_at
@@ -370,12 +372,11 @@ class FailureDetector:
         if is_reported and not is_newly_lost:
             return None
 
-        # The shard grants the leases, so wait until it confirms that it has stopped. Otherwise:
-        # 1. We order the shard to withhold A's leases, and report A at once.
-        # 2. The shard first answers a queued ping of A, with a new lease.
+        # Another thread grants the leases. Wait until it confirms that it has stopped. Otherwise:
+        # 1. We tell that thread to grant A no more leases, and report A at once.
+        # 2. The thread first answers a queued ping of A, with a new lease.
         # 3. A is marked DOWN while that lease is still running.
-        # The shard reports each grant before it confirms, so `leased_until` then covers them all.
-        if member.id not in self._withheld_by_shard:
+        if member.id not in self._confirmed_withheld:
             return None
 
         peer.is_silent = True

@@ -49,7 +49,11 @@ class ForcedDrains:
         self._draining_tiers: set[Tier] = set()
 
     def proposals(self, me: Member, map_version: int, now: float) -> list[Proposal]:
-        """Track this node's drains, and propose `DrainStalled` if a forced drain has timed out."""
+        """Propose that a forced drain of this node stops waiting for copies, once it has stalled.
+
+        A drain moves the data off a storage tier. One that was not forced waits indefinitely.
+        """
+        # Each new drain restarts the timeout.
         draining_tiers = _draining_tiers(me)
         has_new_drain = bool(draining_tiers - self._draining_tiers)
         self._draining_tiers = draining_tiers

@@ -136,56 +136,53 @@ class Start(NamedTuple):
 
 
 def plan_start(settings: NodeSettings, stored: DataFound) -> Start:
-    """Decide how a node starts, from its flags and its data directory.
+    """Return the settings and the saved tier map with which a node starts.
 
-    The directory wins where the two differ, because members and voters change while the flags stay
-    the same.
-
-    Args:
-        settings: The settings as the operator has given them.
-        stored: What the data directory contains.
-
-    Returns:
-        The settings to run with, and the saved map to begin with.
+    ``settings`` comes from the command line, and ``stored`` from the data directory. Where the two
+    differ the directory wins, because a cluster changes while its command lines stay the same.
 
     Raises:
         ValueError: The node must not start like this. The message says what to do.
     """
-    if settings.map:  # The map is kept in etcd, so a saved copy does not count.
-        return Start(settings)
+    is_map_on_etcd = bool(settings.map)
+    if is_map_on_etcd:
+        return Start(settings)  # A saved copy of the map does not count.
 
+    # A voter continues with the Raft log that it has.
     saved = _usable_saved_map(settings, stored)
-    has_raft_directory = stored.peers is not None
-    if has_raft_directory:
+    has_raft_log = stored.peers is not None
+    if has_raft_log:
         return Start(_with_stored_voters(settings, stored, saved.map), saved)
 
+    # A node without a log rejoins through the members that it remembers.
     other_members = [member for member in saved.map.present if member.id != settings.id]
     if other_members:
         return Start(_as_non_voter(settings, other_members), saved)
 
-    can_rebuild_log = is_only_machine(settings, stored)  # see `workers/lost_log.py`
-    if stored.damage and not settings.join and not settings.peers and not can_rebuild_log:
+    # Otherwise the node starts afresh, unless damaged files may hide that it has a cluster.
+    is_cluster_known = bool(settings.join or settings.peers) or is_only_machine(settings, stored)
+    if stored.damage and not is_cluster_known:
         raise ValueError(UNKNOWN_CLUSTER.format(damage=stored.damage, data=settings.data))
     return Start(settings)
 
 
 def is_only_machine(settings: NodeSettings, stored: DataFound) -> bool:
-    """Return whether the saved map shows this node as the only voter, with only its own shards.
+    """Return whether the saved map shows that the whole cluster runs on this machine.
 
-    A machine can run several members, its shards: n1.3, for example, is a shard of n1. Such a
-    cluster has no other machine from which it could get a lost Raft log back.
+    No other machine could then give this node a lost Raft log back, so it may rebuild the log.
     """
     saved_map = stored.saved.map
-    if settings.map or settings.join or settings.peers:
-        return False
-    if stored.owner != settings.id or saved_map.cluster != settings.cluster:
+    has_other_machines_in_settings = bool(settings.map or settings.join or settings.peers)
+    is_our_map = stored.owner == settings.id and saved_map.cluster == settings.cluster
+    if has_other_machines_in_settings or not is_our_map:
         return False
 
-    voter_ids = [node for node, _ in saved_map.raft_voters]
-    member_ids = [member.id for member in saved_map.present]
-    return voter_ids == [settings.id] and all(
-        settings.id in (member_id, first_member_of(member_id)) for member_id in member_ids
+    # A machine can run several members. Those of n1 are named n1, n1.1, n1.2 and so on.
+    are_all_members_local = all(
+        settings.id in (member.id, first_member_of(member.id)) for member in saved_map.present
     )
+    is_only_voter = saved_map.voter_ids == (settings.id,)
+    return is_only_voter and are_all_members_local
 
 
 def _as_non_voter(settings: NodeSettings, other_members: list[Member]) -> NodeSettings:
@@ -200,20 +197,20 @@ def _as_non_voter(settings: NodeSettings, other_members: list[Member]) -> NodeSe
 
 
 def _usable_saved_map(settings: NodeSettings, stored: DataFound) -> MapState:
-    """Return the saved map if this node can start from it, else NO_STATE.
-
-    The map is ignored if the node joins under a new id, or moves from etcd to Raft.
+    """Return the tier map in the data directory if this node can start from it, else NO_STATE.
 
     Raises:
         ValueError: The directory belongs to another node, or to a cluster of another name.
     """
     saved_map = stored.saved.map
-    if not saved_map.members or saved_map.is_on_etcd:
+    if not saved_map.members:
         return NO_STATE
+    if saved_map.is_on_etcd:
+        return NO_STATE  # The node is moving from etcd to Raft.
 
     if stored.owner != settings.id:
         if settings.joins_through:
-            return NO_STATE
+            return NO_STATE  # The node joins under a new id.
         raise ValueError(
             OTHER_NODE.format(data=settings.data, owner=stored.owner, node=settings.id)
         )
@@ -228,20 +225,19 @@ def _usable_saved_map(settings: NodeSettings, stored: DataFound) -> MapState:
 def _with_stored_voters(
     settings: NodeSettings, stored: DataFound, saved_map: TierMap
 ) -> NodeSettings:
-    """Return the settings to run with, for a node that already has a Raft log on its disk.
+    """Decide whether a restarting voter takes its peers from its Raft log, or from ``--peer``.
 
-    That log was made for certain voters, and --peer may name others. The stored voters win if an
-    operator has changed the voters since the cluster was founded, or if there is no --peer.
-    Otherwise --peer is kept.
+    Returns:
+        The settings with those peers.
 
     Raises:
-        ValueError: --peer is given to the only voter of an existing cluster.
+        ValueError: ``--peer`` is given to the only voter of an existing cluster.
     """
     stored_peers = stored.peers
     assert stored_peers is not None
 
-    # Each change of the voters starts a new log, or "group". The founders' log is group 0.
-    were_voters_changed = stored.group > 0
+    # If the voters have changed since the cluster was founded, --peer is outdated.
+    were_voters_changed = stored.group > 0  # The founders are group 0.
     if were_voters_changed:
         join = settings.join if stored_peers else ""  # The only voter has nobody to join.
         return replace(settings, peers=stored_peers, join=join)
@@ -274,14 +270,14 @@ class _CommittedVersion(NamedTuple):
     has_quorum: bool = False
 
 
-class _LogCheck(NamedTuple):
-    """A pending test of whether this node's Raft log contains a version known to be committed.
+class _BackupCheck(NamedTuple):
+    """A pending check of whether this node's Raft log was restored from an old backup.
 
-    The test commits a barrier, and then looks at the version that the log has reached.
+    The check commits a barrier, and then looks at the version that the log has reached.
 
     Attributes:
         committed: The version that the log must have reached.
-        voters_since: The tier map version of the last change of voters, when the test began.
+        voters_since: The tier map version of the last change of voters, when the check began.
         barrier_id: The barrier's id; None if any barrier will do.
         asked_at: When the barrier was requested; None until then.
     """
@@ -297,30 +293,31 @@ class Identity:
 
     Attributes:
         refusal: Why this node must exit, and what to do; None while it may run.
-        values_map: The map under which the values on the disk were stored, until they are known to
-            fit the cluster; None if there are none.
+        map_of_disk_values: The map under which the values on the disk were stored, until they are
+            known to fit the cluster; None if there are none.
         rollback: Set once the cluster's log has proved to lack committed versions.
         strangers: The members at whose address another cluster has answered, since they last
             joined.
     """
 
     def __init__(self, settings: NodeSettings, process_id: str, saved: TierMap, now: float) -> None:
+        """Begin the checks. ``saved`` is the last tier map that this node had before its start."""
         self._settings = settings
         self._process_id = process_id
         self._started_at = now
         self._next_log_at = now + WARN_AFTER_S
-        self.refusal: str | None = None
-        self.values_map: TierMap | None = None
-        self.rollback: SplitBrainDetected | None = None
+        self.refusal: str | None = None  # the error message, if this node must exit
+        self.map_of_disk_values: TierMap | None = None  # the map under which they were stored
 
-        # The message of another cluster that expects a member at this address; not judged yet.
-        self._expecting_cluster: ClusterInfo | None = None
-        # For each of `strangers`, the member's incarnation when the other cluster answered.
+        # A message from another cluster, which expects one of its members at our address.
+        self._claim_on_our_address: ClusterInfo | None = None
+        # The ids and incarnations of our members at whose address another cluster has answered.
         self._foreign_incarnations: dict[str, str] = {}
 
-        # The Raft log must reach at least the version of the map that this node has saved.
+        # If the Raft log ends before the saved map's version, it was restored from an old backup.
+        self.rollback: SplitBrainDetected | None = None  # set once that is proved
         self._barriers_sent = 0
-        self._log_check: _LogCheck | None = None
+        self._backup_check: _BackupCheck | None = None
         if saved.members:
             saved_version = _CommittedVersion(
                 version=saved.version,
@@ -328,7 +325,7 @@ class Identity:
                 recovery=saved.recovery,
                 address=settings.address,
             )
-            self._log_check = _LogCheck(saved_version, saved.voters_since)
+            self._backup_check = _BackupCheck(saved_version, saved.voters_since)
 
     @property
     def strangers(self) -> tuple[str, ...]:
@@ -341,26 +338,28 @@ class Identity:
         existing cluster to contact it. A non-voter waits for a map with members, because the first
         join founds the cluster.
         """
-        return self.values_map is None and self._is_map_reliable(tier_map, now)
+        return self.map_of_disk_values is None and self._is_map_reliable(tier_map, now)
 
     def _is_map_reliable(self, tier_map: TierMap, now: float) -> bool:
-        """Return whether no doubt is left that a current ``tier_map`` is that of our cluster.
-
-        There is doubt while our Raft log may have been restored from an old backup, while a sole
-        voter may yet be contacted by its real cluster, and until a joining node has received a map.
-        """
-        # A rollback means that the log has lost versions. Resolving it changes `recovery_version`.
-        has_unresolved_rollback = (
-            self.rollback is not None and self.rollback.since == tier_map.recovery_version
-        )
-        if self._log_check is not None or has_unresolved_rollback:
+        """Return whether a starting node can be sure that this is the real map of its cluster."""
+        # Not while our Raft log may be an old backup, or is known to be one and awaits its repair.
+        is_checking_log = self._backup_check is not None
+        if is_checking_log or self._is_rollback_unrepaired(tier_map):
             return False
 
+        # A sole voter's directory may have been emptied. Give its old cluster time to contact it.
         if self._settings.is_sole_voter(tier_map.raft_voters):
             return now >= self._started_at + self._settings.discovery_wait_s
+
+        # A node that joins an existing cluster must first have received that cluster's map.
         if self._settings.joins_through:
             return bool(tier_map.members)
         return True
+
+    def _is_rollback_unrepaired(self, tier_map: TierMap) -> bool:
+        """Return whether the Raft log has lost versions, and the map has not skipped them yet."""
+        # The repair changes `recovery_version`.
+        return self.rollback is not None and self.rollback.since == tier_map.recovery_version
 
     def use_map(self, tier_map: TierMap) -> None:
         """Stop reporting a foreign cluster at a member's address once it rejoins or is removed."""
@@ -377,33 +376,32 @@ class Identity:
     def on_cluster_info(
         self, event: ClusterHeard, tier_map: TierMap, is_voting: bool
     ) -> list[Action]:
-        """Check what another node says about its cluster for signs that our data does not fit.
+        """Compare another node's description of its cluster with our map, and note conflicts."""
+        sender = event.info
 
-        ``is_voting`` says that this node's Raft worker has a quorum, so that its log can be tested.
-        """
-        info = event.info
-
-        # The sender is in our cluster. If it has a newer map, our Raft log may have lost versions.
-        if info.cluster_id == tier_map.cluster_id:
-            if is_voting and self._log_check is None and self._is_ahead(info, tier_map):
-                self._start_log_check(info, tier_map)
+        # Case 1: the sender is in our cluster. If its map is newer, our Raft log may have been
+        # restored from an old backup. Only a working voter can check that.
+        if sender.cluster_id == tier_map.cluster_id:
+            can_start_check = is_voting and self._backup_check is None
+            if can_start_check and self._is_ahead(sender, tier_map):
+                self._start_backup_check(sender, tier_map)
             return []
 
-        # Another cluster expects a member at this address. `tick` decides whether to exit, based
-        # on the most credible such message.
-        if info.expects:
-            previous = self._expecting_cluster
-            if previous is None or _credibility(info) > _credibility(previous):
-                self._expecting_cluster = info
+        # Case 2: another cluster expects one of its members at our address. Keep the most credible
+        # such claim. `tick` decides whether this node must exit.
+        if sender.expects:
+            previous = self._claim_on_our_address
+            if previous is None or _credibility(sender) > _credibility(previous):
+                self._claim_on_our_address = sender
             return []
 
-        # Another cluster has merely answered at the address of one of our members.
-        if are_different_clusters(tier_map.cluster_id, info.cluster_id):
+        # Case 3: we tried to reach one of our members, and another cluster has answered.
+        if are_different_clusters(tier_map.cluster_id, sender.cluster_id):
             return self._note_foreign_node(event.member, tier_map)
         return []
 
-    def _start_log_check(self, info: ClusterInfo, tier_map: TierMap) -> None:
-        """Begin to test whether our Raft log contains the map version that another member has."""
+    def _start_backup_check(self, info: ClusterInfo, tier_map: TierMap) -> None:
+        """Begin to check whether our Raft log contains the map version that another member has."""
         committed = _CommittedVersion(
             version=info.version,
             voters_since=info.voters_since,
@@ -411,7 +409,7 @@ class Identity:
             address=info.address,
             has_quorum=info.has_quorum,
         )
-        self._log_check = _LogCheck(committed, tier_map.voters_since, self._next_barrier_id())
+        self._backup_check = _BackupCheck(committed, tier_map.voters_since, self._next_barrier_id())
 
     @staticmethod
     def _is_ahead(info: ClusterInfo, tier_map: TierMap) -> bool:
@@ -445,53 +443,50 @@ class Identity:
         return [line]
 
     def on_barrier_done(self, result: BarrierDone, tier_map: TierMap) -> list[Action]:
-        """Use the result of a barrier to finish the test of whether our Raft log has lost versions.
+        """Finish the check of whether our Raft log was restored from an old backup.
 
-        A barrier sees every map version that was committed before it was requested. So the version
-        at which it completes must be at least ``check.committed``, which some member has applied.
+        The check knows a map version that was committed in the past, and has appended a no-op (a
+        barrier) to the log. An intact log has reached that version by the time the no-op is
+        applied.
         """
-        check = self._log_check
+        check = self._backup_check
         if check is None or not result.ok:
             return []
         is_other_barrier = check.barrier_id is not None and check.barrier_id != result.barrier_id
         if is_other_barrier:
             return []
-        self._log_check = None
+        self._backup_check = None
 
-        # If the voters changed during the test, the old log has ended, and is rightly behind.
-        # `recovery` identifies the last time that an operator replaced the voters by force.
-        is_same_log = check.voters_since == tier_map.voters_since
-        is_same_history = check.committed.recovery == tier_map.recovery
-        if result.version is None or not is_same_log or not is_same_history:
+        # New voters begin a new log. The old log then lacks later versions, without being a backup.
+        have_voters_changed = check.voters_since != tier_map.voters_since
+        were_voters_replaced_by_force = check.committed.recovery != tier_map.recovery
+        if result.version is None or have_voters_changed or were_voters_replaced_by_force:
             return []
         return self._handle_missing_versions(check.committed, result.version, tier_map)
 
     def _handle_missing_versions(
         self, committed: _CommittedVersion, log_version: int, tier_map: TierMap
     ) -> list[Action]:
-        """React if this node's Raft log is older than a map version that is known to be committed.
-
-        The voters' files must then have been restored from a backup. There are two cases:
-
-        - The real cluster still runs: a member with the later version has a quorum, or knows of a
-          later change of the voters. This node exits.
-        - Nothing newer is running. This node sets `rollback`, so that the map skips the lost
-          versions, and no version is used twice.
+        """Exit, or have the map repaired, if our Raft log turns out to be an old backup.
 
         Args:
-            committed: A map version that this node has saved, or that another member has named.
-            log_version: The version at which the log ends.
-            tier_map: The map that the log has produced.
+            committed: A map version that is known to have been committed, and who reported it.
+            log_version: The version at which our log ends.
+            tier_map: The map that our log has produced.
         """
         is_missing_versions = committed.version > log_version
-        has_newer_voters = committed.voters_since > tier_map.voters_since
-        has_cluster_moved_on = has_newer_voters or (is_missing_versions and committed.has_quorum)
-        if has_cluster_moved_on:
+
+        # If the real cluster has gone on without this node, this node must exit.
+        has_cluster_changed_voters = committed.voters_since > tier_map.voters_since
+        is_newer_cluster_running = is_missing_versions and committed.has_quorum
+        if has_cluster_changed_voters or is_newer_cluster_running:
             self._refuse(OLDER_COPY, committed.address)
             return []
         if not is_missing_versions:
             return []
 
+        # Our log is the only one left. Setting `rollback` makes the map jump past the lost
+        # versions, so that no version number is used twice.
         self.rollback = SplitBrainDetected(tier_map.recovery_version, committed.version)
         line = log(
             "critical",
@@ -503,66 +498,77 @@ class Identity:
         return [line]
 
     def tick(self, tier_map: TierMap, is_caught_up: bool, now: float) -> list[Action]:
-        """Decide whether this node must exit because it does not belong to this cluster.
+        """Run the periodic checks of whether this node's data belongs to this cluster.
 
-        Returns:
-            The actions that are due: a barrier that tests the Raft log for lost versions, or a
-            warning that this node still waits for a quorum.
+        ``is_caught_up`` says that the map is known to be current. A failed check makes the node
+        exit.
         """
-        # A node without a map may just be a member that lags. Only a sole voter that has caught up
-        # with its own log can be sure that it has no cluster yet.
-        is_sure_of_cluster = bool(tier_map.cluster_id) or (
-            is_caught_up and self._settings.is_sole_voter(tier_map.raft_voters)
-        )
-        if self._expecting_cluster is not None and is_sure_of_cluster:
-            self._exit_if_expected_elsewhere(self._expecting_cluster, tier_map)
-            self._expecting_cluster = None
+        # Does another cluster expect one of its members at our address?
+        claim = self._claim_on_our_address
+        if claim is not None and self._is_sure_of_cluster(tier_map, is_caught_up):
+            self._exit_if_expected_elsewhere(claim, tier_map)
+            self._claim_on_our_address = None
 
-        if self.values_map is not None and is_caught_up and self._is_map_reliable(tier_map, now):
-            self._exit_if_values_do_not_fit(self.values_map, tier_map)
+        # Were the values on our disk stored under another cluster's map, or a newer one?
+        disk_map = self.map_of_disk_values
+        if disk_map is not None and is_caught_up and self._is_map_reliable(tier_map, now):
+            self._exit_if_values_do_not_fit(disk_map, tier_map)
 
-        actions = self._advance_log_check(now)
+        # Was our Raft log restored from an old backup?
+        actions = self._advance_backup_check(now)
+
         if not is_caught_up:
-            actions += self._log_wait(tier_map, now)
+            actions += self._log_wait_for_quorum(tier_map, now)
         return actions
 
-    def _exit_if_values_do_not_fit(self, values_map: TierMap, tier_map: TierMap) -> None:
+    def _is_sure_of_cluster(self, tier_map: TierMap, is_caught_up: bool) -> bool:
+        """Return whether this node knows its cluster, or knows that it has none yet."""
+        if tier_map.cluster_id:
+            return True
+
+        # A node without a map may just be a member that lags. Only a sole voter that has read its
+        # whole log can rule that out.
+        return is_caught_up and self._settings.is_sole_voter(tier_map.raft_voters)
+
+    def _exit_if_values_do_not_fit(self, disk_map: TierMap, tier_map: TierMap) -> None:
         """Decide whether this node must exit, because joining would erase the disk's values."""
-        if tier_map.descends_from(values_map):
-            self.values_map = None
+        if tier_map.descends_from(disk_map):
+            self.map_of_disk_values = None
         elif self.refusal is None:
-            template = (
-                NEWER_VALUES if values_map.cluster_id == tier_map.cluster_id else FOREIGN_VALUES
-            )
+            is_same_cluster = disk_map.cluster_id == tier_map.cluster_id
+            template = NEWER_VALUES if is_same_cluster else FOREIGN_VALUES
             where = "--map" if self._settings.map else "--data"
             self.refusal = template.format(cold=self._settings.cold_directory, where=where)
 
     def _exit_if_expected_elsewhere(self, sender: ClusterInfo, tier_map: TierMap) -> None:
-        """Decide whether this node must exit, because another cluster expects a member here.
+        """Decide whether to exit, because another cluster expects a member at our address.
 
-        ``sender`` describes the node that has sent that message, and its cluster.
+        That happens if the data directory of that member was emptied or swapped. ``sender``
+        describes the node that has told us so.
         """
-        if process_of(sender.cluster_id) == self._process_id:
-            return  # This process founded the sender's cluster, and the sender applied that first.
+        was_founded_by_us = process_of(sender.cluster_id) == self._process_id
+        if was_founded_by_us:
+            return  # The sender has merely learned of our new cluster before we did.
 
-        # This node was about to found a cluster of its own.
-        is_relevant = sender.is_member or sender.cluster == self._settings.cluster
-        if not tier_map.cluster_id and is_relevant:
+        # If this node has no cluster yet, it must not found a second one.
+        if not tier_map.cluster_id and (
+            sender.is_member or sender.cluster == self._settings.cluster
+        ):
             self._refuse(NOT_FOUNDED, sender.address)
             return
 
-        # From here on, the sender counts only if it is a member of a different cluster with the
-        # same name. A sender that has not joined its own cluster may just have an old map.
-        if not sender.is_member or sender.cluster != tier_map.cluster:
-            return
-        if not are_different_clusters(tier_map.cluster_id, sender.cluster_id):
+        # Otherwise only a different cluster with our name matters. A sender that has not joined
+        # that cluster is ignored, because it may just have an old map.
+        has_our_name = sender.cluster == tier_map.cluster
+        is_other_cluster = are_different_clusters(tier_map.cluster_id, sender.cluster_id)
+        if not (has_our_name and is_other_cluster and sender.is_member):
             return
 
-        # Leaving a cluster of several members needs more evidence. A sender without a quorum may
-        # be the remnant of an abandoned cluster.
-        is_only_member = len(tier_map.present) == 1
-        expects_this_node = sender.expects == self._settings.id
-        if is_only_member or (sender.has_quorum and expects_this_node):
+        # Leaving a cluster of several members needs more evidence, because a sender without a
+        # quorum may be the remnant of an abandoned cluster.
+        are_we_alone = len(tier_map.present) == 1
+        is_claim_strong = sender.has_quorum and sender.expects == self._settings.id
+        if are_we_alone or is_claim_strong:
             self._refuse(FOREIGN_CLUSTER, sender.address)
 
     def _refuse(self, text: str, sender: str) -> None:
@@ -572,25 +578,28 @@ class Identity:
             address=settings.address, data=settings.data, node=settings.id, sender=sender
         )
 
-    def _advance_log_check(self, now: float) -> list[Action]:
-        """Request, once, the barrier that tests the Raft log for lost tier map versions.
+    def _advance_backup_check(self, now: float) -> list[Action]:
+        """Advance the check of whether our Raft log was restored from an old backup.
 
-        A test that times out is dropped, because a pending test keeps this node from joining.
+        The check commits a no-op (a barrier), whose result shows which map version the log has
+        reached. This method requests that no-op, and gives up if it takes too long.
         """
-        check = self._log_check
-        if check is None or check.barrier_id is None:
+        check = self._backup_check
+        if check is None or check.barrier_id is None:  # It needs no barrier of its own.
             return []
 
         if check.asked_at is None:
-            self._log_check = check._replace(asked_at=now)
+            self._backup_check = check._replace(asked_at=now)
             return [AskBarrier(check.barrier_id)]
 
+        # A pending check keeps this node from joining. The next message from a member with a newer
+        # map starts another.
         has_timed_out = now > check.asked_at + BARRIER_TIMEOUT_S
         if has_timed_out:
-            self._log_check = None  # The next `ClusterInfo` starts a new test.
+            self._backup_check = None
         return []
 
-    def _log_wait(self, tier_map: TierMap, now: float) -> list[Action]:
+    def _log_wait_for_quorum(self, tier_map: TierMap, now: float) -> list[Action]:
         """Tell the operator, now and then, which voters this node is waiting for."""
         voters = tier_map.raft_voters or self._settings.peers
         if now < self._next_log_at or not voters:

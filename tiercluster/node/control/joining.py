@@ -32,7 +32,6 @@ from tiercluster.tiermap import (
     NodeJoined,
     NodeState,
     ReasonCode,
-    Tier,
     TierMap,
     process_of,
 )
@@ -76,30 +75,32 @@ class Joining:
         self, settings: NodeSettings, process_id: str, now: float, hash_secret: bytes
     ) -> None:
         self._settings = settings
-        self._hash_secret = hash_secret
+        self._hash_secret = hash_secret  # for the cluster to use, if this node founds it
         self.process_id = process_id
         self.map = TierMap()
         self._started_at = now
         self._next_log_at = 0.0
 
+        # This process's membership. It joins again if the cluster has declared it dead.
         self.stage = JoinStage.OUTSIDE
-        self.weight = settings.weight
-        self._join_number = 1  # the n of the incarnation ``process_id#n``; only rises
+        self.weight = settings.weight  # determines its share of the keys
+        self._join_number = 1
         self.joined_at: float | None = None
-        self.is_offering_disk = False
+        self.is_offering_disk = False  # whether a pending join asks to keep the disk's entries
 
-        # A join waits for the pause after the previous join, and for a flapping node's backoff.
+        # A join waits for a short pause after the previous one, and longer after repeated failures.
         self._rejoin_at = 0.0
         self._backoff_until = 0.0
-        self._last_failure: Event | None = None  # for which the backoff was set
+        self._last_failure: Event | None = None
 
-        # Waiting for the disk. The timeouts count from when this node caught up with the map.
+        # A join also waits until the disk has opened, and has reported what it contains.
         self.disk_report: ColdReady | None = None
-        self.missed_changes: MissedChangesFound | None = None
+        self.missed_changes: MissedChangesFound | None = None  # writes that a failed disk lacks
         self.wait_for_disk_until = now
-        self._caught_up_at = now
+        self._disk_wait_began_at = now
         self._has_logged_missing_disk = False
 
+        # The last periodic report of the thread that serves requests.
         self.shard_report = ShardTurn(now, frozenset())
         self._shard_reported_at: float | None = None
 
@@ -121,25 +122,27 @@ class Joining:
 
     def restart_disk_timeouts(self, now: float) -> None:
         """Keep the waits for the disk from running out before this node has a current map."""
-        self._caught_up_at = now
+        self._disk_wait_began_at = now
 
     def extend_timeouts(self, seconds: float) -> None:
         """Extend the waits for the disk by a time in which the control worker did not run."""
         self.wait_for_disk_until += seconds
-        self._caught_up_at += seconds
+        self._disk_wait_began_at += seconds
 
     # --- membership -----------------------------------------------------------------------------
 
     def use_map(self, tier_map: TierMap, now: float, *, is_stopping: bool) -> list[Action]:
         """Work out from a new tier map whether this process has joined, is outside, or was removed.
 
-        If its membership has ended, choose a new incarnation id for the next join.
+        Each join has its own id, the incarnation. An id cannot be used again once its membership
+        has ended.
         """
         self.map = tier_map
         old_stage = self.stage
         me = tier_map.member(self._settings.id)
+
         is_removed = me is not None and me.state is NodeState.LEFT
-        lists_our_incarnation = me is not None and me.incarnation == self.incarnation
+        is_our_join_recorded = me is not None and me.incarnation == self.incarnation
         is_up = (
             me is not None
             and me.state is NodeState.UP
@@ -148,12 +151,12 @@ class Joining:
 
         if is_removed:
             self.stage = JoinStage.REMOVED
-        elif lists_our_incarnation and is_up:
+        elif is_our_join_recorded and is_up:
             self.stage = JoinStage.JOINED
-        elif lists_our_incarnation or old_stage is not JoinStage.OUTSIDE:
-            # The membership has ended, or a removed node has been restored.
+        elif is_our_join_recorded or old_stage is not JoinStage.OUTSIDE:
+            # We were marked DOWN, replaced by another process, or restored after a removal.
             self.stage = JoinStage.OUTSIDE
-            self._join_number += 1
+            self._join_number += 1  # This gives the next join a new incarnation.
 
         if self.stage is old_stage:
             return []
@@ -192,37 +195,39 @@ class Joining:
     # --- when to join ---------------------------------------------------------------------------
 
     def is_ready_to_join(self, now: float) -> bool:
-        """Return whether this node is outside the cluster, and knows what its disk contains.
+        """Return whether this node is outside the cluster, and knows which entries it still has.
 
-        The join says whether the disk has valid entries, so joining earlier could discard them.
+        A join must say which entries the node has kept. Any others are discarded.
         """
         if self.stage is not JoinStage.OUTSIDE:
             return False
 
-        # If this process kept running through a cluster stop, its shard must first see that stop,
-        # and report which entries it has kept.
-        has_shard_seen_stop = self.shard_report.version >= self.map.stop.since
+        # If the cluster was stopped but this process kept running, its entries are still in memory.
+        # Wait until the thread that owns them (the shard) has seen the stop, and reported on them.
+        stop_version = self.map.stop.since
+        has_shard_seen_stop = self.shard_report.version >= stop_version
         if self._has_run_through_stop and not has_shard_seen_stop:
             return False
 
-        has_disk_reported = self.disk_report is not None
-        return has_disk_reported or self._has_disk_timed_out(now)
+        return self.disk_report is not None or self._has_disk_timed_out(now)
 
     def _has_disk_timed_out(self, now: float) -> bool:
-        """Return whether this node has waited long enough for its disk to open."""
+        """Return whether this node has waited for its disk to open for so long that it gives up."""
+        # Wait longer if the cluster is stopped, and is waiting for this node anyway.
         timeout_s = self._settings.cold_open_s
-        if self._settings.id in self.map.awaited:  # A stopped cluster is waiting for this node.
+        if self._settings.id in self.map.awaited:
             timeout_s = max(timeout_s, self._settings.start_wait_s)
-        deadline = max(self._caught_up_at + timeout_s, self.wait_for_disk_until)
+        deadline = max(self._disk_wait_began_at + timeout_s, self.wait_for_disk_until)
 
-        # After a crash, the record of the changes that the disk has missed is enough to offer its
-        # values. The disk may then open after the join, so wait less.
-        if self._crashed_incarnation:
+        # After a crash, this node may have a record of the writes that its disk has missed. The
+        # disk's values then stay valid even if it opens after the join, so a short wait is enough.
+        may_disk_open_later = bool(self._crashed_incarnation)
+        if may_disk_open_later:
             short_timeout_s = max(MISSED_CHANGES_WAIT_S, self._disk_wait_s)
-            deadline = min(deadline, self._caught_up_at + short_timeout_s)
+            deadline = min(deadline, self._disk_wait_began_at + short_timeout_s)
 
-        # Count only the time until the shard's last report. If the shard has been silent since, it
-        # may be busy loading the disk's index.
+        # The thread that opens the disk (the shard) sends no reports while it loads the disk's
+        # index. That time does not count.
         waited_until = self._shard_reported_at or now
         return waited_until > deadline
 
@@ -253,7 +258,7 @@ class Joining:
         if not has_disk_failed or self._has_run_through_stop:
             return False
 
-        has_timed_out = now >= self._caught_up_at + self._disk_wait_s
+        has_timed_out = now >= self._disk_wait_began_at + self._disk_wait_s
         return not has_timed_out and _needs_disk_of(self._settings.id, self.map)
 
     @property
@@ -276,7 +281,7 @@ class Joining:
             return []
         self._next_log_at = now + LOG_INTERVAL_S
 
-        remaining_s = self._caught_up_at + self._disk_wait_s - now
+        remaining_s = self._disk_wait_began_at + self._disk_wait_s - now
         line = log(
             "warning",
             "waits_for_disk",
@@ -324,16 +329,17 @@ class Joining:
         """Build the proposal that makes this process a member of the cluster."""
         settings = self._settings
 
-        # Naming the incarnation to be replaced keeps a delayed join from displacing a later one.
+        # Each join has an id, the incarnation. Name the one that this join replaces, so that the
+        # command is rejected if it arrives after a later join.
         me = tier_map.member(settings.id)
         replaced_incarnation = me.incarnation if me is not None else ""
 
-        # Offer the data on the disk, whether it was saved cleanly or has survived a crash.
-        offered_incarnation = self.saved_incarnation or self._crashed_incarnation
-        self.is_offering_disk = bool(offered_incarnation)
+        # Ask to keep the entries on the disk, by naming the incarnation that wrote them.
+        disk_written_by = self.saved_incarnation or self._crashed_incarnation
+        self.is_offering_disk = bool(disk_written_by)
         has_crashed = self.is_offering_disk and not self.saved_incarnation
 
-        # Some fields matter only while the cluster is being founded.
+        # The node that founds the cluster also supplies its voters and its secret.
         has_voters = bool(tier_map.raft_voters)
         raft_address = settings.raft_address if has_voters or not settings.joins_through else ""
         initial_voters = () if has_voters else settings.voters
@@ -349,7 +355,7 @@ class Joining:
             weight=self.weight,
             expected=replaced_incarnation,
             incarnation=self.incarnation,
-            saved_incarnation=offered_incarnation,
+            saved_incarnation=disk_written_by,
             has_crashed=has_crashed,
             complete_version=self.shard_report.complete_version,
             max_unavailable=settings.max_unavailable,
@@ -371,79 +377,80 @@ class Joining:
 
     @property
     def saved_incarnation(self) -> str:
-        """The earlier incarnation whose data this node still has in full; empty if none."""
+        """The id of this node's earlier run whose entries it still has in full; empty if none."""
         me = self.map.member(self._settings.id)
         if me is None:
             return ""
-        # The cluster was stopped, but this process kept its entries.
+
+        # If the cluster was stopped but this process kept running, its entries are still in memory.
         if self._has_run_through_stop:
             return me.saved_incarnation
 
-        # The disk must have been closed cleanly, and not have been reset in the tier map since.
-        disk = self.disk_report
-        if disk is None or not disk.keepable:
+        # Otherwise they must have been saved to the disk, and not have been invalidated since.
+        report = self.disk_report
+        if report is None or not report.keepable:  # Only a clean stop leaves a keepable disk.
             return ""
-        was_reset = disk.generation != me.tier(Tier.COLD).generation
-        return "" if was_reset else disk.incarnation
+        was_invalidated = report.generation != me.disk.generation
+        return "" if was_invalidated else report.incarnation
 
     @property
     def _crashed_incarnation(self) -> str:
-        """The crashed incarnation whose persistent values are on this node's disk.
+        """The id of this node's crashed run, if the persistent values that it left are still valid.
 
-        It is empty unless the cluster is stopped and still trusts those values.
+        They can be valid only while the whole cluster is stopped. Otherwise the result is empty.
         """
         me = self.map.member(self._settings.id)
         if me is None or not self.map.is_stopped:
             return ""
 
-        # If the disk has not opened, the record of the changes that it missed describes it instead.
+        # Find out who last used the database of persistent values (the ledger), and under which
+        # map. If the disk has not opened, our record of the writes that it missed has the same
+        # facts.
         has_disk_opened = self.disk_report is not None and not self.disk_report.failure
-        disk = self.disk_report if has_disk_opened else self.missed_changes
-        if disk is None or disk.ledger_map is None:
+        report = self.disk_report if has_disk_opened else self.missed_changes
+        if report is None or report.ledger_map is None:
             return ""
 
-        # The disk's ledger must not have missed a write, and must have been used by the process
-        # that the map names in `saved_incarnation`.
-        is_trusted = not self.map.invalidates_ledger(me.id, earlier=disk.ledger_map)
-        is_expected_disk = process_of(me.saved_incarnation) in disk.processes
-        return me.saved_incarnation if is_trusted and is_expected_disk else ""
+        # The ledger must be current, and must be from the run that the stopped cluster waits for.
+        awaited_run = me.saved_incarnation
+        is_current = not self.map.invalidates_ledger(me.id, earlier=report.ledger_map)
+        is_from_awaited_run = process_of(awaited_run) in report.processes
+        return awaited_run if is_current and is_from_awaited_run else ""
 
 
 def _needs_disk_of(node: str, tier_map: TierMap) -> bool:
-    """Return whether a stopped cluster may have persistent values on this member's disk alone.
-
-    That is so if the disk worked until the stop, and not all other members are back with saved
-    replicas.
-    """
+    """Return whether a restarting cluster could lose values if this node joins without its disk."""
     me = tier_map.member(node)
-    if me is None or node not in tier_map.awaited or not tier_map.has_ledgers:
+    is_awaited = node in tier_map.awaited
+    has_persistent_values = tier_map.has_ledgers
+    if me is None or not is_awaited or not has_persistent_values:
         return False
 
-    disk = me.tier(Tier.COLD)
-    was_disk_working = me.disk_counts_as_copy and disk.is_usable and not disk.suspect
+    was_disk_working = me.disk_counts_as_copy and me.disk.is_usable and not me.disk.suspect
+    if not was_disk_working:
+        return False
 
-    other_members = [
-        member
-        for member in tier_map.members
-        if member.id in tier_map.stop.served and member is not me
-    ]
-    are_others_back_with_data = all(
-        tier_map.is_back(member) and member.saved_incarnation and not member.has_crashed
-        for member in other_members
+    # The disk is not needed if all other members are back, with replicas that they saved cleanly.
+    served_until_stop = tier_map.stop.served
+    others = [m for m in tier_map.members if m.id in served_until_stop and m is not me]
+    if tier_map.copies <= 1 or not others:
+        return True
+    are_replicas_back = all(
+        tier_map.is_back(member) and member.has_saved_disk and not member.has_crashed
+        for member in others
     )
-    has_replicas = tier_map.copies > 1 and bool(other_members) and are_others_back_with_data
-    return was_disk_working and not has_replicas
+    return not are_replicas_back
 
 
 def rejoin_delay_s(failures: Sequence[Event], wall: float, longest_s: float) -> float:
-    """Return how much longer a node has to wait before it rejoins, from 0 to ``longest_s`` seconds.
+    """Return how much longer a node that keeps failing must wait before it rejoins.
 
-    The wait doubles with each recent failure beyond TOLERATED_FAILURES, because each return costs
-    all members work. The events have the wall times of other machines, so the result is an
-    estimate.
+    Each return costs all members work. So the delay doubles with each recent failure beyond
+    TOLERATED_FAILURES, up to ``longest_s``. ``wall`` is the current time by the wall clock.
     """
     last_failed_at = failures[-1].time
-    current_time = max(wall, last_failed_at)  # Our clock may be behind.
+    # The failures were timed by other machines, whose clocks may be ahead of ours.
+    current_time = max(wall, last_failed_at)
 
     recent = [
         failure for failure in failures if abs(current_time - failure.time) < FAILURE_WINDOW_S

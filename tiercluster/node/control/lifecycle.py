@@ -1,7 +1,7 @@
 """Ties this process's join and stop together, and exits if the cluster rejects this node.
 
-The cluster rejects a node that an operator has removed. It also rejects an *abandoned* node, one
-without which the Raft voters were replaced by force, if another process has taken its id since.
+The cluster rejects a node that an operator has removed. It also rejects a node without which the
+Raft voters were replaced by force (a *recovery*), if another process has taken its id since.
 
 `joining.py` decides when the process joins, and `stopping.py` how it stops.
 """
@@ -60,13 +60,16 @@ class Lifecycle:
         self._started_at = now
         self.joining = Joining(settings, process_id, now, hash_secret)
         self.stopping = Stopping(settings, self.joining, counters)
-        self.is_ready = False
+        self.is_ready = False  # whether the successful start has been announced
 
-        # Being rejected by the cluster.
-        self._is_abandoned = False  # since the last join
+        # The cluster rejects a node that an operator has removed, except that Raft still needs a
+        # voter.
         self._has_handled_removal = False
         self._keeps_running_if_removed = settings.has_vote
-        self._exit_error: str | None = None
+
+        # It may also reject a node without which an operator has recovered the lost voters.
+        self._was_left_out_of_recovery = False
+        self._exit_error: str | None = None  # set once this node is rejected
 
     @property
     def is_joined(self) -> bool:
@@ -91,16 +94,11 @@ class Lifecycle:
         tier_map: TierMap,
         now: float,
         is_caught_up: bool = True,
-        has_lost_split_brain: bool = False,
+        were_voters_replaced_without_us: bool = False,
     ) -> list[Action]:
         """Update this process's membership from a new map, and begin to stop if the map says so.
 
-        Args:
-            tier_map: The new map.
-            now: Monotonic seconds.
-            is_caught_up: Whether this node has confirmed, since its start, that its map is current.
-            has_lost_split_brain: Whether another member has told this node that the voters were
-                replaced by force without it.
+        ``is_caught_up`` is False while a starting node is still replaying old maps.
         """
         old_map = self.joining.map
         old_stage = self.joining.stage
@@ -109,18 +107,17 @@ class Lifecycle:
             self._on_stage_changed(tier_map, now)
         me = self.joining.member  # None unless this process is a member
 
-        # Find out whether the voters were replaced by force without this node. Usually another
-        # member says so. But old voters that still have a quorum among themselves may learn of it
-        # only from a map, whose `recovery_version` is the version of the replacement.
-        shows_forced_recovery = is_caught_up and 0 < old_map.version < tier_map.recovery_version
-        if me is None and (has_lost_split_brain or shows_forced_recovery):
-            self._is_abandoned = True
+        # Note if an operator has replaced the voters by force, and has left this node out. Usually
+        # another member tells us. But an old voter that still had a quorum sees it only in the map.
+        shows_new_recovery = is_caught_up and 0 < old_map.version < tier_map.recovery_version
+        if me is None and (were_voters_replaced_without_us or shows_new_recovery):
+            self._was_left_out_of_recovery = True
 
-        # Stop if the map marks this node as stopping, or has a new order to stop the cluster.
+        # Stop if the map marks this node as stopping, or has a new order to stop the whole cluster.
         is_marked_stopping = me is not None and me.stopping
-        # `stop.ordered` is the map version in which an operator stopped the whole cluster.
-        is_cluster_stop_ordered = is_caught_up and tier_map.stop.ordered > old_map.version
-        if is_marked_stopping or is_cluster_stop_ordered:
+        stop_order_version = tier_map.stop.ordered
+        has_new_stop_order = is_caught_up and stop_order_version > old_map.version
+        if is_marked_stopping or has_new_stop_order:
             actions += self.stopping.stop(now)
 
         self.stopping.wait_for_other_stops(old_map, now)
@@ -133,25 +130,26 @@ class Lifecycle:
         self._keeps_running_if_removed = me is not None and me.votes
         self._has_handled_removal = False
         if self.is_joined:
-            self._is_abandoned = False
+            self._was_left_out_of_recovery = False
 
     def proposals(
         self, state: MapState, is_caught_up: bool, now: float, wall: float, may_join: bool = True
     ) -> tuple[list[Proposal], list[Action]]:
-        """Return the join or stop command that is due, if any, and the accompanying actions.
+        """Return the command, if one is due, with which this process joins or leaves the cluster.
 
-        A node that was removed or replaced also begins its exit here. ``may_join`` is False while
-        a check in another component delays the join.
+        The result also has the actions to carry out, such as log lines. ``is_caught_up`` says that
+        the map is known to be current, and ``may_join`` that all checks before a join have passed.
         """
         actions: list[Action] = []
         if is_caught_up:
             actions += self._exit_if_rejected(state.map, now)
         else:
+            # The node cannot join yet, so this time does not count as waiting for its disk.
             self.joining.restart_disk_timeouts(now)
 
         me = self.joining.member
         proposal = None
-        if self.stopping.has_shard_ended:
+        if self.stopping.has_shard_ended:  # The node no longer serves, and is about to exit.
             proposal = self.stopping.leave_proposal()
         elif self.stopping.is_stopping and me is not None:
             proposal = self.stopping.stop_proposal(me)
@@ -207,18 +205,19 @@ class Lifecycle:
         """Begin to exit if the map shows that this node was removed, or replaced by another."""
         if self.joining.stage is JoinStage.REMOVED and not self._has_handled_removal:
             return self._handle_removal(tier_map, now)
-        if self.joining.stage is JoinStage.OUTSIDE and self._is_abandoned:
+        if self.joining.stage is JoinStage.OUTSIDE and self._was_left_out_of_recovery:
             return self._exit_if_replaced(tier_map, now)
         return []
 
     def _handle_removal(self, tier_map: TierMap, now: float) -> list[Action]:
         """Log that an operator has removed this node, and stop it unless the cluster needs it.
 
-        A voter keeps running, because Raft counts it. So does the last node on etcd, as no other
-        could accept a `node restore`. Call this only after catching up: a later map may have
-        restored the node.
+        A voter keeps running, because Raft counts its vote. Call this only with a current map,
+        because a later one may have restored the node.
         """
         self._has_handled_removal = True
+
+        # The last node on etcd keeps running too, as no other could accept a `node restore`.
         is_last_node_on_etcd = tier_map.is_on_etcd and not tier_map.present
         if is_last_node_on_etcd:
             self._keeps_running_if_removed = True

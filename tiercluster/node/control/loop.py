@@ -35,7 +35,7 @@ from .map_source import Consensus
 STALLED_S = 1.0  # for one turn of the Raft worker's loop, not counting its wait for messages
 # The same while a member has a newer map. This node's lease then ends, unless it gets that map.
 STALLED_BEHIND_S = 0.15
-LATE_CHECKS = 5  # in a row, until the Raft worker counts as stalled
+CHECKS_UNTIL_STALLED = 5  # in a row, until the Raft worker counts as stalled
 # The time between two of those checks.
 RECHECK_S = 0.02
 
@@ -67,12 +67,12 @@ class ControlLoop:
         self._coordinator = coordinator
         self._consensus = consensus
         self._shell = shell
-        self._late_checks = 0
+        self._failed_checks_in_a_row = 0
         self.finish: Finish | None = None
 
     def pause_s(self, now: float) -> float:
         """Return the seconds until the next turn, if no message arrives."""
-        if self._late_checks > 0:
+        if self._failed_checks_in_a_row > 0:
             return RECHECK_S
         return self._coordinator.pause_s(now)
 
@@ -104,22 +104,22 @@ class ControlLoop:
                 self._carry_out(self._coordinator.handle(message, now, wall))
 
     def _check_raft_worker(self, now: float, wall: float) -> None:
-        """Tell the coordinator when the Raft worker stalls or resumes.
+        """Tell the coordinator when the Raft thread begins to hang, and when it runs again.
 
-        The worker hangs when its disk does, and cannot report that itself. Several checks in a row
-        must find it late, because the entire process may just have been paused.
+        That thread hangs when its disk does, and cannot report that itself. One failed check proves
+        nothing, because the entire process may just have been paused.
         """
-        was_stalled = self._late_checks >= LATE_CHECKS
+        was_stalled = self._failed_checks_in_a_row >= CHECKS_UNTIL_STALLED
 
-        # The limit is shorter once the worker has been late, or if another member has a newer map.
-        is_urgent = self._late_checks > 0 or self._coordinator.is_behind
+        # Be less patient after a failed check, or if another member already has a newer map.
+        is_urgent = self._failed_checks_in_a_row > 0 or self._coordinator.is_behind
         limit_s = STALLED_BEHIND_S if is_urgent else STALLED_S
         if self._consensus.stalled_s > limit_s:
-            self._late_checks += 1
+            self._failed_checks_in_a_row += 1
         else:
-            self._late_checks = 0
+            self._failed_checks_in_a_row = 0
 
-        is_stalled = self._late_checks >= LATE_CHECKS
+        is_stalled = self._failed_checks_in_a_row >= CHECKS_UNTIL_STALLED
         if is_stalled != was_stalled:
             self.handle(Stalled(is_stalled), now, wall)
 

@@ -29,26 +29,31 @@ class LossReports:
 
     def proposals(self, shard_report: ShardTurn, now: float) -> list[Proposal]:
         """Return a proposal for each loss in the shard's report that is not in the map yet."""
+        return [
+            *self._last_copies_proposals(shard_report),
+            *self._lost_values_proposals(shard_report, now),
+        ]
+
+    def _last_copies_proposals(self, shard_report: ShardTurn) -> list[Proposal]:
+        """Propose recording which members have left with the only copies of values, or are back."""
         proposals = []
+        for command in shard_report.last_copies:
+            # Skip the command if the same one, based on the same map or a later one, was committed.
+            committed_version = self._decided_versions[command.node, command.whereabouts]
+            if command.known_version > committed_version:
+                subject = f"{command.whereabouts}:{command.node}"
+                proposals.append(Proposal(subject, key=command.known_version, command=command))
+        return proposals
 
-        # Report the absent or returned members that may have the only copies of some values. Skip
-        # a report if one that was based on the same map, or a later one, has been decided.
-        for last_copies in shard_report.last_copies:
-            decided_version = self._decided_versions[last_copies.node, last_copies.whereabouts]
-            if last_copies.known_version > decided_version:
-                subject = f"{last_copies.whereabouts}:{last_copies.node}"
-                proposals.append(
-                    Proposal(subject, key=last_copies.known_version, command=last_copies)
-                )
-
-        # Values that were lost since the previous report for the same cause.
+    def _lost_values_proposals(self, shard_report: ShardTurn, now: float) -> list[Proposal]:
+        """Propose recording, for each cause, how many values were lost since the last report."""
+        proposals = []
         for cause, total_count in shard_report.lost:
             reported_count = self._reported_counts[cause]
             new_count = total_count - reported_count
             if new_count > 0 and now >= self._next_report_at[cause]:
                 command = ValuesLost(id="", by=self._node, cause=cause, count=new_count)
                 proposals.append(Proposal(f"lost:{cause}", key=reported_count, command=command))
-
         return proposals
 
     def record_outcome(self, command: Command, now: float) -> None:

@@ -171,18 +171,20 @@ class Consensus:
         self._worker_maker.use_map(state.map)
 
     def _replace_worker(self, state: MapState, is_forced_by_us: bool) -> None:
-        """Replace the Raft worker after a change of voters.
+        """After a change of the voters, stop the old Raft worker and start one for the new voters.
 
-        A node that is no longer a voter subscribes to another member's tier map instead.
-        ``is_forced_by_us`` says that this process has replaced the voters by force.
+        ``is_forced_by_us`` says that this process has made the change itself, without a quorum.
         """
         had_vote = False
         if self._worker is not None:
             had_vote = self._worker.has_vote
-            self._worker.stop(0.0)
+            self._worker.stop(0.0)  # without waiting for it
 
-        self._worker = self._worker_maker.next(state, had_vote or is_forced_by_us)
-        if self._worker is None:
+        # A node that voted before, or made the change, cannot have forgotten a vote. The new worker
+        # may then be allowed to vote at once.
+        remembers_its_votes = had_vote or is_forced_by_us
+        self._worker = self._worker_maker.next(state, remembers_its_votes)
+        if self._worker is None:  # This node is no longer a voter.
             self.subscribe_to_peer(state)
             return
 

@@ -110,6 +110,12 @@ def barrier_frame(node: str, barrier_id: str) -> bytes:
     return encode_command(Barrier(id=f"{BARRIER_ID_MARKER}{barrier_id}", by=node))
 
 
+def _barrier_id_in(command_id: str) -> str | None:
+    """Return the barrier id that `barrier_frame` has put in a command's id; None for others."""
+    _, marker, barrier_id = command_id.partition(BARRIER_ID_MARKER)
+    return barrier_id if marker else None
+
+
 class MapSubscriber:
     """Gets tier maps from another member (the upstream), and forwards proposed commands to it.
 
@@ -131,18 +137,24 @@ class MapSubscriber:
         link: MemberLink,
         deliver: Callable[[ConsensusEvent[Any]], object],
     ) -> None:
+        """Prepare to subscribe, trying the address ``first`` and then those in ``seed``.
+
+        ``seed`` is a comma-separated list. New maps are passed to ``deliver``.
+        """
         self._seed = seed
         self._preferred_addresses = [first] if first and first != seed else []
         self._link = link
         self._deliver = deliver
         self._subscribed = SubscribedMap(state, deliver)
 
+        # The member that currently supplies the maps.
         self._upstream = Upstream(node)
-        self._address: str | None = None  # of the upstream
+        self._address: str | None = None
         self._is_upstream_trusted = False  # whether it is known to be in this node's cluster
         self._foreign_addresses: set[str] = set()  # at which another cluster answers
         self._renewed_at = -math.inf
 
+        # This node's commands are forwarded to that member, and wait here for their answers.
         self._unanswered: dict[int, _ForwardedCommand] = {}  # by request id
         self._last_request_id = 0
 
@@ -164,7 +176,8 @@ class MapSubscriber:
         if not is_renewal_due:
             return
 
-        # Without a digest, the upstream sends its map, which shows which cluster it belongs to.
+        # Given the digest of our map, the upstream sends only what is new. Leave the digest out
+        # until we have seen the upstream's own map, which shows whether it is in our cluster.
         known_map = self._subscribed.map
         digest = known_map.digest if self._is_upstream_trusted else ""
         subscribe = Subscribe(known_map.version, replay=True, digest=digest)
@@ -244,14 +257,14 @@ class MapSubscriber:
         if any(pending.frame == frame for pending in self._unanswered.values()):
             return  # The upstream is already retrying it. Our retries would multiply the load.
 
-        # This node's own barriers end in `BarrierDone`. `barrier_frame` marks their ids.
         command_id = decode_command(frame).id
-        barrier_id = None
-        if BARRIER_ID_MARKER in command_id:
-            _, _, barrier_id = command_id.partition(BARRIER_ID_MARKER)
-
-        deadline = now + PROPOSAL_TIMEOUT_S
-        self._forward(_ForwardedCommand(deadline, command_id, barrier_id, frame))
+        command = _ForwardedCommand(
+            deadline=now + PROPOSAL_TIMEOUT_S,
+            command_id=command_id,
+            barrier_id=_barrier_id_in(command_id),
+            frame=frame,
+        )
+        self._forward(command)
 
     def _forward(self, command: _ForwardedCommand) -> None:
         """Send a command to the upstream, and keep it by request id to match the answer.
@@ -330,20 +343,11 @@ class MapSubscriber:
             self._on_error_reply(command, reply)
 
     def _on_map_update(self, update: MapUpdate) -> None:
-        """Apply a full map or a delta, if it is newer and from this cluster's current voters.
-
-        Such a map also shows that the upstream can be trusted, so the commands that were held back
-        until then are sent.
-        """
+        """Handle a full tier map, or a delta, from the upstream, after checking its cluster."""
         assert self._address is not None
         known_map = self._subscribed.map
-        was_trusted = self._is_upstream_trusted
 
-        is_full_map = update.base == 0
-        if is_full_map:
-            received = _decode_map_cached(update.data)
-        else:
-            received = decode_delta(update.data).partial_map
+        received = _decode_header(update)
         if are_different_clusters(received.cluster_id, known_map.cluster_id):
             has_our_name = received.cluster == known_map.cluster
             self._on_foreign_cluster(self._address, has_our_name)
@@ -352,21 +356,28 @@ class MapSubscriber:
 
         try:
             new_map = self._subscribed.map_after(update)
-        except ValueError:  # for example, a delta from another version than ours
+        except ValueError:  # for example, a delta that starts from another version than ours
             has_missed_versions = update.base > known_map.version
-            if has_missed_versions and was_trusted:
+            if has_missed_versions and self._is_upstream_trusted:
                 self._renewed_at = -math.inf  # Renew the subscription at once, to get them.
             return
+        self._use_received_map(new_map, update)
+
+    def _use_received_map(self, new_map: TierMap, update: MapUpdate) -> None:
+        """Decide from the upstream's map whether to trust it, and adopt the map if it is newer."""
+        known_map = self._subscribed.map
+        was_trusted = self._is_upstream_trusted
 
         # A node without a map trusts any upstream. Otherwise the map must not come from voters that
         # have since been replaced.
         is_trusted = not known_map.members or _is_of_current_voters(new_map, known_map)
         self._is_upstream_trusted = is_trusted
+
         if is_trusted and new_map.version > known_map.version:
             events = (decode_event(encoded) for encoded in update.events)
             self._subscribed.use_map(new_map, events)
         if is_trusted and not was_trusted:
-            self._resend_unanswered()
+            self._resend_unanswered()  # Our commands have been held back until now.
         self._subscribed.deliver_ready_results()
 
     def _resend_unanswered(self) -> None:
@@ -411,6 +422,14 @@ class MapSubscriber:
         # each other would repeat an outdated report of a quorum to each other forever.
         if status.quorum:
             self._upstream.record_quorum(status.id, now)
+
+
+def _decode_header(update: MapUpdate) -> TierMap:
+    """Decode an update far enough to tell its cluster. A delta lacks the unchanged members."""
+    is_full_map = update.base == 0
+    if is_full_map:
+        return _decode_map_cached(update.data)
+    return decode_delta(update.data).partial_map
 
 
 def _is_of_current_voters(new: TierMap, known: TierMap) -> bool:
@@ -483,9 +502,10 @@ class SubscribedMap:
         self._queued_barriers[barrier_id] = version
 
     def deliver_ready_results(self) -> None:
-        """Deliver the queued results of commands whose tier map version has now arrived.
+        """Deliver the results of our commands, once we have the tier map that shows their effect.
 
-        A result must not overtake its map. For example:
+        Results and maps arrive separately, and a result must not overtake its map. Otherwise:
+
         1. This node reports A as unreachable, and grants it no lease until the result arrives.
         2. The result arrives, but our map still shows A as UP, without our report.
         3. This node grants A a lease again, for keys that other nodes now serve.
@@ -500,6 +520,7 @@ class SubscribedMap:
             self._queued_outcomes = deque(waiting, maxlen=MAX_OUTCOMES)
             self.deliver_outcomes(tuple(ready))
 
+        # The same goes for barriers, the no-ops whose result tells us that our map is current.
         for barrier_id, barrier_version in list(self._queued_barriers.items()):
             if barrier_version <= map_version:
                 del self._queued_barriers[barrier_id]
@@ -525,14 +546,18 @@ class Upstream:
         self.leave_at = -math.inf
 
     def choose(self, tier_map: TierMap, seeds: Sequence[str], now: float) -> str | None:
-        """Pick the address to subscribe to next, and start its timeout; None if none is known."""
+        """Pick the next address to subscribe to, and start the timeout for its answer.
+
+        The addresses of the other members, and the configured ``seeds``, are tried in turn. Return
+        None if no address is known.
+        """
         other_members = [member for member in tier_map.present if member.id != self._node]
         other_members.sort(key=self._rank)
         candidates = self._list_candidates(other_members, seeds)
         if not candidates:
             return None
 
-        if self._tried_addresses.issuperset(candidates):  # Begin a new round.
+        if self._tried_addresses.issuperset(candidates):  # All were tried, so start over.
             self._tried_addresses = set()
             self._rounds += 1
         untried = [address for address in candidates if address not in self._tried_addresses]

@@ -70,38 +70,38 @@ class QuorumStatus:
         self._is_on_etcd = is_on_etcd
         self._process_id = process_id
         self._started_at = now
-        self._joins_through = join or None  # None on a voter
-        self._seed = seed
+        self._maps_come_from = join or None  # the address that a non-voter joins; None on a voter
+        self._seed = seed  # a member's address, for use until there is a map
 
-        # The status in effect may come from the Raft worker or from a subscription.
+        # Who leads: as last reported by any source, and as last reported by our own Raft worker.
         self._leader_status = _NO_LEADER
         self._worker_status = _NO_LEADER
         self._quorum_lost_at: float | None = now  # None while there is a quorum
 
-        # Catching up after the start.
+        # A starting node knows that its map is current once it has committed a no-op (a barrier).
         self.is_caught_up = False
         self._barriers_sent = 0
         self._next_barrier_at = now
 
-        # The health of this node's Raft worker.
+        # The health of our Raft worker. While it is unwell, we subscribe to a peer's maps.
         self._log_error: str | None = None  # why the worker cannot use its log
         self._raft_counters: RaftCounters | None = None
         self._is_stalled = False
         self._is_cut_off = False
+        self._suspects_cut_off_since: float | None = None
         self._is_long_without_quorum = False
         self.needs_subscription = False
-        self._behind_since: float | None = None
 
         # The highest map version in any ping, and the member that sent it.
         self._newest_peer_version = 0
         self._newest_peer: str | None = None
 
-        # Conflicts with another history of the map.
+        # Set if an operator has replaced the voters by force without us, or the cluster has split.
         self.missed_recovery_version: int | None = None
         self._resubscribed_at = -math.inf
         self.split_brain: SplitBrainDetected | None = None
 
-        # A lasting difference between the Raft worker's voters and the map's.
+        # For a warning, if our Raft worker and the map disagree about the voters for long.
         self._voters_differ_since: float | None = None
         self._mismatched_voters: str | None = None
 
@@ -136,7 +136,7 @@ class QuorumStatus:
         return []
 
     def _record_split_brain(self, conflict: SplitBrainDetected) -> list[Action]:
-        """Remember a conflicting history of the map, and log it if it is new."""
+        """Remember that two parts of the cluster have run separately, and log that once."""
         is_known = self.split_brain is not None and self.split_brain.since == conflict.since
         self.split_brain = conflict
         if is_known:
@@ -190,10 +190,10 @@ class QuorumStatus:
     def _follow_recovered_cluster(
         self, address: str, version: int, state: MapState, now: float
     ) -> list[Action]:
-        """Get tier maps from ``address``, after the Raft voters were replaced without this node.
+        """Switch to the new voters, after an operator has replaced the old ones without this node.
 
-        ``version`` is the map version of that replacement. This node's own Raft log has been
-        abandoned, so its quorum no longer counts.
+        Our own Raft log is obsolete then, so we get the tier maps from the node at ``address``.
+        ``version`` is the map version in which the voters were replaced.
         """
         has_resubscribed_recently = now - self._resubscribed_at < LONG_QUORUM_LOSS_S
         if has_resubscribed_recently:
@@ -201,7 +201,7 @@ class QuorumStatus:
 
         self.missed_recovery_version = version
         self._resubscribed_at = now
-        self._next_barrier_at = now
+        self._next_barrier_at = now  # A starting node may retry catching up at once.
         line = log(
             "warning",
             "voters_were_recovered",
@@ -213,14 +213,18 @@ class QuorumStatus:
         return [line, SubscribeToPeer(state, first=address, replaces_current=True)]
 
     def compare_voters(self, tier_map: TierMap, now: float) -> None:
-        """Record a warning for `status` if the Raft worker and the map keep naming other voters."""
-        worker = self._raft_counters or RaftCounters()
-        map_voters = tuple(dict(tier_map.raft_voters))
-        are_comparable = self.is_voter and bool(map_voters) and bool(worker.voters)
-        # A group of voters is identified by the map version in which it was formed.
-        are_equal = worker.group == tier_map.voters_since and worker.voters == map_voters
+        """Check that our Raft worker and the tier map agree on who the voters are.
 
-        if are_equal or not are_comparable:
+        They differ briefly during each change of the voters. A lasting difference is recorded, so
+        that `tiercluster status` can warn of it.
+        """
+        worker = self._raft_counters or RaftCounters()
+        can_compare = self.is_voter and bool(tier_map.voter_ids) and bool(worker.voters)
+
+        # Both also record the map version in which those voters were chosen.
+        are_equal = worker.voters == tier_map.voter_ids and worker.group == tier_map.voters_since
+
+        if are_equal or not can_compare:
             self._voters_differ_since = None
             self._mismatched_voters = None
         elif self._voters_differ_since is None:
@@ -259,7 +263,7 @@ class QuorumStatus:
     @property
     def is_voter(self) -> bool:
         """Whether this node has the role of a voter, even if it cannot vote now (`is_voting`)."""
-        return self._joins_through is None
+        return self._maps_come_from is None
 
     @property
     def is_voting(self) -> bool:
@@ -281,9 +285,9 @@ class QuorumStatus:
     def use_role(self, has_vote: bool) -> None:
         """Become a voter or a non-voter, and forget the failures of the replaced Raft worker."""
         if has_vote:
-            self._joins_through = None
-        elif self._joins_through is None:
-            self._joins_through = "the voters"
+            self._maps_come_from = None
+        elif self._maps_come_from is None:
+            self._maps_come_from = "the voters"
 
         self._log_error = None
         self._clear_left_behind()
@@ -291,7 +295,7 @@ class QuorumStatus:
     def _clear_left_behind(self) -> None:
         self.needs_subscription = False
         self._is_cut_off = False
-        self._behind_since = None
+        self._suspects_cut_off_since = None
 
     def _on_log_usable_again(self, now: float) -> list[Action]:
         """Return to the local Raft worker, now that it has recovered.
@@ -332,30 +336,32 @@ class QuorumStatus:
         return version < self._newest_peer_version
 
     def subscribe_if_behind(self, state: MapState, now: float) -> list[Action]:
-        """Start or stop getting maps from another member, as the local Raft worker's state needs.
+        """Get the tier maps from a peer for as long as our own Raft worker cannot supply them.
 
-        Such a subscription is needed while the worker hangs, or is cut off from the leader.
+        That is so while the worker hangs, or is cut off from the leader. The returned actions start
+        or end the subscription to that peer.
         """
         map_version = state.map.version
 
-        # An operator has replaced the voters by force, without this node.
+        # If the voters were replaced by force without us, we are subscribed already. Stay so until
+        # the map with the new voters has arrived.
         if self.missed_recovery_version is not None:
             if map_version < self.missed_recovery_version:
-                return []  # Stay subscribed until the map with the new voters has arrived.
+                return []
             return self._finish_following_recovery()
 
-        is_subscribed_anyway = not self.is_voter or self._log_error is not None
-        if is_subscribed_anyway:
+        # A node without a usable Raft log is always subscribed, so there is nothing to decide.
+        if not self.is_voter or self._log_error is not None:
             self._clear_left_behind()
             return []
 
-        actions: list[Action] = []
+        log_lines: list[Action] = []
         was_cut_off = self._is_cut_off
         self._is_cut_off = self._detect_cut_off(map_version, now)
         if self._is_cut_off != was_cut_off:
-            actions.append(self._cut_off_log_line(map_version))
+            log_lines.append(self._cut_off_log_line(map_version))
 
-        return actions + self._switch_map_source(state, now)
+        return log_lines + self._switch_map_source(state, now)
 
     def _cut_off_log_line(self, map_version: int) -> Action:
         """Return the log line for a Raft worker that has lost or regained its quorum."""
@@ -406,28 +412,26 @@ class QuorumStatus:
         return self._seed
 
     def _detect_cut_off(self, map_version: int, now: float) -> bool:
-        """Time the local Raft worker's lack of a quorum, and return whether it seems cut off.
-
-        It does if other members may still have a quorum. There are two signs of that: a member has
-        a map newer than ``map_version``, or the quorum has been missing for so long that the voters
-        may have changed without this node.
-        """
+        """Return whether our Raft worker has no quorum although the other members may have one."""
         if self._worker_status.quorum:
-            self._behind_since = None
+            self._suspects_cut_off_since = None
             return False
 
+        # After a long time without a quorum, the voters may have changed without this node. That
+        # matters only if we know an address at which to ask.
         knows_any_address = map_version > 0 or bool(self._seed)
         self._is_long_without_quorum = (
             knows_any_address and self.quorum_lost_s(now) > LONG_QUORUM_LOSS_S
         )
 
-        if self._behind_since is None:
-            if self.is_behind(map_version) or self._is_long_without_quorum:
-                self._behind_since = now
+        if self._suspects_cut_off_since is None:
+            has_peer_newer_map = self.is_behind(map_version)
+            if has_peer_newer_map or self._is_long_without_quorum:
+                self._suspects_cut_off_since = now
             return False
 
-        # Allow time for an election, which would deliver the missing maps sooner.
-        return now - self._behind_since > ELECTION_GRACE_S
+        # Allow time for an election first, which would bring us the missing maps sooner.
+        return now - self._suspects_cut_off_since > ELECTION_GRACE_S
 
     def _use_status(self, leader_status: LeaderStatus, now: float) -> None:
         """Make this status the current one, and note when the quorum was lost."""
@@ -521,7 +525,7 @@ class QuorumStatus:
         if self.raft_problem is not None:
             return self.raft_problem
         if not self.is_voter:
-            return f"getting the map from {self._joins_through}"
+            return f"getting the map from {self._maps_come_from}"
         if self.needs_subscription and not self._is_long_without_quorum:
             return "no contact with the leader, getting the map from another member"
         return None
@@ -530,21 +534,21 @@ class QuorumStatus:
 def split_brain_proposals(
     node: str, split_brain: SplitBrainDetected | None, tier_map: TierMap
 ) -> list[Proposal]:
-    """Return the command that resolves a detected split brain, unless that has been done.
+    """Propose ending a split brain, in which two parts of the cluster have made their own maps.
 
-    `ResolveSplitBrain` raises the tier map's version above all versions of the conflicting history.
+    The command raises our map's version above that of the other part, so that all nodes adopt ours.
     """
     if split_brain is None:
         return []
 
-    # Resolving a conflict changes `recovery_version`.
+    # `since` was the map's `recovery_version` when the split was found. The command changes that.
     is_resolved = split_brain.since != tier_map.recovery_version
     if is_resolved:
         return []
 
-    conflicting_version = min(split_brain.version, MAX_COUNT)
+    other_parts_version = min(split_brain.version, MAX_COUNT)
     command = ResolveSplitBrain(
-        id="", by=node, since=split_brain.since, known_version=conflicting_version
+        id="", by=node, since=split_brain.since, known_version=other_parts_version
     )
     return [Proposal("split_brain", key=split_brain.since, command=command)]
 
@@ -566,24 +570,23 @@ class NextVoters:
         self.learner_status = LearnerStatus(0)
 
     def proposals(self, tier_map: TierMap, is_voting: bool) -> list[Proposal]:
-        """Tell the map whether this node is ready to vote, while a change of voters is pending.
+        """Report whether this node is ready for a pending change of the Raft voters.
 
-        ``is_voting`` says that this node's current Raft worker works and has a quorum.
+        The change takes effect only once enough of the future voters are ready. ``is_voting`` says
+        that this node is a working voter now, and has a quorum.
         """
         change = tier_map.voter_change
-        is_change_pending = bool(change.since)
         me = tier_map.member(self._node)
-        if not is_change_pending or me is None or me not in tier_map.next_voters:
+        if not change.is_pending or me is None or me not in tier_map.next_voters:
             return []
 
-        # The new voter (the learner) is ready once nothing keeps it from voting. A current voter is
-        # ready only after the learner is.
-        if change.learner == me.id:
+        new_voter = tier_map.member(change.learner)  # None if a voter is being removed
+        if new_voter is me:
             is_ready = not self.obstacle(tier_map)
         else:
-            learner = tier_map.member(change.learner)
-            is_learner_ready = learner is None or tier_map.is_ready_to_vote(learner)
-            is_ready = is_voting and is_learner_ready
+            # The current voters answer after the new one, so that their answers are recent.
+            is_new_voter_ready = new_voter is None or tier_map.is_ready_to_vote(new_voter)
+            is_ready = is_voting and is_new_voter_ready
 
         if is_ready == tier_map.is_ready_to_vote(me):
             return []  # The map already says so.
@@ -599,22 +602,28 @@ class NextVoters:
         return [Proposal("vote", key=command, command=command)]
 
     def obstacle(self, tier_map: TierMap) -> str | None:
-        """Return why this node cannot become a Raft voter yet; None if it can, or isn't asked."""
+        """Return why this node cannot become a Raft voter yet, or None if nothing prevents that.
+
+        A new voter must first be able to connect to a majority of the future voters.
+        """
         change = tier_map.voter_change
-        if change.learner != self._node:
+        is_becoming_voter = change.learner == self._node
+        if not is_becoming_voter:
             return None
 
-        status = self.learner_status  # lists the voters that this node can reach
-        if status.since != change.since:  # The status is about an earlier change of voters.
+        # Get the result of our connection tests, unless it is left over from an earlier change.
+        status = self.learner_status
+        if status.since != change.since:
             status = LearnerStatus(change.since)
+        reached_voters = status.voters
 
-        reachable_count = len(status.voters) + 1  # including this node
-        if reachable_count > len(tier_map.next_voters) / 2:
+        reached_count = len(reached_voters) + 1  # including this node
+        if reached_count > len(tier_map.next_voters) / 2:
             return None
 
         if status.problem:
             return f"cannot vote yet: {status.problem}"
         unreached = ", ".join(
-            voter.id for voter in tier_map.voters if voter.id not in status.voters
+            voter.id for voter in tier_map.voters if voter.id not in reached_voters
         )
         return f"cannot vote yet: no Raft link between {change.raft} and {unreached}"

@@ -54,7 +54,7 @@ class Rebalancer:
         # By member, the incarnation that has announced its exit.
         self._leaving_incarnations: dict[str, str] = {}
         # By member, its last reported count of parts and values that it has yet to copy to others.
-        self.sole_parts: dict[str, int] = {}
+        self.uncopied_parts: dict[str, int] = {}
         # By member, whether it is stopping with valuable entries for which no peer had room.
         self.keeps_last_copies: dict[str, bool] = {}
 
@@ -79,27 +79,25 @@ class Rebalancer:
             self._leaving_incarnations[node] = incarnation
 
     def proposals(self, tier_map: TierMap) -> list[Proposal]:
-        """Propose moving the keys to their new owners, once all members have copied their entries.
-
-        Only the first serving member makes this proposal. The move also waits while a member is
-        reported as unreachable or is out of sync, because right after the move a new owner has the
-        only valid copy of some keys.
-        """
+        """Propose moving the keys to their new owners, once those have copied the entries."""
+        # One proposal is enough, so only the first serving member makes it.
         serving = tier_map.serving
-        is_move_pending = bool(tier_map.old_ring)
         is_proposer = bool(serving) and serving[0].id == self._node
-        if not (is_move_pending and is_proposer):
+        if not (tier_map.is_rebalancing and is_proposer):
             return []
 
-        serving_ids = {member.id for member in serving}
-        participants = [
+        future_owners = [
             member for member in tier_map.members if member.serves or is_newcomer(tier_map, member)
         ]
-        for member in participants:
-            is_out_of_sync = not serving_ids.isdisjoint(member.out_of_sync)
-            if member.unreachable_by or is_out_of_sync:
+
+        # Right after the move, a new owner has the only valid copy of some keys. So wait while any
+        # of them seems unwell.
+        serving_ids = {member.id for member in serving}
+        for member in future_owners:
+            is_missing_writes = bool(serving_ids.intersection(member.out_of_sync))
+            if member.unreachable_by or is_missing_writes:
                 return []
-        if not self._are_fully_synced(participants, tier_map.version):
+        if not self._are_fully_synced(future_owners, tier_map.version):
             return []
 
         command = Rebalanced(id="", by=self._node, known_version=tier_map.version)
@@ -146,19 +144,23 @@ class Rebalancer:
             return []
 
         # Other members on this machine may give up their keys in the same command.
-        companions = _find_members_leaving_with(me, tier_map, is_stopping)
-        leaving = [me, *companions]
+        also_leaving = _find_members_leaving_with(me, tier_map, is_stopping)
+        leaving = [me, *also_leaving]
 
         # Wait until the other members have copied the entries. After the handover this node keeps
         # nothing, so any value that had not been copied yet would be lost.
         if me.serves and not self._others_have_entries_of(leaving, tier_map):
             return []
 
-        # The parts of large values are copied separately.
-        has_uncopied_parts = any(self.sole_parts.get(member.id) for member in leaving)
+        # Large values are stored as files (parts), which are copied separately. Wait for them too.
+        has_uncopied_parts = any(self.uncopied_parts.get(member.id) for member in leaving)
         if has_uncopied_parts:
             return []
 
+        # The map records who leaves with values for which no other member had room.
+        with_last_copies = [
+            member.id for member in leaving if self.keeps_last_copies.get(member.id)
+        ]
         command = HandedOver(
             id="",
             by=self._node,
@@ -166,8 +168,8 @@ class Rebalancer:
             incarnation=me.incarnation,
             known_version=tier_map.version,
             stops=is_stopping,
-            along=tuple((member.id, member.incarnation) for member in companions),
-            keeping=tuple(member.id for member in leaving if self.keeps_last_copies.get(member.id)),
+            along=tuple((member.id, member.incarnation) for member in also_leaving),
+            keeping=tuple(with_last_copies),
         )
         return [Proposal("hand over", key=tier_map.version, command=command)]
 
@@ -187,25 +189,27 @@ class Rebalancer:
 def _find_members_leaving_with(me: Member, tier_map: TierMap, is_stopping: bool) -> list[Member]:
     """Return the other members on this machine that can give up their keys together with ``me``.
 
-    They must be leaving for the same reason: a stop if ``is_stopping``, and otherwise a drain. The
-    list is empty if together they have all copies of some keys. They then leave one by one, and
-    those keys are copied in between.
+    They must be leaving for the same reason: a stop if ``is_stopping``, and otherwise a drain.
     """
     same_machine = [
         member for member in tier_map.serving if member is not me and member.machine == me.machine
     ]
     if is_stopping:
-        companions = [member for member in same_machine if member.stopping]
+        also_leaving = [member for member in same_machine if member.stopping]
     else:
-        companions = [member for member in same_machine if member.is_draining_all_tiers]
+        also_leaving = [member for member in same_machine if member.is_draining_all_tiers]
+    if not also_leaving or not me.serves:
+        return []
 
-    if companions and me.serves and _can_do_without([me, *companions], tier_map):
-        return companions
-    return []
+    # If they have all copies of some keys, they leave one by one, and the keys are copied between.
+    if not _can_do_without([me, *also_leaving], tier_map):
+        return []
+    return also_leaving
 
 
 def _can_do_without(leaving: list[Member], tier_map: TierMap) -> bool:
     """Return whether every slot would keep a copy if these members left at once."""
+    # Build the map as it would be after they have left.
     leaving_ids = {member.id for member in leaving}
     members_after = tuple(
         replace(member, handed_over=True) if member.id in leaving_ids else member
@@ -214,9 +218,9 @@ def _can_do_without(leaving: list[Member], tier_map: TierMap) -> bool:
     map_after = replace(tier_map, members=members_after)
     staying_ids = {member.id for member in members_that_must_sync(map_after.serving)}
 
-    # Each slot needs a member that stays, and that holds the slot both before and afterwards.
-    holder_changes = set(zip(holders(tier_map), holders(map_after), strict=True))
+    # Each slot needs a member that stays, and that stores the slot both before and afterwards.
+    holders_before_and_after = set(zip(holders(tier_map), holders(map_after), strict=True))
     return all(
         staying_ids.intersection(old_holders, new_holders)
-        for old_holders, new_holders in holder_changes
+        for old_holders, new_holders in holders_before_and_after
     )

@@ -25,7 +25,6 @@ from tiercluster.node.peers.membership.timeout_multiplier import MAX_SMALL_CLUST
 from tiercluster.tiermap import (
     Member,
     NodeBackfilled,
-    NodeState,
     ReplicaInSync,
     ReplicaOutOfSync,
     SetGuestSlots,
@@ -57,35 +56,35 @@ class ReplicaHealth:
     def __init__(self, node: str) -> None:
         self._node = node
         self._throttle = ReplicaDamper()
-        self._without_quorum_at = -inf
+        self._without_quorum_at = -inf  # the last time at which there was no quorum
 
-        # From the shard's last report.
-        self._shard_version = 0  # of its map
-        self._is_fully_synced = False
-        self._is_full = False
+        # From the last report of the thread that stores and copies this node's entries.
+        self._report_map_version = 0
+        self._is_fully_synced = False  # whether this node has all entries that it should have
+        self._is_out_of_room = False
         self._timeout_multiplier = 1.0
-        self._guest_slots: tuple[int, ...] = ()
+        self._slots_to_pass_on: tuple[int, ...] = ()  # whose new owners need our old values
         self._unreachable: frozenset[str] = frozenset()
 
         # By peer: when its current silence began, and when it was last unreachable.
         self._silent_since: dict[str, float] = {}
         self._unreachable_at: dict[str, float] = {}
-        # For each peer that has been out of sync, how long it must answer to be a replica again.
-        self._in_sync_after_s: dict[str, float] = {}
-        # The members that are out of sync with this node, in the last map seen.
-        self._out_of_sync: frozenset[str] = frozenset()
 
+        # The peers that no longer get our writes, and how long each must answer to get them again.
+        self._out_of_sync: frozenset[str] = frozenset()
+        self._in_sync_after_s: dict[str, float] = {}
+
+        # A new phase begins when this node joins, and when it has finished copying its entries.
         self._phase: _Phase | None = None
         self._phase_version = 0  # of the map in which the phase began
-        # When the backfill last made progress, or else when the phase began.
-        self._progress_at = 0.0
+        self._progress_at = 0.0  # when the copying last advanced, or else when the phase began
 
     def record_shard_report(self, report: ShardTurn) -> None:
         """Record which peers the shard cannot reach, and whether this node is fully synced."""
-        self._shard_version = report.version
-        self._guest_slots = report.guest_slots
+        self._report_map_version = report.version
+        self._slots_to_pass_on = report.guest_slots
         self._is_fully_synced = report.fully_synced
-        self._is_full = report.is_full
+        self._is_out_of_room = report.is_full
         self._timeout_multiplier = report.timeout_multiplier
 
         # A peer that was already silent keeps the time at which its silence began.
@@ -117,48 +116,31 @@ class ReplicaHealth:
         timeout_multiplier: float = 1.0,
         others_are_synced: bool = True,
     ) -> list[Proposal]:
-        """Return the commands that are due about this node's backfill and about its replicas.
-
-        These commands are urgent:
-
-        - `NodeBackfilled`, when this node has copied its entries after a join, and can serve.
-        - `SetGuestSlots`, when it has returned with values for slots that have moved to other
-          nodes.
-
-        These may be delayed in a large cluster:
-
-        - `ReplicaOutOfSync` or `ReplicaInSync`, when a replica has stopped or resumed answering.
-        - `NodeBackfilled` again, when this node serves already, and has copied writes that it
-          missed.
+        """Report that this node has copied its entries, or that a replica has failed or recovered.
 
         Args:
             tier_map: The current map.
-            incarnation: This node's incarnation.
+            incarnation: The id of this node's current join.
             now: Monotonic seconds.
             timeout_multiplier: The factor by which waits are lengthened on a busy host.
-            others_are_synced: Whether all serving members are fully synced. Only then does a node
-                serve although its backfill has run out of room or time. Otherwise two such nodes
-                might push the only complete holder out of a slot.
+            others_are_synced: Whether all serving members have all their entries.
         """
         me = tier_map.member(self._node)
         if me is None or me.incarnation != incarnation:
             return []
 
-        # Ignore reports from before this node joined, or began or ended its backfill. Otherwise:
-        # 1. The shard has no slots under an old map, and so reports that it is fully synced.
-        # 2. This node joins, and gets slots to backfill.
-        # 3. The old report ends the backfill, and this node serves keys of which it has no copy.
         self._track_phase(_Phase(incarnation, me.backfilling), tier_map.version, now)
-        is_report_outdated = self._shard_version < self._phase_version
-        if is_report_outdated:
+        if self._is_report_outdated:
             return []
 
+        # These are sent at once: this node can begin to serve, or has old values to pass on.
         urgent = []
         if self._may_end_backfill(tier_map, me, others_are_synced, now):
             urgent.append(self._backfilled_proposal(tier_map, me))
         urgent += self._guest_replica_proposals(tier_map, me)
 
-        # In a large cluster, the remaining changes wait until the map is stable.
+        # These can wait in a large cluster: a replica has stopped or resumed answering, or this
+        # node has fetched the writes that it missed.
         self._update_backoffs(tier_map, now)
         delayable = self._replica_proposals(tier_map, me, now)
         if self._has_caught_up(tier_map, me):
@@ -167,12 +149,23 @@ class ReplicaHealth:
         multiplier = max(timeout_multiplier, self._timeout_multiplier)
         return urgent + self._throttle.select_due(delayable, tier_map, multiplier, now)
 
+    @property
+    def _is_report_outdated(self) -> bool:
+        """Whether the shard's last report predates our join, or our backfill's start or end."""
+        # Such a report must be ignored. Otherwise:
+        # 1. The shard has no slots under an old map, and so reports that it is fully synced.
+        # 2. This node joins, and gets slots to backfill.
+        # 3. The old report ends the backfill, and this node serves keys of which it has no copy.
+        return self._report_map_version < self._phase_version
+
     def _may_end_backfill(
         self, tier_map: TierMap, me: Member, others_are_synced: bool, now: float
     ) -> bool:
         """Return whether this node, which is copying its entries from others, may begin to serve.
 
-        It may once it has all copies, or else if it has run out of room or time.
+        It may once it has all copies. It also may if it has run out of room or time, but only if
+        all other members have theirs. Two incomplete nodes could otherwise displace the only
+        complete one.
         """
         # The backfill of a member that is new in the ring is ended by `Rebalanced` instead.
         if not me.backfilling or is_newcomer(tier_map, me):
@@ -183,7 +176,7 @@ class ReplicaHealth:
         # Never give up without replicas: the present owners would drop the only copies of the rest.
         has_replicas = tier_map.copies > 1 or not me.disk_counts_as_copy
         has_timed_out = now > self._progress_at + BACKFILL_TIMEOUT_S
-        cannot_finish = self._is_full or has_timed_out
+        cannot_finish = self._is_out_of_room or has_timed_out
         return cannot_finish and has_replicas and others_are_synced
 
     def _has_caught_up(self, tier_map: TierMap, me: Member) -> bool:
@@ -196,14 +189,14 @@ class ReplicaHealth:
 
     def _guest_replica_proposals(self, tier_map: TierMap, me: Member) -> list[Proposal]:
         """Propose the slots in which this node is a guest replica, if the map lists other slots."""
-        is_report_current = self._shard_version >= tier_map.version
-        if not me.may_be_guest or not is_report_current or me.guest_slots == self._guest_slots:
+        is_report_current = self._report_map_version >= tier_map.version
+        if not me.may_be_guest or not is_report_current or me.guest_slots == self._slots_to_pass_on:
             return []
 
         command = SetGuestSlots(
-            id="", by=me.id, node=me.id, incarnation=me.incarnation, slots=self._guest_slots
+            id="", by=me.id, node=me.id, incarnation=me.incarnation, slots=self._slots_to_pass_on
         )
-        return [Proposal("visit", key=(me.incarnation, self._guest_slots), command=command)]
+        return [Proposal("visit", key=(me.incarnation, self._slots_to_pass_on), command=command)]
 
     def _backfilled_proposal(self, tier_map: TierMap, me: Member) -> Proposal:
         """Build the proposal that says that this node has finished copying its entries."""
@@ -220,22 +213,22 @@ class ReplicaHealth:
         return Proposal("backfilled", key, command)
 
     def _replica_proposals(self, tier_map: TierMap, me: Member, now: float) -> list[Proposal]:
-        """Propose silent replicas as out of sync, and replicas that answer again as in sync."""
-        is_isolated = self._is_probably_isolated(tier_map, me, now)
+        """Propose to stop sending our writes to silent replicas, and to resume once they answer."""
+        are_we_cut_off = self._is_probably_isolated(tier_map, me, now)
 
         proposals = []
-        for member in tier_map.members:
-            if member.state is not NodeState.UP or member.id == self._node:
+        for member in tier_map.up:
+            if member.id == self._node:
                 continue
 
-            is_out_of_sync = self._node in member.out_of_sync
-            if is_out_of_sync:
+            is_already_out_of_sync = self._node in member.out_of_sync
+            if is_already_out_of_sync:
                 if self._is_reachable_again(member.id, now):
                     proposals.append(_in_sync_proposal(member, owner=me))
                 continue
 
-            is_silent = self._is_unreachable(member)
-            if is_silent and not is_isolated and not self._is_in_grace_period(member.id, now):
+            has_failed = self._is_unreachable(member) and not are_we_cut_off
+            if has_failed and not self._is_in_grace_period(member.id, now):
                 proposals.append(_out_of_sync_proposal(member, owner=me))
         return proposals
 
@@ -248,7 +241,7 @@ class ReplicaHealth:
         is_missing_writes = any(
             owner.serves and owner.id in me.out_of_sync for owner in tier_map.members
         )
-        is_report_current = self._shard_version >= tier_map.version
+        is_report_current = self._report_map_version >= tier_map.version
         return self._is_fully_synced and is_report_current and not is_missing_writes
 
     def _track_phase(self, phase: _Phase, version: int, now: float) -> None:
@@ -264,30 +257,25 @@ class ReplicaHealth:
     def _is_probably_isolated(self, tier_map: TierMap, me: Member, now: float) -> bool:
         """Return whether this node, rather than its silent replicas, is probably the one cut off.
 
-        To an isolated node, all replicas seem silent. If it marked them as out of sync, they would
-        discard their copies. Its keys would then be lost when the others vote it out.
+        To an isolated node, all replicas seem silent. If it reported them, they would discard their
+        copies of its keys. Those keys would then be lost when this node is marked DOWN.
         """
-        # Normally the map shows that others have reported an isolated node as unreachable. Those
-        # reports may still be missing just after a loss of the quorum, or on etcd, where this
-        # node can commit before the others do.
+        # The others soon report an isolated node as unreachable. So if nobody has, we are not
+        # isolated. But their reports may be late after a loss of the quorum, and on etcd.
         had_no_quorum_recently = now < self._without_quorum_at + REPORT_DELAY_S
-        may_be_reported = bool(me.unreachable_by) or had_no_quorum_recently or tier_map.is_on_etcd
-        if not may_be_reported:
+        may_reports_be_late = had_no_quorum_recently or tier_map.is_on_etcd
+        if not me.unreachable_by and not may_reports_be_late:
             return False
 
-        # Count only the grantors: other members may be on this node's host, and answer anyway.
+        # Judge by the nodes that grant leases. Others may be on our own host, and answer anyway.
         grantor_ids = set(tier_map.lease_grantors) - {self._node}
-        grantors = [
-            member
-            for member in tier_map.members
-            if member.state is NodeState.UP and member.id in grantor_ids
-        ]
+        grantors = [member for member in tier_map.up if member.id in grantor_ids]
         unreachable = [grantor for grantor in grantors if self._is_unreachable(grantor)]
         return len(unreachable) > len(grantors) / 2
 
     def _is_unreachable(self, member: Member) -> bool:
         """Whether the shard reports the member's current incarnation unreachable."""
-        return member.id in self._unreachable and self._shard_version >= member.since_version
+        return member.id in self._unreachable and self._report_map_version >= member.since_version
 
     def _is_in_grace_period(self, node: str, now: float) -> bool:
         """Return whether to keep a silent replica a little longer, as this node misses entries.
@@ -301,9 +289,9 @@ class ReplicaHealth:
         return now - self._unreachable_at.get(node, 0.0) > self._in_sync_after_s[node]
 
     def _update_backoffs(self, tier_map: TierMap, now: float) -> None:
-        """Double the wait before a peer is a replica again, each time that it goes out of sync.
+        """Each time that a replica fails, double its wait until it gets our writes again.
 
-        Each change costs every node work, so a flapping peer has to be slowed down.
+        Each failure and recovery changes the tier map, which costs every node work.
         """
         out_of_sync = frozenset(
             member.id for member in tier_map.members if self._node in member.out_of_sync
@@ -384,7 +372,11 @@ class ReplicaDamper:
     def select_due(
         self, proposals: list[Proposal], tier_map: TierMap, timeout_multiplier: float, now: float
     ) -> list[Proposal]:
-        """Return those of the wanted replica changes that may be proposed now."""
+        """Return those proposals about failed or recovered replicas that need not wait any longer.
+
+        In a large cluster, each new version of the map costs much work. So these proposals wait
+        there until the map has been unchanged for a moment.
+        """
         if tier_map.version != self._version:
             self._version = tier_map.version
             self._map_changed_at = now

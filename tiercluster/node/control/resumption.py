@@ -100,20 +100,21 @@ class Resumption:
 
     def __init__(self, settings: NodeSettings) -> None:
         self._settings = settings
-        self._last_pings: dict[str, PingReceived] = {}
-        # By member, the incarnation that announced its exit while there was no quorum.
+        self._last_pings: dict[str, PingReceived] = {}  # by member
+        # By member, the id of a run that announced its exit while the map could not record that.
         self._exited_incarnations: dict[str, str] = {}
 
+        # Our current belief about whether the cluster has stopped although the map does not say so.
         self.verdict = StopVerdict.NO_SUSPICION
         self._verdict_since = 0.0
         self.must_delay_join = False
 
-        # What any map has shown so far. A later map may not show it any more.
+        # The evidence for that belief. It is kept here, because later maps may no longer show it.
+        self._has_seen_stopped_voter = False
+        self._has_sign_of_clean_stop = False
         self._is_suspicion_cleared = False
-        self._has_seen_stopped_voter = False  # while this node was a grantor
-        self._suspects_stop = False  # the last members may have stopped without a quorum
 
-        # The wait for late members of a stopped cluster.
+        # Since when a stopped cluster has been waiting for its missing members.
         self._waits_since: float | None = None
         self._next_log_at = 0.0
 
@@ -141,199 +142,208 @@ class Resumption:
         self,
         tier_map: TierMap,
         incarnation: str,
-        saved_incarnation: str | None,
+        disk_saved_by: str | None,
         timeout_multiplier: float,
         now: float,
     ) -> list[Proposal]:
-        """Propose marking the cluster as stopped, if it has stopped without recording that.
+        """Propose marking the cluster as stopped, if it seems to have stopped without saying so.
 
-        Pings from other members end the suspicion of such a stop, and a long silence confirms it.
+        After a power cut, for example, the map still shows all members as running. A starting node
+        listens for their pings. If none come, it has the cluster wait for those members' disks.
 
         Args:
             tier_map: The map, which must be current.
-            incarnation: This process's incarnation.
-            saved_incarnation: The incarnation that closed this node's disk. It is empty if
-                there is none, and None until the disk is open.
+            incarnation: The id of this node's current run.
+            disk_saved_by: The id of the run that saved this node's disk. It is empty if there is
+                none, and None until the disk is open.
             timeout_multiplier: The factor by which waits are lengthened on a busy host.
             now: Monotonic seconds.
         """
         node = self._settings.id
-        verdict = self._assess_cluster(tier_map, incarnation, saved_incarnation)
+        verdict = self._assess_cluster(tier_map, incarnation, disk_saved_by)
         if verdict is not self.verdict:
             self.verdict = verdict
             self._verdict_since = now
-        rules = RULES[verdict]  # whether to join meanwhile, and how long to listen for pings
+        rules = RULES[verdict]
 
         # Joining in place of our previous process would invalidate the disk that it has left.
-        would_replace_old_process = _lists_earlier_process(tier_map.member(node), incarnation)
+        would_replace_old_process = _is_previous_process_listed(tier_map.member(node), incarnation)
         self.must_delay_join = would_replace_old_process and not rules.may_join
 
-        # Listen for pings first, unless there is no other member that could send any.
+        # Listen for pings first. If no stop is suspected, `wait_s` is infinite.
         wait_s = rules.timeouts_to_wait * self._settings.detector.down_after_s * timeout_multiplier
-        is_stop_suspected = verdict is StopVerdict.SUSPECTED
-        has_nobody_to_hear = is_stop_suspected and not _others_serving(tier_map, node)
-        if now < self._verdict_since + wait_s and not has_nobody_to_hear:
+        is_wait_over = now >= self._verdict_since + wait_s
+        is_wait_pointless = verdict is StopVerdict.SUSPECTED and not _others_serving(tier_map, node)
+        if not (is_wait_over or is_wait_pointless):
             return []
 
-        # This command marks the cluster as stopped, so that it waits for the members' disks.
-        command = AwaitDisks(id="", by=node, known_version=tier_map.version)
-        return [Proposal(SUBJECT, key=("await", tier_map.ring_version), command=command)]
+        mark_as_stopped = AwaitDisks(id="", by=node, known_version=tier_map.version)
+        return [Proposal(SUBJECT, key=("await", tier_map.ring_version), command=mark_as_stopped)]
 
     def _assess_cluster(
-        self, tier_map: TierMap, incarnation: str, saved_incarnation: str | None
+        self, tier_map: TierMap, incarnation: str, disk_saved_by: str | None
     ) -> StopVerdict:
         """Work out whether the cluster may have stopped, although the map shows it as running.
 
-        The map and this node's disk may raise that suspicion. Once it has been cleared, for example
-        by pings from other members, it is not raised again.
-
-        Args:
-            tier_map: The current map.
-            incarnation: This process's incarnation.
-            saved_incarnation: The incarnation that closed this node's disk, if known.
+        ``incarnation`` is the id of this node's current run. ``disk_saved_by`` is the id of the run
+        that saved this node's disk when it shut down, if known.
         """
+        # The map or our disk may suggest a stop. Once that suspicion is cleared, it never returns.
         verdict = StopVerdict.CLEARED
         if not self._is_suspicion_cleared:
-            suspicion = self._assess_from_map(tier_map, incarnation, saved_incarnation)
+            suspicion = self._assess_from_map(tier_map, incarnation, disk_saved_by)
             self._is_suspicion_cleared = (
-                tier_map.is_stopped
-                or self._is_stop_irrelevant(suspicion, tier_map, incarnation, saved_incarnation)
+                tier_map.is_stopped  # The map records the stop by now.
+                or self._is_stop_irrelevant(suspicion, tier_map, incarnation, disk_saved_by)
                 or self._do_pings_show_running_cluster(tier_map, incarnation)
             )
             if not self._is_suspicion_cleared:
                 verdict = suspicion
 
-        # Knowing that members have shut down overrides even a cleared suspicion.
-        closed_incarnations = dict(self._exited_incarnations)
-        closed_incarnations[self._settings.id] = saved_incarnation or ""
-        if _is_only_minority_running(tier_map, closed_incarnations):
+        # But if we know for certain that most members have shut down, the cluster has stopped.
+        ended_incarnations = dict(self._exited_incarnations)
+        ended_incarnations[self._settings.id] = disk_saved_by or ""
+        if _is_only_minority_running(tier_map, ended_incarnations):
             return StopVerdict.STOPPED
         return verdict
 
     def _assess_from_map(
-        self, tier_map: TierMap, incarnation: str, saved_incarnation: str | None
+        self, tier_map: TierMap, incarnation: str, disk_saved_by: str | None
     ) -> StopVerdict:
-        """Work out from the map and this node's disk alone whether the cluster may have stopped.
-
-        It may have stopped cleanly without a quorum to record that, or it may have crashed. A crash
-        is possible whenever the map still lists this node's previous process, but only a grantor
-        gets enough pings to find out.
-        """
-        self._look_for_signs_of_stop(tier_map, saved_incarnation)
-        if self._suspects_stop:
+        """Work out from the map and this node's disk alone whether the cluster may have stopped."""
+        # The members may have stopped cleanly, without a quorum to record that in the map.
+        self._look_for_signs_of_clean_stop(tier_map, disk_saved_by)
+        if self._has_sign_of_clean_stop:
             return StopVerdict.SUSPECTED
 
-        # A crash of the cluster matters only if there are persistent values to lose.
-        if not tier_map.has_ledgers:
+        # They may also have crashed. That matters only if there are persistent values to lose.
+        has_persistent_values = tier_map.has_ledgers
+        if not has_persistent_values:
             return StopVerdict.NO_SUSPICION
 
-        # Only the lease grantors get enough pings to decide.
+        # If our previous process has crashed, the others may have too. Only the few nodes that all
+        # members ping (to get their leases) can find out.
         me = tier_map.member(self._settings.id)
-        is_grantor = self._settings.id in tier_map.lease_grantors
-        if _lists_earlier_process(me, incarnation):
-            return StopVerdict.SUSPECTED if is_grantor else StopVerdict.CANNOT_TELL
+        is_pinged_by_all = self._settings.id in tier_map.lease_grantors
+        if _is_previous_process_listed(me, incarnation):
+            return StopVerdict.SUSPECTED if is_pinged_by_all else StopVerdict.CANNOT_TELL
 
-        # A grantor that had no keys has joined at once, but must still listen for pings. Otherwise:
+        # Such a node must listen even if it had no keys, and so has rejoined at once. Otherwise:
         # 1. The power fails. All nodes restart, and A waits for its disk before it rejoins.
-        # 2. This grantor hears no pings from A's old incarnation, and votes it out.
-        # 3. A's disk is invalid now.
-        is_up = _has_joined(me, incarnation) and me in tier_map.up
-        return StopVerdict.SUSPECTED if is_grantor and is_up else StopVerdict.NO_SUSPICION
+        # 2. We hear no pings from A's old process, and have it marked DOWN.
+        # 3. That invalidates A's disk.
+        has_rejoined = _has_joined(me, incarnation) and me in tier_map.up
+        if is_pinged_by_all and has_rejoined:
+            return StopVerdict.SUSPECTED
+        return StopVerdict.NO_SUSPICION
 
-    def _look_for_signs_of_stop(self, tier_map: TierMap, saved_incarnation: str | None) -> None:
-        """Remember any sign that the last members stopped cleanly, but could not commit that.
+    def _look_for_signs_of_clean_stop(self, tier_map: TierMap, disk_saved_by: str | None) -> None:
+        """Look for signs that the cluster was shut down, but the map failed to record that.
 
-        ``saved_incarnation`` is the incarnation that closed this node's disk, if known.
+        Changing the map takes a quorum. So if the nodes are stopped one by one, the last ones still
+        appear in it as serving. ``disk_saved_by`` is the id of this node's run that saved its disk.
         """
         node = self._settings.id
 
-        # The map shows the process that has closed this node's disk as still serving.
+        # Sign 1: our previous run has shut down and saved its disk, yet the map shows it as
+        # serving.
         me = tier_map.member(node)
-        if me is not None and me.serves and me.incarnation == saved_incarnation:
-            self._suspects_stop = True
+        if me is not None and me.serves and me.incarnation == disk_saved_by:
+            self._has_sign_of_clean_stop = True
 
-        # A voter has stopped, and the other serving members are too few for a quorum.
-        has_any_voter_stopped = any(voter.has_stopped_cleanly for voter in tier_map.voters)
-        if node in tier_map.lease_grantors and has_any_voter_stopped:
+        # Sign 2: a voter was stopped, and the members that appear to serve have no quorum. Only a
+        # node that they all ping (to get their leases) can check whether they really still run.
+        is_pinged_by_all = node in tier_map.lease_grantors
+        if is_pinged_by_all and any(voter.has_stopped_cleanly for voter in tier_map.voters):
             self._has_seen_stopped_voter = True
+
         others = _others_serving(tier_map, node)
         if self._has_seen_stopped_voter and others and not _form_quorum(others, tier_map):
-            self._suspects_stop = True
+            self._has_sign_of_clean_stop = True
 
     def _is_stop_irrelevant(
         self,
         verdict: StopVerdict,
         tier_map: TierMap,
         incarnation: str,
-        saved_incarnation: str | None,
+        disk_saved_by: str | None,
     ) -> bool:
-        """Return whether it no longer matters if the cluster has stopped without recording that.
+        """Return whether a starting node may stop asking if the whole cluster has stopped.
 
-        It matters only while joining, or voting members out, could invalidate a disk's entries.
+        The question matters only because treating a stopped cluster as running discards the entries
+        on its members' disks.
 
         Args:
-            verdict: Whether the map and this node's disk suggest such a stop.
+            verdict: Whether the map and this node's disk suggest a stop.
             tier_map: The current map.
-            incarnation: This process's incarnation.
-            saved_incarnation: The incarnation that closed this node's disk. It is empty if
-                there is none, and None until the disk is open.
+            incarnation: The id of this node's current run.
+            disk_saved_by: The id of the run that saved this node's disk. It is empty if there is
+                none, and None until the disk is open.
         """
         me = tier_map.member(self._settings.id)
 
-        # Without any suspicion, keep watching until this process has joined. Until then the map may
-        # still show a crashed voter as serving.
-        has_any_suspicion = verdict is StopVerdict.SUSPECTED or self._has_seen_stopped_voter
-        if not has_any_suspicion:
+        # If nothing suggests a stop, keep watching until we have joined. A sign may yet appear, as
+        # the map may still show a crashed voter as serving.
+        is_stop_suggested = verdict is StopVerdict.SUSPECTED or self._has_seen_stopped_voter
+        if not is_stop_suggested:
             return _has_joined(me, incarnation)
 
-        # The disks of other serving members could still be lost.
+        # Are the disks of other members at risk?
         if _others_serving(tier_map, self._settings.id):
             return False
-        if me is None or not _lists_earlier_process(me, incarnation):
-            return True  # No previous process of this node has left a disk to protect either.
 
-        # This node was the last to serve, so there is no member to copy entries from. The stop
-        # matters if its disk may have any: unless the cluster is marked as stopped, the members
-        # that are back would serve at once, without those entries.
-        is_disk_unknown = saved_incarnation is None
-        has_saved_entries = saved_incarnation == me.incarnation
+        # Is our own disk at risk? Only if our previous process was the last one to serve.
+        if me is None or not _is_previous_process_listed(me, incarnation):
+            return True
+
+        # No other member has its entries then, so they would be lost, if there are any.
+        is_disk_unknown = disk_saved_by is None
+        has_saved_entries = disk_saved_by == me.incarnation
         may_disk_have_entries = is_disk_unknown or has_saved_entries or tier_map.has_ledgers
         return not may_disk_have_entries
 
     def _do_pings_show_running_cluster(self, tier_map: TierMap, incarnation: str) -> bool:
-        """Return whether pings show that the cluster still runs, or can run without losing data."""
+        """Return whether a starting node has heard enough pings to treat the cluster as running.
+
+        One ping may come from the only survivor of a crash. If this node joined then, the crashed
+        members would lose the persistent values on their disks.
+        """
         node = self._settings.id
-        others = _others_serving(tier_map, node)
-        pings = {}
-        for member in others:
-            ping = self._last_ping(member)
-            if ping is not None:
-                pings[member.id] = ping
+        pings = self._pings_of_serving_members(tier_map)
         if not pings:
             return False
 
-        # One ping is enough if there are no persistent values to lose. It is also enough for a node
-        # that suspects a stop but is not a grantor, because few members ping such a node.
-        grantors = tier_map.lease_grantors
         has_persistent_values = tier_map.has_ledgers
-        is_suspicious_non_grantor = self._suspects_stop and node not in grantors
-        if not has_persistent_values or is_suspicious_non_grantor:
+        if not has_persistent_values:
             return True
 
-        # The sender of a single ping may be the only survivor of a crash. If this node joined
-        # then, it and the other crashed members would lose the persistent values on their disks.
-        # So require pings from a majority of the grantors.
+        # Members ping mainly the nodes that grant leases. Any other node that has seen signs of a
+        # clean stop has to make do with one ping.
+        grantors = tier_map.lease_grantors
+        if self._has_sign_of_clean_stop and node not in grantors:
+            return True
+
+        # The cluster is running if a majority of the nodes that grant leases is.
         live_grantors = pings.keys() & grantors
         if len(live_grantors) > len(grantors) / 2:
             return True
 
-        # The cluster can also run if at most one member is missing, and that one has replicas.
-        missing = [member.id for member in others if member.id not in pings]
-        if _lists_earlier_process(tier_map.member(node), incarnation):
+        # It also loses nothing if only one member is missing, and the others have its entries.
+        missing = [m.id for m in _others_serving(tier_map, node) if m.id not in pings]
+        if _is_previous_process_listed(tier_map.member(node), incarnation):
             missing.append(node)
         if not missing:
             return True
         return len(missing) == 1 and _do_others_have_copies(missing[0], pings, tier_map)
+
+    def _pings_of_serving_members(self, tier_map: TierMap) -> dict[str, PingReceived]:
+        """Return the last ping of each other serving member from which this node has heard."""
+        pings = {}
+        for member in _others_serving(tier_map, self._settings.id):
+            ping = self._last_ping(member)
+            if ping is not None:
+                pings[member.id] = ping
+        return pings
 
     def resume(
         self, tier_map: TierMap, timeout_multiplier: float, now: float
@@ -349,13 +359,15 @@ class Resumption:
             self._waits_since = None
             return [], []
 
+        # Start the timer for the missing members. It keeps restarting while too few are back.
         is_timeout_suspended = _is_resume_timeout_suspended(tier_map)
         if self._waits_since is None or is_timeout_suspended:
             self._waits_since = now
         remaining_s = self._waits_since + self._settings.start_wait_s - now
 
         late_members = tier_map.awaited
-        if late_members and (remaining_s > 0 or is_timeout_suspended):
+        is_wait_over = remaining_s <= 0 and not is_timeout_suspended
+        if late_members and not is_wait_over:
             return [], self._log_wait(late_members, remaining_s, now)
         if not self._are_up_members_alive(tier_map, timeout_multiplier, now):
             return [], []
@@ -407,23 +419,24 @@ class Resumption:
 
 
 def _is_resume_timeout_suspended(tier_map: TierMap) -> bool:
-    """Return whether a stopped cluster has to wait for its missing members without a time limit.
+    """Return whether a stopped cluster must wait for its missing members without a time limit.
 
-    That is so while members are still saving their entries, or while fewer members are back than
-    are missing. Otherwise one node that was started by mistake would resume the cluster, and so
-    invalidate all other disks.
+    Resuming without a member invalidates that member's disk. So the time limit applies only once at
+    least half of the members are back. One node that was started by mistake then does no harm.
     """
-    if any(member.stopping for member in tier_map.members):
+    is_any_still_saving = any(member.stopping for member in tier_map.members)
+    if is_any_still_saving:
         return True
 
-    # New members have neither a saved disk nor a position in the ring, and do not count.
-    ring_nodes = {node for node, *_ in tier_map.ring}
+    # A new member has neither a saved disk nor a place in the hash ring, and does not count.
+    ids_in_ring = tier_map.ids_in_ring
     returned_members = [
         member
         for member in tier_map.up
-        if tier_map.is_back(member) and (member.saved_incarnation or member.id in ring_nodes)
+        if tier_map.is_back(member) and (member.has_saved_disk or member.id in ids_in_ring)
     ]
-    return len(returned_members) < len(tier_map.awaited)
+    missing_members = tier_map.awaited
+    return len(returned_members) < len(missing_members)
 
 
 def _others_serving(tier_map: TierMap, node: str) -> list[Member]:
@@ -435,21 +448,20 @@ def _has_joined(me: Member | None, incarnation: str) -> bool:
     return me is not None and me.process == process_of(incarnation)
 
 
-def _lists_earlier_process(me: Member | None, incarnation: str) -> bool:
+def _is_previous_process_listed(me: Member | None, incarnation: str) -> bool:
     """Whether the map still shows an earlier process of this node as serving."""
     return me is not None and me.serves and not _has_joined(me, incarnation)
 
 
-def _is_only_minority_running(tier_map: TierMap, closed_incarnations: dict[str, str]) -> bool:
-    """Return whether the cluster must count as stopped, because only a minority still runs.
+def _is_only_minority_running(tier_map: TierMap, ended_incarnations: dict[str, str]) -> bool:
+    """Return whether so many members have shut down that the cluster must count as stopped.
 
-    A member that has shut down may have the only copies of some values on its disk. If a minority
-    went on alone, it would take over that member's keys without the values. A stopped cluster
-    waits for that disk instead.
+    If a minority went on alone, it would take over the keys of the others without their values. A
+    stopped cluster waits for their disks instead.
 
     Args:
         tier_map: The map, which may still show members as serving that have shut down.
-        closed_incarnations: By node id, the incarnation that is known to have shut down.
+        ended_incarnations: For each node, the id of a run that is known to have shut down.
     """
     if tier_map.is_stopped:
         return False
@@ -457,7 +469,7 @@ def _is_only_minority_running(tier_map: TierMap, closed_incarnations: dict[str, 
     still_running = [
         member
         for member in tier_map.serving
-        if closed_incarnations.get(member.id) != member.incarnation
+        if ended_incarnations.get(member.id) != member.incarnation
     ]
     has_unrecorded_shutdown = len(still_running) < len(tier_map.serving)
     is_minority = len(still_running) < len(tier_map.present) / 2

@@ -1,15 +1,15 @@
 """Checks, before a node joins, that the disks have room for the share of keys (weight) it asks for.
 
-A machine runs one or more members (*shards*), which divide its weight among them. Its *old weight*
-is the one in the map, and is 0 for a new machine.
+A machine runs one or more members (*shards*), which divide its weight among them. Its *current
+weight* is the one in the map, and is 0 for a new machine.
 
     DUE --the machine has this weight already, or no other has a working disk--> PASSED
-    DUE --> ASKING --the members' statuses--> PASSED, perhaps with the old weight, or REFUSED
+    DUE --> ASKING --the members' statuses--> PASSED, perhaps with the current weight, or REFUSED
 
 The map has no sizes, so the node asks some members before it joins. It compares its weight with a
-*fallback*: a member's old weight, or for a new node the one in proportion to its disk. The weight
-passes unless the fullest disk would overflow, and by more than with the fallback. So a full cluster
-can grow, and its disks can be enlarged one by one (docs/design/placement.md#unequal-disks).
+*fallback*: a member's current weight, or for a new node the one in proportion to its disk. The
+weight passes unless the fullest disk would overflow, and by more than with the fallback. So a full
+cluster can grow, and its disks can be enlarged one by one (docs/design/placement.md#unequal-disks).
 
 All shards of a machine count as one disk, because a change of their number moves nothing away.
 """
@@ -86,24 +86,26 @@ class RoomCheck:
         self.weight = settings.weight
         self.refusal: str | None = None
 
-        # These are totals over all shards of the machine. A new machine's old weight is zero.
+        # These are totals over all shards of the machine. A new machine's current weight is zero.
         self._requested_weight = settings.weight * settings.shares
-        self._old_weight = 0.0
+        self._current_weight = 0.0
         self._size_bytes = settings.cold.capacity_bytes * settings.shares
 
     def begin(self, tier_map: TierMap) -> list[Action]:
-        """If this node's weight is new, ask the machines with the largest weights for their sizes.
+        """If this machine asks for a new weight, ask a few other machines how full their disks are.
 
-        The map must be current. Only the first call has any effect.
+        The answers go to `judge_weight`. The map must be current. Only the first call has any
+        effect.
         """
         if self.stage is not RoomStage.DUE:
             return []
         self.stage = RoomStage.PASSED  # unless there turns out to be something to check
 
+        # A machine may run several members, and its weight is the sum of theirs.
         others = self._members_of_other_machines(tier_map)
         all_ids = {member.id for member in tier_map.present}
         ids_on_this_machine = all_ids - {member.id for member in others}
-        self._old_weight = _weight_of(ids_on_this_machine, tier_map)
+        self._current_weight = _weight_of(ids_on_this_machine, tier_map)
         if not others or not self._is_weight_changed(tier_map):
             return []
 
@@ -113,6 +115,7 @@ class RoomCheck:
         if tier_map.is_stopped or not members_with_disk:
             return [_log_skipped_check(because="no other disk is in service")]
 
+        # The members with the largest weights store the most keys, and so are the best sample.
         machine_of = tier_map.first_shard_ids()
         one_per_machine = {machine_of[member.id]: member for member in members_with_disk}
         heaviest_first = sorted(one_per_machine.values(), key=lambda member: -member.weight)
@@ -131,28 +134,29 @@ class RoomCheck:
     def _is_weight_changed(self, tier_map: TierMap) -> bool:
         """Return whether this node asks for a different total weight for its machine.
 
-        Adding or retiring one of the machine's shards does not count, because the supervisor fits
-        that shard's weight to those of the others.
+        A machine may run several members, which divide its weight among them. Adding or retiring
+        one of those members does not change the total.
         """
         me = tier_map.member(self._settings.id)
-        if me is None or not me.incarnation:
-            # This node is new. Only the shard that is named like its machine brings a new weight.
-            return self._settings.id == self._settings.key_name
+        if me is None or not me.incarnation:  # This node has never joined.
+            # Only a machine's first member, which has the machine's name, brings a new weight.
+            machine_name = self._settings.key_name
+            return self._settings.id == machine_name
 
-        is_unchanged = isclose(self._requested_weight, self._old_weight)
-        # The map has accepted this weight before, and the keys are still moving.
-        is_already_accepted = self.weight == me.weight and bool(tier_map.old_ring)
+        is_unchanged = isclose(self._requested_weight, self._current_weight)
+        # If the keys are still moving, the map may have accepted this weight at an earlier start.
+        is_already_accepted = tier_map.is_rebalancing and self.weight == me.weight
         if is_unchanged or is_already_accepted:
             return False
-        return me in tier_map.present and self.weight > MIN_WEIGHT
+
+        is_being_retired = self.weight <= MIN_WEIGHT
+        return me in tier_map.present and not is_being_retired
 
     def judge_weight(self, statuses: Mapping[str, NodeStatus], tier_map: TierMap) -> list[Action]:
-        """Accept or decline this node's weight, given the members' disk usage; return any warning.
+        """Accept or decline this node's weight, given some members' disk usage; return any warning.
 
-        The weight is compared with a fallback: the machine's old weight or, for a new machine, the
-        weight in proportion to its disk. Only a weight that is worse than the fallback is declined,
-        so that a cluster that is already full can still grow. If no member has answered, the weight
-        is accepted.
+        A weight is declined if it would make a disk overflow. But a cluster that is full already
+        must be able to grow. So the overflow must also be worse than with a fallback weight.
         """
         self.stage = RoomStage.PASSED
         sample = {
@@ -163,28 +167,28 @@ class RoomCheck:
         if not sample:
             return [_log_skipped_check(because="no member has reported the size of its disk")]
 
-        # With this weight, this node's disk would be as full as the sampled ones.
-        proportional_weight = self._size_bytes * _weight_per_byte(sample)
+        # With the ideal weight, this node's disk would be as full as the sampled ones.
+        ideal_weight = self._size_bytes * _weight_per_byte(sample)
         advice = (
-            f"start it with --weight {proportional_weight:.3g}, which suits a --cold of "
+            f"start it with --weight {ideal_weight:.3g}, which suits a --cold of "
             f"{short_size(round(self._size_bytes))} in this cluster"
         )
 
-        # Decline the weight if a disk would overflow, and by more than with the fallback weight.
         weight = self._requested_weight
-        fallback_weight = self._old_weight or proportional_weight
+        fallback_weight = self._current_weight or ideal_weight  # A new machine has no weight yet.
         fullest = self._estimate_fullest_disk(weight, sample, tier_map)
         fullest_with_fallback = self._estimate_fullest_disk(fallback_weight, sample, tier_map)
+
         would_overflow = fullest.fill_ratio > 1
-        tolerated_fill_ratio = ROUNDING_TOLERANCE * fullest_with_fallback.fill_ratio
+        is_worse = fullest.fill_ratio > ROUNDING_TOLERANCE * fullest_with_fallback.fill_ratio
         reason = NO_ROOM.format(weight=weight, node=fullest.node, times=fullest.fill_ratio)
-        if would_overflow and fullest.fill_ratio > tolerated_fill_ratio:
+        if would_overflow and is_worse:
             return self._decline(reason, advice, tier_map)
 
         # The weight is accepted, but may still deserve a warning.
-        if would_overflow and weight < self._old_weight:
+        if would_overflow and weight < self._current_weight:
             return [log("warning", "disks_too_small", because=reason, remedy="increase --cold")]
-        deviation_factor = max(weight / proportional_weight, proportional_weight / weight)
+        deviation_factor = max(weight / ideal_weight, ideal_weight / weight)
         if deviation_factor > MAX_DEVIATION_FACTOR:
             return [log("warning", "weight_out_of_proportion", remedy=advice)]
         return []
@@ -197,9 +201,11 @@ class RoomCheck:
         Each disk stores a share of the cluster's valuable entries, in proportion to its weight. The
         total size of those entries is extrapolated from ``sample``, the statuses of some members.
         """
-        # A new machine only relieves the others, so their disks need no check.
-        disks = {self._settings.key_name: _Disk(weight, self._size_bytes)}
-        if self._old_weight > 0:
+        # Check our own disk, and the sampled ones. But a new machine can only relieve the others.
+        this_machine = self._settings.key_name
+        disks = {this_machine: _Disk(weight, self._size_bytes)}
+        is_new_machine = self._current_weight == 0
+        if not is_new_machine:
             for member, status in sample.items():
                 disks[member.id] = _Disk(member.weight, _disk_size_of(status))
 
@@ -216,38 +222,44 @@ class RoomCheck:
         return max(loads)
 
     def _share_per_weight(self, weight: float, tier_map: TierMap) -> float:
-        """Return the fraction of all values that a disk stores for each unit of its weight.
+        """Return the fraction of all values that a disk would store for each unit of its weight.
 
-        ``weight`` is the weight that this machine is assumed to have.
+        ``weight`` is the weight that this machine is assumed to have. For example, with 2 copies of
+        each value and a total weight of 8, each unit of weight stands for a quarter of the values.
         """
         others = self._members_of_other_machines(tier_map)
         total_weight = weight + sum(member.weight for member in others)
-        if self._old_weight > 0:
+        is_new_machine = self._current_weight == 0
+        if not is_new_machine:
             return tier_map.copies / total_weight
 
-        # New nodes that join at the same time do not see each other, and together may make the
-        # cluster large enough for replicas. So assume that enough nodes like this one join.
-        unseen_node_count = max(0, MIN_MEMBERS_FOR_COPIES - len(tier_map.present) - 1)
+        # A small cluster keeps no replicas. But other nodes may be joining now, unseen by us, and
+        # make it large enough. Compute the share for both cases, and take the worse one.
+        members_after_join = len(tier_map.present) + 1
+        unseen_node_count = max(0, MIN_MEMBERS_FOR_COPIES - members_after_join)
         share_without_replicas = 1 / total_weight
         share_with_replicas = tier_map.replicas / (total_weight + unseen_node_count * weight)
         return max(share_without_replicas, share_with_replicas)
 
     def _decline(self, reason: str, advice: str, tier_map: TierMap) -> list[Action]:
-        """Reject the requested weight: a new node may not join, and a member keeps its old weight.
+        """Reject the requested weight, because the disks have no room for it.
 
-        A member is not turned away, because the cluster needs its disk.
+        A new node may then not join. An existing member joins with its current weight instead,
+        because the cluster needs its disk.
         """
         me = tier_map.member(self._settings.id)
-        if me is None or self._old_weight == 0:
+        if me is None or self._current_weight == 0:
             self.stage = RoomStage.REFUSED
             self.refusal = f"{self._settings.id} cannot join: {reason}: {advice}"
             return []
 
-        old_shard_weight = max(self._old_weight / self._settings.shares, MIN_WEIGHT)
-        if isclose(old_shard_weight, me.weight):
+        # The machine's weight is divided equally among the members that it runs.
+        members_on_machine = self._settings.shares
+        member_weight = max(self._current_weight / members_on_machine, MIN_WEIGHT)
+        if isclose(member_weight, me.weight):
             self.weight = me.weight  # A rounding error must not look like a change.
         else:
-            self.weight = old_shard_weight
+            self.weight = member_weight
 
         remedy = f"weights are relative to those of the other nodes: add disk space, or {advice}"
         return [log("warning", "weight_kept", weight=self.weight, because=reason, remedy=remedy)]

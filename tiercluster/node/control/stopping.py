@@ -75,16 +75,20 @@ class Stopping:
         self._counters = counters
         self._next_log_at = 0.0
 
-        self.deadline: HandoverDeadline | None = None
-        self.stop_orders: list[StopServing | Dismiss] = []
-        self.is_signalled = False
+        # Step 1: the node is asked to stop, and waits for other members to copy its entries.
+        self.is_signalled = False  # whether it was asked by a signal, rather than through the map
         self._stop_requested_at = 0.0
-        self._wait_for_other_stops_until = 0.0
-        self._last_needed_at = 0.0  # by a cluster that is stopping
+        self._wait_for_other_stops_until = 0.0  # in case the whole cluster is being stopped
+        self.deadline: HandoverDeadline | None = None
+
+        # Step 2: the thread that serves requests (the shard) is told to stop, and closes its store.
+        self.stop_orders: list[StopServing | Dismiss] = []
+        self._shard_stop_deadline: float | None = None  # when a silent shard counts as hung
         self._store_closed: StoreClosed | None = None
-        # When a silent shard counts as hung. None until the shard is told to stop, or has ended.
-        self._shard_stop_deadline: float | None = None
-        # When to exit even without a committed `NodeStopped`. None until the shard has ended.
+        self._last_needed_at = 0.0  # when other stopping members last needed this node
+
+        # Step 3: the shard has ended. The process exits once the map shows that, or at the
+        # deadline.
         self._exit_deadline: float | None = None
         self._is_finished = False
 
@@ -166,24 +170,26 @@ class Stopping:
         if not self.is_stopping:
             return False
 
-        # The map must show the stop first, unless committing that takes longer than an election.
+        # First the map must record the stop, and any pending join that brings our saved entries. If
+        # that takes longer than an election, there is no quorum, and we go ahead anyway.
         me = self._joining.member
-        is_stop_unannounced = me is not None and not me.stopping
-        is_join_pending = self._joining.is_offering_disk  # The join would bring our saved entries.
-        if is_join_pending or is_stop_unannounced:
+        is_stop_unrecorded = me is not None and not me.stopping
+        is_join_pending = self._joining.is_offering_disk
+        if is_stop_unrecorded or is_join_pending:
             return now > self._stop_requested_at + MAX_ELECTION_S
 
         if me is None or self._map.is_stopped:
-            return True
+            return True  # There is no handover to wait for.
 
-        # Other members get time to announce their stops. If all of them stop, each saves its own
-        # entries instead of handing them over.
+        # Give the other members time to announce stops of their own. If all of them stop, each
+        # saves its entries to its disk instead of handing them over.
         return now >= self._wait_for_other_stops_until
 
     def stop_proposal(self, me: Member) -> Proposal | None:
-        """Return the next command of a clean stop, if one is due.
+        """Return the command, if one is due, that tells the cluster how far our stop has come.
 
-        `NodeStopping` comes first. In a cluster stop, `NodeSaved` follows once the store is closed.
+        The node first announces its stop. If the whole cluster is stopping, it later also reports
+        how many entries it has saved to its disk.
         """
         if not me.stopping and not self.is_shard_stopping:
             announcement = NodeStopping(id="", by=me.id, node=me.id, incarnation=me.incarnation)
@@ -210,9 +216,9 @@ class Stopping:
     def advance_handover(
         self, tier_map: TierMap, has_keys_to_hand_over: bool, quorum_lost_s: float, now: float
     ) -> list[Action]:
-        """Tell the shard to stop serving, once other members have copied this node's entries.
+        """Keep a stopping node serving until other members have its entries, and then stop it.
 
-        The wait also ends if it makes no progress for too long, or if the quorum is gone.
+        The node stops sooner if the copying stalls, or if the cluster has lost its quorum.
         """
         deadline = self.deadline
         if deadline is None or self.is_shard_stopping:
@@ -224,10 +230,10 @@ class Stopping:
 
         is_in_running_cluster = self._joining.stage is JoinStage.JOINED and not tier_map.is_stopped
         if not (has_keys_to_hand_over and is_in_running_cluster):
-            return self._stop_serving(now)
+            return self._stop_serving(now)  # The handover is complete, or none is needed.
 
-        # A member whose disk is drained makes no progress until an operator restores the disk. That
-        # is planned work, so the handover does not time out meanwhile.
+        # A member cannot take our entries while an operator has taken its disk out of service. That
+        # is planned work, so keep waiting for it.
         missing_slots = {node: count for node, count in deadline.missing_slots.items() if count > 0}
         drained_disks = self._find_drained_disks(tier_map, missing_slots)
         if drained_disks:
@@ -245,13 +251,13 @@ class Stopping:
         The list is empty if this node has no readable disk itself.
         """
         me = tier_map.member(self._settings.id)
-        if me is None or not me.tier(Tier.COLD).is_readable:
+        if me is None or not me.disk.is_readable:
             return []
 
         other_members = [member for member in tier_map.serving if member is not me]
         drained_disks = []
         for member in members_that_must_sync(other_members):
-            is_drained = member.tier(Tier.COLD).admin is AdminState.OUT
+            is_drained = member.disk.admin is AdminState.OUT
             if is_drained and member.id in members_missing_copies:
                 drained_disks.append(TierRef(member.id, Tier.COLD))
         return drained_disks
@@ -322,59 +328,56 @@ class Stopping:
     def _count_lost_entries(self, closed: StoreClosed, has_quorum: bool) -> int:
         """Return how many of this node's entries are lost by its stop.
 
-        None are lost if it has handed them over to other members. Entries that were saved to disk
-        count as lost too, if the cluster will not use that disk again.
+        ``closed`` says how many entries were saved to the disk, and how many could not be. The
+        saved ones are lost too, if the cluster will not use that disk again.
         """
         me = self._map.member(self._settings.id)
-        if me is None or me.process != self._joining.process_id or me.handed_over:
-            return 0
+        if me is None or me.process != self._joining.process_id:
+            return 0  # This process is not a member.
+        if me.handed_over:
+            return 0  # Other members have its entries.
 
         if self._map.is_stopped:
-            # A stopped cluster keeps only the disks that it waits for.
-            is_disk_discarded = not me.saved_incarnation
+            will_disk_be_used = me.has_saved_disk
+        elif has_quorum:
+            will_disk_be_used = False  # The cluster goes on, and others take over this node's keys.
         else:
-            # With a quorum, the cluster goes on, and other nodes take over this node's keys.
-            # Without one, the next start reuses this disk, provided that this node was serving.
-            is_disk_discarded = has_quorum or not me.serves
+            will_disk_be_used = me.serves  # Without a quorum, nobody can take over its keys.
 
-        if is_disk_discarded:
-            return closed.lost + closed.entries
-        return closed.lost
+        return closed.lost if will_disk_be_used else closed.lost + closed.entries
 
     def dismiss_shard(
         self, silent_members: Container[str], quorum_lost_s: float, now: float
     ) -> list[Action]:
-        """When the whole cluster stops, let the shard end once all members have saved their data.
+        """When the whole cluster stops, end our serving thread (the shard) once nobody needs it.
 
-        Until then the other members may need this node's vote, or its copy of the map.
-
-        Args:
-            silent_members: The ids of the members whose pings have stopped.
-            quorum_lost_s: For how long this node has been without a quorum.
-            now: Monotonic seconds.
+        This node may have saved its entries before the others have. They then still need its vote,
+        and its copy of the map, to record that they have saved theirs.
         """
         tier_map = self._map
+        has_saved = self._store_closed is not None
         is_already_dismissed = Dismiss() in self.stop_orders
-        if self._store_closed is None or not tier_map.is_stopped or is_already_dismissed:
+        if not has_saved or not tier_map.is_stopped or is_already_dismissed:
             return []
 
         is_stopped_by_command = bool(tier_map.stop.ordered) and not self.is_signalled
         if is_stopped_by_command and self._settings.stay_after_stop:
             return []  # Stay idle: a supervisor would restart the process, whatever its exit code.
 
-        # Work out for how long to keep running after the others have last needed this node.
+        # The map marks all members DOWN together, once the last one has saved.
         me = self._joining.member
-        if me is not None and me.stopping:
-            # Some members have yet to save. Keep running while a live one is saving. For silent
-            # ones, wait only `linger_s`, because it may be impossible to mark them DOWN.
-            linger_s = MAX_ELECTION_S
+        are_others_still_saving = me is not None and me.stopping
+        if are_others_still_saving:
+            # Wait without limit for those that answer. It may be impossible to mark silent ones
+            # DOWN, so they get only a grace period.
             if _is_live_member_saving(tier_map, silent_members):
                 self._last_needed_at = now
+            grace_period_s = MAX_ELECTION_S
         else:
-            linger_s = _linger_after_stop_s(tier_map)
+            grace_period_s = _linger_after_stop_s(tier_map)
 
         can_commit = quorum_lost_s <= MAX_ELECTION_S
-        if can_commit and now < self._last_needed_at + linger_s:
+        if can_commit and now < self._last_needed_at + grace_period_s:
             return []
 
         self.stop_orders.append(Dismiss())
@@ -386,12 +389,12 @@ class Stopping:
             self._shard_stop_deadline = now + SILENT_SHARD_S
 
     def on_shard_stopped(self, error: str | None, now: float) -> list[Action]:
-        """Start the exit after the shard has ended.
+        """Start the process's exit, because the thread that serves requests (the shard) has ended.
 
-        An end that was not ordered, or not clean, counts as a failure.
+        It counts as a failure if the shard has ended with an ``error``, or without being told to.
         """
         actions: list[Action] = []
-        was_ordered_to_stop = self._shard_stop_deadline is not None
+        was_ordered_to_stop = self.is_shard_stopping
         if error is not None or not was_ordered_to_stop:
             reason = "stopped" if error is None else error
             line = log(
@@ -422,9 +425,11 @@ class Stopping:
         return Proposal(SUBJECT, key=("leave", self._joining.incarnation), command=command)
 
     def finish(self, now: float, exit_error: str | None) -> list[Action]:
-        """End a stopping process, once its shard has ended and the map shows that it has left.
+        """Take the last step of a stop, which ends the process.
 
-        Both waits have a timeout. ``exit_error`` is None unless the cluster rejects this node.
+        This waits until the thread that serves requests (the shard) has ended, and then until the
+        map shows that this node has left. Both waits have a timeout. ``exit_error`` is the message
+        to exit with, if the cluster has rejected this node.
         """
         if self._shard_stop_deadline is None or self._is_finished:
             return []

@@ -231,7 +231,7 @@ def _complete_change(tier_map: TierMap, member: Member) -> Verdict:
 
     is_second_voter = bool(change.learner) and len(tier_map.voters) == 1
     if change.is_automatic and is_second_voter:
-        if growth.standby(tier_map) is None:
+        if growth.designated_third_voter(tier_map) is None:
             # This member becomes the standby, and gets no vote yet.
             autopilot = AutopilotState(standby=member.incarnation)
             after = replace(tier_map, voter_change=NO_CHANGE, autopilot=autopilot)

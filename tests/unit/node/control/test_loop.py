@@ -7,7 +7,7 @@ from unittest.mock import ANY, Mock
 import pytest
 
 from tiercluster.node.control.actions import log
-from tiercluster.node.control.loop import LATE_CHECKS, RECHECK_S, STALLED_S, ControlLoop
+from tiercluster.node.control.loop import CHECKS_UNTIL_STALLED, RECHECK_S, STALLED_S, ControlLoop
 from tiercluster.node.control.quorum import QuorumStatus
 from tiercluster.tiermap import MapState
 from tiercluster.tiermap.raft import Applied, Stalled
@@ -26,7 +26,7 @@ def test_all_of_a_turn_is_judged_at_the_time_when_the_inbox_was_read() -> None:
 def test_the_raft_worker_counts_as_stalled_only_after_several_late_checks() -> None:
     core, consensus = coordinator(), Mock(stalled_s=STALLED_S + 0.1)
     loop = ControlLoop(core, consensus, Mock())
-    for _ in range(LATE_CHECKS):
+    for _ in range(CHECKS_UNTIL_STALLED):
         assert not core.handle.called
         loop.turn([], 0.0, 0.0)
         assert loop.pause_s(0.0) == RECHECK_S
@@ -40,7 +40,7 @@ def test_a_short_stall_counts_once_a_member_has_a_newer_map_and_until_it_ends() 
     loop = ControlLoop(core, Mock(stalled_s=STALLED_S / 2), Mock())
     for is_behind, reports in ((False, 0), (True, 1), (False, 1)):
         core.is_behind = is_behind
-        for _ in range(LATE_CHECKS):
+        for _ in range(CHECKS_UNTIL_STALLED):
             loop.turn([], 0.0, 0.0)
         assert core.handle.call_count == reports
 
