@@ -120,16 +120,18 @@ class MapLog:
         self._call("/v3/kv/put", _put_request(self._probe_key, b""))
 
     def read(self) -> list[MapState]:
-        """Fetch and apply new log entries, including all that were appended before this call.
+        """Fetch and apply the commands that were added to the log in etcd since the last call.
 
         Returns:
-            The states since the last call, one for each version, oldest first.
+            The resulting states, one for each version of the map, oldest first.
 
         Raises:
             EtcdError: The request failed, or etcd holds a different history than this node.
         """
         content = self._fetch(since=self._revision + 1)
 
+        # Start over if another node has replaced the snapshot, and so has deleted log entries that
+        # we may not have seen. Also start over if etcd has gone back to an earlier revision.
         has_same_snapshot = (
             bool(content.snapshot_revision) and content.snapshot_revision == self._snapshot_revision
         )
@@ -154,7 +156,7 @@ class MapLog:
         snapshot_state = states[-1]
 
         revision = self._write_snapshot(snapshot_state, older_entries)
-        if revision is not None:
+        if revision is not None:  # Otherwise another node has been quicker.
             self._snapshot_state = snapshot_state
             self._entries = newer_entries
             self._snapshot_revision = revision
@@ -172,8 +174,9 @@ class MapLog:
             self._write_snapshot(MapState(), [])  # If several nodes start at once, one succeeds.
             content = self._fetch(since=0)
         if not content.snapshot_revision:
-            raise EtcdError(OTHER_HISTORY)
+            raise EtcdError(OTHER_HISTORY)  # Someone has deleted the snapshot.
 
+        # Replay the log from the snapshot, and check that the result agrees with our own map.
         snapshot_state = _decode_snapshot(content.snapshot)
         states = [snapshot_state, *_replay(snapshot_state, content.entries)]
         self._check_same_history(states)
@@ -184,7 +187,10 @@ class MapLog:
         self._snapshot_state = snapshot_state
         self._entries = list(content.entries)
         self.state = states[-1]
-        return _last_of_each_version(new_states) if new_states else [self.state]
+
+        if not new_states:
+            return [self.state]  # The map is the same, but further commands may have been rejected.
+        return _last_of_each_version(new_states)
 
     def _check_same_history(self, states: list[MapState]) -> None:
         """Raise EtcdError if the states in etcd are all older than our map, or contradict it."""
@@ -281,37 +287,39 @@ class EtcdDriver:
         self._barriers.append(_PendingBarrier(barrier_id, deadline=requested_at + BARRIER_S))
 
     def exchange(self, entry_id: str, frames: list[bytes]) -> list[ConsensusEvent[MapState]]:
-        """Append the encoded commands to the command log in etcd, and then read its new entries.
-
-        A barrier is the node's request to be told once its map is up to date, so a successful read
-        completes all barriers. States that were read just before a request failed stay in
-        `_unreported`, and the next call reports them.
+        """Append this node's encoded commands to the log in etcd, and read what is new in the log.
 
         Returns:
-            An event for each new state, followed by one for each barrier that this read completed.
+            An event for each new state of the map. After those comes an event for each pending
+            request to be told once the map is current (a barrier).
 
         Raises:
             EtcdError: A request failed. The commands may have been lost.
         """
-        has_just_failed = self.pause_s > 0  # Only a failure sets a pause before the next try.
-        if has_just_failed:
-            # An etcd whose disk is full still answers reads, so a read alone does not prove that it
-            # has recovered. The node would never give up on it and ask another member for maps.
-            self._log.probe()
-            # A node that cannot read the log cannot compact it either. If it appended its commands
-            # at every retry, the log would grow until no node could read it in time.
-            self._unreported += self._log.read()
+        is_retry = self.pause_s > 0  # Only a failure sets a pause before the next try.
+        if is_retry:
+            self._check_etcd_works_again()
 
         if frames:
             self._log.append(entry_id, frames)
-        needs_read = bool(frames) or not has_just_failed  # After a failure, we have read above.
-        if needs_read:
+        if frames or not is_retry:  # The check above has read the log already.
             self._unreported += self._log.read()
 
+        # This includes any states that an earlier call has read just before it failed.
         applied = [Applied(state) for state in self._unreported]
         self._unreported.clear()
         completed_barriers = self._end_barriers(due_by=math.inf, ok=True)
         return [*applied, *completed_barriers]
+
+    def _check_etcd_works_again(self) -> None:
+        """After a failure, test a write and read the log. Raise EtcdError if either fails."""
+        # An etcd whose disk is full still answers reads, so a read alone does not prove that it has
+        # recovered. The node would never give up on it and ask another member for maps.
+        self._log.probe()
+
+        # A node that cannot read the log cannot compact it either. If it appended its commands at
+        # every retry, the log would grow until no node could read it in time.
+        self._unreported += self._log.read()
 
     def on_success(self, now: float) -> list[ConsensusEvent[MapState]]:
         """Record a successful exchange with etcd, and return the events if that ends an outage."""
@@ -325,22 +333,22 @@ class EtcdDriver:
         return events
 
     def on_failure(self, reason: str, now: float) -> list[ConsensusEvent[MapState]]:
-        """Record a failed exchange with etcd, back off, and return the events for the node.
-
-        Requests that wait for an up-to-date map (barriers) fail once they are overdue. If etcd
-        stays unusable for TIMEOUT_S, the node is also told so, with a `Sick` event that gives the
-        reason.
-        """
+        """Record that a request to etcd has failed, and return the events that tell the node."""
+        # Wait longer before each retry.
         if self.pause_s:
             self.pause_s = min(2 * self.pause_s, MAX_PAUSE_S)
         else:
             self.pause_s = PAUSE_S
 
+        # Fail the overdue requests for an up-to-date map (barriers).
         events: list[ConsensusEvent[MapState]] = [*self._end_barriers(due_by=now, ok=False)]
+
+        # A short outage is not reported, because etcd may only be electing a leader.
         if now - self._last_success_at <= TIMEOUT_S:
-            return events  # etcd may only be electing a leader.
+            return events
         events += self._report_if_changed(WITHOUT_ETCD)
 
+        # Report the reason for the outage, and from time to time a reason that has changed.
         is_first_report = not self._failure_reason
         is_update_due = reason != self._failure_reason and now >= self._next_report_at
         if is_first_report or is_update_due:

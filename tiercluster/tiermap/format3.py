@@ -126,11 +126,10 @@ def _upgrade_tier(record: Any) -> Any:
 
 
 def _upgrade_event(event: Any) -> Any:
-    """Add to an event of the old format the reason code with which the new format ends.
+    """Convert an event from the old format, by appending a code for its reason.
 
-    The old format gave the reason only as text, so the code is looked up by its wording. A tier
-    that went DOWN for a reason that is not listed has failed. Malformed input is returned
-    unchanged.
+    The old format gave the reason only as text, so the code is looked up by the wording. Malformed
+    input is returned unchanged.
     """
     match event:
         case [_version, _time, str(ref), from_state, to_state, _by, str(reason), _evidence]:
@@ -142,6 +141,7 @@ def _upgrade_event(event: Any) -> Any:
             else:
                 code = None
 
+            # The texts of failures vary. So a tier that went DOWN for an unknown reason has failed.
             has_failed = is_about_tier and to_state == Health.DOWN and from_state != to_state
             if code is None and has_failed and reason != "its disk is read-only":
                 code = ReasonCode.FAILED

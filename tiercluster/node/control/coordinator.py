@@ -762,7 +762,7 @@ class Coordinator:
         return proposals
 
     def _running_cluster_proposals(self, now: float) -> list[Proposal]:
-        """Return the proposals that need a running cluster, and a map that is known to be current."""
+        """Return the proposals that need a running cluster, and a current map."""
         tier_map = self._state.map
 
         # Report failed members and replicas.

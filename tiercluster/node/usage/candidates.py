@@ -87,26 +87,22 @@ class AreaRanking:
         self._max_saved_entries = max_saved_entries
         self._saved_chunks = list[Chunk]()
         self._sample: list[tuple[int, float]] = []  # the rank and the size of some entries
+        self._sample_stride = 1  # One of every so many entries is in the sample.
         self.size_bytes = 0.0
         self.protected_bytes = 0.0
 
     def count(self) -> Generator[float, None, float]:
-        """Sum the entries' sizes, and sample their ranks to choose a cutoff later.
+        """Add up the sizes of the entries, and sample them to decide later which ones to evict.
 
-        This yields the estimated microseconds of work after each batch, and returns their total.
+        The entries are listed in small chunks. This yields the estimated microseconds of work after
+        each chunk, so that the caller can pause. It returns their total.
         """
         entry_count = 0
         total_work_us = 0.0
-        sample_stride = 1  # One of every so many entries is sampled.
 
         for chunk in self._chunks():
-            # Sample every n-th entry, counting across chunks. When the sample gets too large, drop
-            # every other item, and sample half as often from then on.
-            sampled = slice(-entry_count % sample_stride, None, sample_stride)
-            self._sample += zip(chunk.ranks[sampled], chunk.sizes[sampled], strict=True)
-            if len(self._sample) > MAX_SAMPLE:
-                self._sample = self._sample[::2]
-                sample_stride *= 2
+            self._add_to_sample(chunk, earlier_entry_count=entry_count)
+            entry_count += len(chunk.ranks)
 
             self.size_bytes += sum(chunk.sizes)
             # Hot path: a fast way to sum the sizes of the entries with rank >= _PROTECTED_RANK.
@@ -114,7 +110,6 @@ class AreaRanking:
                 compress(chunk.sizes, map(_PROTECTED_RANK.__le__, chunk.ranks))
             )
 
-            entry_count += len(chunk.ranks)
             # Keep the chunks for the eviction that may follow, unless they take too much memory.
             if entry_count <= self._max_saved_entries:
                 self._saved_chunks.append(chunk)
@@ -125,6 +120,17 @@ class AreaRanking:
             yield chunk.work_us
 
         return total_work_us
+
+    def _add_to_sample(self, chunk: Chunk, earlier_entry_count: int) -> None:
+        """Add the rank and the size of every n-th entry to the sample, counting across chunks."""
+        first_sampled = -earlier_entry_count % self._sample_stride
+        sampled = slice(first_sampled, None, self._sample_stride)
+        self._sample += zip(chunk.ranks[sampled], chunk.sizes[sampled], strict=True)
+
+        # If the sample is too large, drop every other item, and sample half as often from now on.
+        if len(self._sample) > MAX_SAMPLE:
+            self._sample = self._sample[::2]
+            self._sample_stride *= 2
 
     def shrink(self, account: Account, max_bytes: float) -> Steps:
         """Evict the entries of the lowest rank, in steps, until about ``max_bytes`` remain."""
@@ -138,6 +144,7 @@ class AreaRanking:
         for ranks, sizes, handles, evict, work_us in chunks:
             victims = [index for index, rank in enumerate(ranks) if rank <= cutoff_rank]
             for index in victims:
+                # The entry may have been deleted or rewritten since it was listed.
                 was_alive = evict(ranks[index], handles[index])
                 account.note_evicted(count=1 if was_alive else 0, entry_bytes=sizes[index])
 
@@ -150,7 +157,8 @@ class AreaRanking:
     def estimate_cutoff(self, max_bytes: float) -> float:
         """Estimate the rank up to which entries must be evicted so that ``max_bytes`` remain.
 
-        The result is -inf if all entries fit.
+        For example, if a quarter of the bytes must go, the result is the rank below which a quarter
+        of the sampled bytes lie. It is -inf if all entries fit.
         """
         if self.size_bytes <= max_bytes:
             return -inf
@@ -158,11 +166,11 @@ class AreaRanking:
         sample = sorted(self._sample)
         ranks = [rank for rank, _ in sample]
         cumulative_bytes = list(accumulate(size_bytes for _, size_bytes in sample))
-        excess_share = 1 - max_bytes / self.size_bytes
-        excess_in_sample = excess_share * cumulative_bytes[-1]
+        share_to_evict = 1 - max_bytes / self.size_bytes
+        sampled_bytes_to_evict = share_to_evict * cumulative_bytes[-1]
 
         for rank, bytes_up_to_rank in zip(ranks, cumulative_bytes, strict=True):
-            if bytes_up_to_rank > excess_in_sample:
+            if bytes_up_to_rank > sampled_bytes_to_evict:
                 return rank
         return inf
 
@@ -174,13 +182,16 @@ class NamespaceEntries:
     """
 
     def __init__(self, store: EntryStore, account: Account, clock: Callable[[], float]) -> None:
-        """Prepare to list the entries that are charged to a namespace's quota ``account``."""
+        """Prepare to list the entries that count against the quota of one namespace.
+
+        ``account`` has the namespace's name, its limit and its usage.
+        """
         self._store = store
         self._account = account
         self._clock = clock
 
-        # The namespace has several key prefixes of its own, the first for the user's keys. It also
-        # has entries in internal namespaces that all users share.
+        # Work out how to recognize the namespace's keys: by their prefix or, in an index that has
+        # only hashes, by a range of hashes. Besides the user's own keys there are internal ones.
         own_prefixes = Space(account.name).all_prefixes()
         self._hash_ranges = [store.hashes.hash_range_of(prefix) for prefix in own_prefixes]
         scope = scope_prefix(account.name).encode()
@@ -189,29 +200,29 @@ class NamespaceEntries:
         self._user_prefix = self._key_prefixes[0]
         self._user_hashes = self._hash_ranges[0]
 
-        # Ordinary entries may use the part of the quota that large values leave.
+        # Work out their room: the part of the quota that large values leave, less a small margin.
         large_value_bytes = store.parts.bytes_by_namespace[account.name]
         max_entry_bytes = account.max_entry_bytes(large_value_bytes)
         self._is_full = account.entry_bytes + account.written_bytes > max_entry_bytes
         self._room_bytes = max(max_entry_bytes, 0) * (1 - 1 / SLACK_DIVISOR)
 
-        self._is_hot_counted = False
-        self._expired_bytes = 0.0
-        self._last_row = store.ledger_index.last_row
-        self._protected_above = inf  # ledger rows with a higher `_retention_score` are evicted last
+        # The state of the listing.
+        self._has_listed_hot_tier = False
+        self._expired_bytes = 0.0  # of the expired entries found so far
+        self._newest_row_number = store.ledger_index.last_row  # to tell a persistent entry's age
+        self._protection_cutoff = inf  # Persistent entries with a higher score are evicted last.
 
     def choose_protection_cutoff(self) -> Generator[float, None, float]:
-        """Choose the score above which a namespace's persistent entries are evicted last.
+        """Decide which of the namespace's persistent entries are protected, and so evicted last.
 
-        The score (`_retention_score`) favors recent entries that save much computing time. The
-        cutoff is set so that the protected entries fill at most PROTECTED_SHARE of the namespace's
-        room.
+        Each valuable entry has a score, which is high if it is recent and saves much computing
+        time. The entries above a cutoff score are protected. The cutoff is chosen so that they fill
+        at most PROTECTED_SHARE of the namespace's room.
 
-        Returns:
-            The work done, in estimated microseconds.
+        This yields the estimated microseconds of each step, and returns their total.
         """
-        has_valuable_entries = bool(self._store.budget.ranking.rows.valuable)
-        if not has_valuable_entries:
+        node_has_valuable_entries = bool(self._store.budget.ranking.rows.valuable)
+        if not node_has_valuable_entries:
             self._account.note_valuable(0.0)
             return 0.0
 
@@ -221,31 +232,37 @@ class NamespaceEntries:
 
         if valuable_entries.size_bytes > 0:
             max_protected_bytes = PROTECTED_SHARE * self._room_bytes
-            self._protected_above = valuable_entries.estimate_cutoff(max_protected_bytes)
+            self._protection_cutoff = valuable_entries.estimate_cutoff(max_protected_bytes)
         return work_us
 
     def _list_valuable(self) -> Iterator[Chunk]:
         """Yield the scores and sizes of the namespace's valuable persistent entries, in chunks.
 
-        Each chunk covers one leaf, a small section of the index. The entries that track tags are
-        left out: they would all count as valuable, whether their tags are in use or not.
+        Each chunk covers one leaf, a small section of the index. The index may change between
+        chunks.
         """
         ledger_index = self._store.ledger_index
+        # Take only the user's own keys. The entries that track tags would all count as valuable,
+        # whether their tags are in use or not.
+        hash_ranges = [self._user_hashes]
+
         for slot in list(ledger_index.index.leaves):
             for leaf in list(ledger_index.index.leaves.get(slot, [])):
-                # The index may have dropped this leaf since the last step.
                 rows = []
-                if leaf in ledger_index.index.leaves.get(slot, ()):
-                    rows = ledger_index.index.unexpired(leaf, [self._user_hashes], self._clock())
+                is_still_in_index = leaf in ledger_index.index.leaves.get(slot, ())
+                if is_still_in_index:
+                    rows = ledger_index.index.unexpired(leaf, hash_ranges, self._clock())
 
                 scores: list[int] = []
                 sizes: list[float] = []
                 for row_number, _key_hash, size_class in rows:
-                    score = self._retention_score(slot << ROW_BITS | row_number)
+                    row_id = slot << ROW_BITS | row_number
+                    score = self._retention_score(row_id)  # None unless the entry is valuable
                     if score is not None:
                         scores.append(score)
                         sizes.append(_CHARGED_BYTES[size_class])
 
+                # These chunks are only measured. Nothing is evicted through them.
                 work_us = LOOKUP_COST_US + WORTH_COST_US * len(rows)
                 yield Chunk(scores, sizes, handles=(), evict=self._forget, work_us=work_us)
 
@@ -265,28 +282,29 @@ class NamespaceEntries:
 
         # Rows are numbered as they are written, so the age is the number of later writes.
         row_number = row_id & ROW_MASK
-        age = max(self._last_row - row_number, 1)
+        age = max(self._newest_row_number - row_number, 1)
         log2_worth = band / BANDS_AN_OCTAVE
         return round(_SCORE_PER_DOUBLING * (log2_worth - log2(age)))
 
     @property
     def _protects_any(self) -> bool:
-        return self._protected_above < inf
+        return self._protection_cutoff < inf
 
     def _is_protected_row(self, row_id: int) -> bool:
         """Return whether a persistent entry is valuable enough to be evicted last."""
         score = self._retention_score(row_id)
-        return score is not None and score > self._protected_above
+        return score is not None and score > self._protection_cutoff
 
     def _is_protected_in_hot(self, key: bytes, flags: int, value: bytes) -> bool:
-        """Return whether this hot entry is to be evicted only after all ordinary entries."""
-        if pin_queue_for(key, flags, value):  # it is metadata on which other entries depend
-            return True
+        """Return whether an entry in memory is to be evicted only after all ordinary entries."""
+        if pin_queue_for(key, flags, value):
+            return True  # It is pinned metadata, on which other entries depend.
 
         # Otherwise only a user's persistent value can be protected, if it is valuable enough.
         if not (self._protects_any and flags & PERSISTENT and key.startswith(self._user_prefix)):
             return False
 
+        # Its value is judged from its row in the database on disk.
         row = self._store.ledger_index.find(key, slot_of(key))
         if row is None:
             return False
@@ -294,23 +312,27 @@ class NamespaceEntries:
         return self._is_protected_row(row_id)
 
     def hot(self) -> Iterator[Chunk]:
-        """Yield the namespace's entries in the hot tier, to evict the least recently used first."""
+        """Yield the namespace's entries in memory, in chunks, each ranked by its last use."""
         store = self._store
         hot = store.hot
         prefixes = self._key_prefixes
-        is_first_pass = not self._is_hot_counted
-        self._is_hot_counted = True
+
+        # The entries may be listed twice: to measure them, and then to evict some.
+        is_first_pass = not self._has_listed_hot_tier
+        self._has_listed_hot_tier = True
 
         for start in range(0, len(hot.policy.keys), BATCH_KEYS):
             batch = hot.policy.keys[start : start + BATCH_KEYS]
             keys = [key for key in batch if key.startswith(prefixes)]
 
-            # Leave out the expired and hidden entries, whose position is 0.
+            # Find each key's position in the tier's arrays. Drop the keys for which that is 0,
+            # which means expired or invalidated.
             positions = store.visible_positions(keys, slots_of(keys), self._clock())
             keys = list(compress(keys, positions))
             positions = [position for position in positions if position]
 
-            store.accounts.cover(len(hot.values))  # grow the table of last uses to match the tier
+            # Bring the array with the times of last use up to date. The tier may have grown.
+            store.accounts.cover(len(hot.values))
             if is_first_pass:
                 self._note_recent_reads(positions)
             yield self._make_hot_chunk(keys, positions)
@@ -331,7 +353,10 @@ class NamespaceEntries:
                     read_counts[position] -= 1
 
     def _make_hot_chunk(self, keys: list[bytes], positions: list[int]) -> Chunk:
-        """Rank a batch of hot entries by their last use, with the protected ones last."""
+        """Rank a batch of entries in memory for eviction: the least recently used go first.
+
+        Protected entries get a bonus on their rank, so that they go after all others.
+        """
         values = self._store.hot.values
         flags = self._store.hot.flags
         used_at = self._store.accounts.used_at
@@ -370,9 +395,10 @@ class NamespaceEntries:
         return self._forget(rank, key)
 
     def shared(self) -> Iterator[Chunk]:
-        """Yield the namespace's upload leases and catalog entries that have left the hot tier.
+        """Yield the namespace's internal entries that are no longer in the hot tier, oldest first.
 
-        They are evicted oldest first.
+        These are the leases of uploads, and the catalog's records of cached functions. They are
+        stored apart from the namespace's own keys, but count against its quota.
         """
         sizes_by_key = self._account.shared
         all_keys = list(sizes_by_key)
@@ -380,19 +406,20 @@ class NamespaceEntries:
         for start in range(0, len(all_keys), KEYS_PER_PAGE):
             # Some keys may have been removed since the last step.
             batch = [key for key in all_keys[start : start + KEYS_PER_PAGE] if key in sizes_by_key]
-            keys = self._select_shared_below_hot(batch)
+            keys = self._select_internal_below_hot(batch)
             yield Chunk(
-                ranks=range(start, start + len(keys)),
+                ranks=range(start, start + len(keys)),  # The keys are listed oldest first.
                 sizes=[sizes_by_key[key] for key in keys],
                 handles=keys,
                 evict=self._forget,
                 work_us=LOOKUP_COST_US * len(batch),
             )
 
-    def _select_shared_below_hot(self, keys: list[bytes]) -> list[bytes]:
-        """Return those of these internal keys that are in the warm tier or on disk.
+    def _select_internal_below_hot(self, keys: list[bytes]) -> list[bytes]:
+        """Return those of these internal keys whose entries are in the warm tier or on disk.
 
-        On the way, remove expired entries, and stop charging for entries that no longer exist.
+        The namespace's account lists each such key with its size. Keys whose entries are gone are
+        removed from that list on the way, so that they no longer count against the quota.
         """
         store = self._store
         sizes_by_key = self._account.shared
@@ -400,6 +427,7 @@ class NamespaceEntries:
         keys_below_hot = []
         for key, slot in zip(keys, slots_of(keys), strict=True):
             if store.has_expired_entry(key, slot, self._clock()):
+                # Expired entries are normally cleaned up later. Remove them now if there are many.
                 if not self._may_keep_expired(sizes_by_key[key]):
                     store.forget(key, slot)
                     del sizes_by_key[key]
@@ -408,7 +436,7 @@ class NamespaceEntries:
             tier_index = store.tier_of(key, slot, self._clock())
             if tier_index in (WARM, COLD):
                 keys_below_hot.append(key)
-            elif tier_index != HOT:
+            elif tier_index != HOT:  # The entry is in no tier any more.
                 del sizes_by_key[key]
 
         return keys_below_hot
@@ -437,23 +465,24 @@ class NamespaceEntries:
     def persistent(self) -> Iterator[Chunk]:
         """Yield the namespace's persistent entries that are only on disk, as eviction candidates.
 
-        The oldest are evicted first, apart from those that are protected. They count toward the
-        quota only while the disk accepts writes.
+        They count toward the quota only while the disk accepts writes.
         """
         if not self._store.is_disk_writable:
             return iter(())
 
-        ledger_index = self._store.ledger_index
+        ledger_index = self._store.ledger_index  # the index of the database of persistent entries
 
         def evict(slot: int, rank: int, key_hash: int) -> bool:
             if not ledger_index.is_open:
                 return False
 
-            # The rank is the row number, plus _PROTECTED_RANK if the entry is protected.
+            # An entry's rank is its row number, plus _PROTECTED_RANK if it is to be evicted last.
             row_number = rank % _PROTECTED_RANK
-            address = address_of_row(slot << ROW_BITS | row_number)
-            # The row is only hidden until the disk has removed it, so no crash brings it back.
-            return ledger_index.discard_paced(slot, address, range(key_hash, key_hash + 1))
+            row_id = slot << ROW_BITS | row_number
+            only_this_hash = range(key_hash, key_hash + 1)
+
+            # This hides the row until the disk has deleted it, so that no crash brings it back.
+            return ledger_index.discard_paced(slot, address_of_row(row_id), only_this_hash)
 
         return self._list_indexed(lambda: ledger_index.index, evict)
 
@@ -479,18 +508,22 @@ class NamespaceEntries:
     def _make_leaf_chunk(
         self, index: PackedIndex, slot: int, leaf: Leaf, evict: _EvictIndexed
     ) -> Chunk:
-        """Remove the namespace's expired entries from a leaf of an index, and list the others.
+        """List the namespace's entries in one small section (a leaf) of an index, for eviction.
 
-        An entry's address serves as its rank, so the oldest entries are evicted first.
+        An entry's address serves as its rank. Addresses rise with time, so the oldest go first.
         """
+        # Expired entries are not listed. If there are too many of them, they are removed at once.
         expired_entries = index.expired(leaf, self._hash_ranges, self._clock())
         for address, key_hash, size_class in expired_entries:
             if not self._may_keep_expired(_CHARGED_BYTES[size_class]):
                 evict(slot, address, key_hash)
 
         entries = index.unexpired(leaf, self._hash_ranges, self._clock())
-        us_per_entry = ENTRY_COST_US
-        if index is self._store.ledger_index.index:  # persistent entries may be protected
+        us_per_entry = ENTRY_COST_US  # for the estimate of how long this chunk has taken
+
+        # Valuable persistent entries get higher ranks, so that they are evicted last.
+        are_persistent = index is self._store.ledger_index.index
+        if are_persistent:
             entries = self._rank_persistent(slot, entries)
             if self._protects_any:
                 us_per_entry += WORTH_COST_US
@@ -506,9 +539,10 @@ class NamespaceEntries:
         )
 
     def _rank_persistent(self, slot: int, rows: list[_IndexEntry]) -> list[_IndexEntry]:
-        """Prepare persistent entries for eviction, by replacing their row numbers with ranks.
+        """Give each persistent entry a rank. Entries with lower ranks are evicted first.
 
-        Entries that are also in the hot tier are left out, because they are counted there.
+        The rank is the entry's row number, so the oldest go first. The user's most valuable entries
+        are protected by a bonus, and go last.
         """
         is_copied_to_hot = self._store.ledger_index.has_hot_copy
         protects_any = self._protects_any
@@ -518,7 +552,7 @@ class NamespaceEntries:
         for row_number, key_hash, size_class in rows:
             row_id = first_row_id | row_number
             if is_copied_to_hot(row_id):
-                continue
+                continue  # It is listed with the entries in memory instead.
 
             rank = row_number
             if protects_any and key_hash in self._user_hashes and self._is_protected_row(row_id):

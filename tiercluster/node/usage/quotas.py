@@ -1,8 +1,8 @@
-"""Enforces namespace quotas, by evicting the entries that exceed this node's share of each.
+"""Enforces namespace quotas in *rounds*, each of which measures a namespace and evicts its excess.
 
-A *round* is one pass, in small steps, that measures a namespace and evicts its excess. A namespace
-is *charged* for its entries in four *areas*: the hot tier, compressed blocks, the ledger, and the
-internal namespaces that all users share.
+Each node enforces its own share of a quota, in small steps. A namespace is *charged* for its
+entries in four *areas*: the hot tier, compressed blocks, the ledger, and the internal namespaces
+that all users share.
 
 In each area, the entries of the lowest *rank* go first.
 
@@ -80,41 +80,44 @@ class Quotas(Job):
         self._store = store
         self._walk = walk
         self._parts = parts
-        self._accounts = store.accounts
+        self._accounts = store.accounts  # the limit and the usage of each namespace with a quota
         self._now = 0.0
 
-        self._rounds: dict[Account, Steps] = {}  # in progress; the first one gets the next step
+        # Each round is a generator of small steps. The first in the dict gets the next step.
+        self._rounds_in_progress: dict[Account, Steps] = {}
         self._last_rounds: dict[Account, _LastRound] = {}
-        self._routine_at = 0.0  # the earliest time for the next routine round
+        self._next_routine_round_at = 0.0  # for a namespace that seems to be within its quota
 
-        # The steps of `_charge_shared_entries`, and the store's epoch when they began.
-        self._shared_listing: Iterator[None] = iter(())
-        self._listed_epoch: int | None = None
+        # A background scan finds internal entries that are not counted against any quota yet. It is
+        # repeated when the store's epoch changes, as it does when slots move.
+        self._internal_scan: Iterator[None] = iter(())
+        self._scanned_epoch: int | None = None
 
     def use_map(self) -> None:
-        """Recompute how many bytes of each cluster-wide namespace quota this node may store.
+        """Recompute from the tier map how much of each namespace's quota this node may use.
 
-        That is proportional to the slots that the node holds. Call this after the store has learned
-        its slots from the current tier map.
+        A quota is for the whole cluster. A node that stores a third of the slots gets a third of
+        it. Call this after the store has learned its slots from the same map.
         """
         limits = dict(self._view.map.quotas)
         if not limits and not self._accounts:
             return
 
+        # Forget the namespaces whose quota was removed.
         for account in list(self._accounts.values()):
             if account.name not in limits:
                 del self._accounts[account.name]
                 del self._last_rounds[account]
-                self._rounds.pop(account, None)
+                self._rounds_in_progress.pop(account, None)
 
-        # A node without slots may still be asked to store files of large values in place of another
-        # node, so it must not get a limit of 0.
+        # A node without slots may still store files of large values in place of another node, so
+        # its share must not be 0.
         slot_count = len(self._store.kept_slots)
         slot_share = slot_count / SLOTS if slot_count else 1
-        part_factor = self._compute_part_factor(slot_share)
+        large_value_factor = self._compute_part_factor(slot_share)
 
         for name, limit_bytes in limits.items():
-            self._set_limit(name, limit_bytes, slot_share, part_factor)
+            self._set_limit(name, limit_bytes, slot_share, large_value_factor)
 
     def _compute_part_factor(self, slot_share: float) -> float:
         """Return by what factor this node's share of large values exceeds its share of the slots.
@@ -133,25 +136,31 @@ class Quotas(Job):
         return min(factor, 1 / slot_share)  # No node needs more than the whole quota.
 
     def _set_limit(
-        self, namespace: bytes, limit_bytes: int, slot_share: float, part_factor: float
+        self, namespace: bytes, limit_bytes: int, slot_share: float, large_value_factor: float
     ) -> None:
-        """Create or update the account of a namespace. If its limits change, measure it again.
+        """Set this node's share of a namespace's quota.
 
-        ``limit_bytes`` is the quota for the whole cluster, and ``slot_share`` the fraction of the
-        slots that this node stores. ``part_factor`` scales that share for the files of large
-        values.
+        Args:
+            namespace: The namespace's name.
+            limit_bytes: The quota for the whole cluster.
+            slot_share: The fraction of all slots that this node stores.
+            large_value_factor: By what factor its share of the large values exceeds that fraction.
         """
         if namespace not in self._accounts:
             self._accounts[namespace] = Account(namespace)
-            self._listed_epoch = None
+            self._scanned_epoch = (
+                None  # Scan the store again, for this namespace's internal entries.
+            )
 
         account = self._accounts[namespace]
         share_bytes = int(limit_bytes * slot_share)
-        has_changed = account.resize((limit_bytes, share_bytes, part_factor), self._view.applied_at)
+        limits = (limit_bytes, share_bytes, large_value_factor)
+        has_changed = account.resize(limits, self._view.applied_at)
         if has_changed:
-            self._rounds.pop(account, None)
+            # Abandon any round that uses the old limits, and make a new one due at once.
+            self._rounds_in_progress.pop(account, None)
             self._last_rounds[account] = _LastRound(began_at=-inf, store_state=None)
-            self._routine_at = 0.0
+            self._next_routine_round_at = 0.0
 
     def usages(self) -> tuple[Usage, ...]:
         """Return the limit, use, evictions and refusals of each namespace that has a quota.
@@ -177,7 +186,7 @@ class Quotas(Job):
         """Whether a namespace is being measured, or recent writes may have exceeded its quota."""
         if not (self._accounts and self._store.holds_slots):
             return False
-        return bool(self._rounds or self._accounts_over_quota(SLACKS_BEFORE_ROUND))
+        return bool(self._rounds_in_progress or self._accounts_over_quota(SLACKS_BEFORE_ROUND))
 
     def is_ready(self, now: float) -> bool:
         """Return whether eviction is urgent, because writes have run far beyond a quota.
@@ -232,47 +241,48 @@ class Quotas(Job):
         return True
 
     def tick(self, now: float) -> None:
-        """Do one step of measuring and evicting, for the namespace that needs it most.
-
-        Namespaces that may be over their quota come first. If there are none, the others are
-        measured routinely.
-        """
+        """Do one small step of measuring and evicting, for the namespace that needs it most."""
         if not (self._accounts and self._store.holds_slots):
             return
 
         self._now = now
-        self._advance_shared_listing()
+        self._advance_internal_scan()
 
-        # Pause while the disk's next commit has no room for more deletes, unless a namespace is
-        # growing faster than it is being evicted.
-        if self._store.ledger_index.has_max_queued_deletes and not self.is_ready(now):
-            return
+        # Pause while the disk has enough deletes to catch up on, unless a namespace is growing
+        # faster than it is being evicted.
+        if self._store.ledger_index.has_max_queued_deletes:
+            is_urgent = self.is_ready(now)
+            if not is_urgent:
+                return
 
+        # Start a round for each namespace that recent writes may have pushed over its quota.
         for account in self._accounts_over_quota(SLACKS_BEFORE_ROUND):
-            if account not in self._rounds:
-                self._rounds[account] = self._run_round(account)
+            if account not in self._rounds_in_progress:
+                self._rounds_in_progress[account] = self._run_round(account)
 
-        if self._rounds:
-            waiting_accounts = list(self._rounds)
+        # Continue a round in progress. If there is none, measure a namespace as a matter of
+        # routine.
+        if self._rounds_in_progress:
+            waiting_accounts = list(self._rounds_in_progress)
         else:
             waiting_accounts = self._accounts_due_for_routine_round(now)
 
         if waiting_accounts:
             self._advance_round(waiting_accounts[0], WORK_PER_TURN_US, now)
 
-    def _advance_shared_listing(self) -> None:
+    def _advance_internal_scan(self) -> None:
         """Take one step of charging internal entries, starting again when slots have changed."""
         store = self._store
         are_all_entries_visible = not store.unchecked and not store.ledger_index.unloaded_slots
-        if are_all_entries_visible and self._listed_epoch != store.epoch:
-            self._shared_listing = self._charge_shared_entries()
-            self._listed_epoch = store.epoch
+        if are_all_entries_visible and self._scanned_epoch != store.epoch:
+            self._internal_scan = self._charge_internal_entries()
+            self._scanned_epoch = store.epoch
 
-        next(self._shared_listing, None)
+        next(self._internal_scan, None)
 
     def _accounts_due_for_routine_round(self, now: float) -> list[Account]:
         """Return the namespaces whose size is due to be measured again, longest waiting first."""
-        if now < self._routine_at:
+        if now < self._next_routine_round_at:
             return []
 
         store_state = self._store_state
@@ -302,7 +312,7 @@ class Quotas(Job):
     def _advance_round(self, account: Account, max_us: float, now: float) -> None:
         """Spend about ``max_us`` microseconds on measuring a namespace and evicting its excess."""
         self._now = now
-        steps = self._rounds.pop(account, None)
+        steps = self._rounds_in_progress.pop(account, None)
         if steps is None:
             steps = self._run_round(account)
 
@@ -310,67 +320,72 @@ class Quotas(Job):
         for work_us in steps:
             remaining_us -= work_us
             if remaining_us <= 0:
-                self._rounds[account] = steps  # Continue later, after the other namespaces.
+                self._rounds_in_progress[account] = (
+                    steps  # Continue later, after the other namespaces.
+                )
                 return
 
     # --- a round ----------------------------------------------------------------------------------
 
     def _run_round(self, account: Account) -> Steps:
-        """Measure a namespace and evict its excess, yielding the microseconds of each step.
-
-        The entries are counted and ranked separately in each of the four areas that store them.
-        """
+        """Measure a namespace and evict its excess, yielding the microseconds of each step."""
+        # Writes go on between the steps, so note how things stand at the start.
         began_at = self._now
         store_state = self._store_state
         written_bytes = account.written_bytes
 
+        # Choose the valuable entries that are to be evicted last.
         entries = NamespaceEntries(self._store, account, clock=lambda: self._now)
         work_us = yield from entries.choose_protection_cutoff()
 
+        # Measure the entries in each of the four places that store them.
         areas = _Areas(
-            packed=AreaRanking(entries.packed, MAX_KEPT_ENTRIES),
-            persistent=AreaRanking(entries.persistent, MAX_KEPT_ENTRIES),
-            shared=AreaRanking(entries.shared),
-            hot=AreaRanking(entries.hot, MAX_KEPT_ENTRIES),
+            packed=AreaRanking(entries.packed, MAX_KEPT_ENTRIES),  # in compressed blocks
+            persistent=AreaRanking(entries.persistent, MAX_KEPT_ENTRIES),  # in the database
+            shared=AreaRanking(entries.shared),  # in internal namespaces
+            hot=AreaRanking(entries.hot, MAX_KEPT_ENTRIES),  # in memory
         )
         for area in areas:
             work_us += yield from area.count()
         account.note_count(sum(area.size_bytes for area in areas), written_bytes)
 
-        if self._free_bytes(account) < 0:
+        is_over_quota = self._free_bytes(account) < 0
+        if is_over_quota:
             yield from self._evict_excess(account, areas)
             self._last_rounds[account] = _LastRound(began_at, store_state=None)  # Measure again.
         else:
-            account.note_over(since=inf)
+            account.note_over(since=inf)  # Infinity means that it is not over its quota.
             self._last_rounds[account] = _LastRound(began_at, store_state)
 
         # Pause for so long that routine rounds take only MAX_TIME_FRACTION of the time.
         work_s = work_us / 1e6
-        self._routine_at = self._now + work_s / MAX_TIME_FRACTION
+        self._next_routine_round_at = self._now + work_s / MAX_TIME_FRACTION
 
     def _evict_excess(self, account: Account, areas: _Areas) -> Steps:
         """Bring a namespace below its quota, by evicting first large values and then entries."""
         large_value_bytes = self._parts.room.trim_to_quota(account, self._now)
-        room_bytes = account.max_entry_bytes(large_value_bytes)
+        room_bytes = account.max_entry_bytes(large_value_bytes)  # what the large values leave
         if account.entry_bytes <= room_bytes:
             return
 
-        if self._store.ledger_index.is_open:
-            lower_areas = [areas.packed, areas.persistent, areas.shared]
-            fixed_bytes = 0.0
+        can_evict_persistent = self._store.ledger_index.is_open  # Their database must be usable.
+        if can_evict_persistent:
+            other_areas = [areas.packed, areas.persistent, areas.shared]
+            unevictable_bytes = 0.0
         else:
-            # The persistent entries cannot be evicted now, so the others must leave room for them.
-            lower_areas = [areas.packed, areas.shared]
-            fixed_bytes = areas.persistent.size_bytes
+            other_areas = [areas.packed, areas.shared]
+            unevictable_bytes = areas.persistent.size_bytes
 
+        # Go a little below the limit, so that the next few writes need no eviction.
         target_bytes = room_bytes * (1 - 1 / SLACK_DIVISOR)
-        yield from _evict(account, areas.hot, lower_areas, target_bytes, fixed_bytes)
+        yield from _evict(account, areas.hot, other_areas, target_bytes, unevictable_bytes)
 
-    def _charge_shared_entries(self) -> Iterator[None]:
-        """Charge the uncounted upload leases and catalog entries to the quotas of their namespaces.
+    def _charge_internal_entries(self) -> Iterator[None]:
+        """Scan the store for internal entries that are not counted against any quota yet.
 
-        They are uncounted if they were stored before the quota was set, or while they were hidden
-        as possibly outdated.
+        These are leases of uploads, and the catalog's records of cached functions. They are
+        normally counted when they are written. But they may be older than the quota, or may have
+        been hidden for a time as possibly outdated.
         """
         for prefix in SHARED_PREFIXES:
             position = 0
@@ -382,7 +397,8 @@ class Quotas(Job):
                     metadata_only=False,
                     max_entries=KEYS_PER_PAGE,
                 )
-                finished_at: list[float] = []  # The callback appends the time when it has read.
+                # The page is filled in the background. The callback then appends the time.
+                finished_at: list[float] = []
                 self._walk.read(page, finished_at.append, self._now)
 
                 yield  # Read at most one page in each tick.
@@ -407,35 +423,36 @@ class Quotas(Job):
 def _evict(
     account: Account,
     hot: AreaRanking,
-    lower: list[AreaRanking],
+    other_areas: list[AreaRanking],
     max_bytes: float,
-    fixed_bytes: float,
+    unevictable_bytes: float,
 ) -> Steps:
-    """Evict a namespace's entries down to ``max_bytes``, divided among the storage areas.
+    """Divide a namespace's room among the areas that store its entries, and shrink each to fit.
 
     Args:
-        account: The namespace's account.
-        hot: Its entries in the hot tier.
-        lower: Its entries in each of the other areas.
-        max_bytes: How much may remain.
-        fixed_bytes: The size of further entries that cannot be evicted.
+        account: The namespace's account, which counts the evictions.
+        hot: Its entries in memory.
+        other_areas: Its entries elsewhere, such as in compressed blocks or in the database.
+        max_bytes: The room that all of its entries may take.
+        unevictable_bytes: The size of further entries, which take room but cannot be evicted now.
     """
-    # Protected entries, which are the most valuable ones, get their room first.
-    protected_bytes = {
-        area: min(area.protected_bytes, PROTECTED_SHARE * max_bytes) for area in lower
-    }
+    # 1. The most valuable (protected) entries get their room first, up to a limit.
+    max_protected_bytes = PROTECTED_SHARE * max_bytes
+    protected_bytes = {area: min(area.protected_bytes, max_protected_bytes) for area in other_areas}
     unprotected_room = max_bytes - sum(protected_bytes.values())
 
-    # The hot tier comes next, because it has the newest and most frequently read entries.
-    remaining_room = max(unprotected_room - hot.size_bytes - fixed_bytes, 0)
+    # 2. The entries in memory come next, because they are the newest and most frequently read.
+    remaining_room = max(unprotected_room - hot.size_bytes - unevictable_bytes, 0)
 
-    # Ages cannot be compared between the other areas, so each may claim an equal share of the rest.
-    # Going from the smallest to the largest passes on the room that an area does not need.
-    smallest_first = sorted(lower, key=lambda area: area.size_bytes - protected_bytes[area])
-    for done_count, area in enumerate(smallest_first):
-        equal_share = remaining_room / (len(lower) - done_count)
-        allowed_bytes = min(area.size_bytes - protected_bytes[area], equal_share)
+    # 3. The other areas share the rest equally, because their entries' ages cannot be compared. The
+    #    smallest goes first, so that the room that it does not need passes to the larger ones.
+    smallest_first = sorted(other_areas, key=lambda area: area.size_bytes - protected_bytes[area])
+    areas_left = len(other_areas)
+    for area in smallest_first:
+        unprotected_bytes = area.size_bytes - protected_bytes[area]
+        allowed_bytes = min(unprotected_bytes, remaining_room / areas_left)
         remaining_room -= allowed_bytes
+        areas_left -= 1
         yield from area.shrink(account, protected_bytes[area] + allowed_bytes)
 
     yield from hot.shrink(account, unprotected_room)

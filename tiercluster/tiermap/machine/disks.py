@@ -128,30 +128,34 @@ def use_ledgers(tier_map: TierMap) -> Verdict:
 
 
 def last_copies(tier_map: TierMap, command: LastCopies) -> Verdict:
-    """Record whether a member may have the only copies of some values on its disk.
+    """Record whether an absent member may have the only copies of some values on its disk.
 
-    The flag is set while such a member is away. It is cleared when the member returns, and reports
-    that the values are back or gone.
+    Other members set this flag when they miss those values (AWAY). The member itself clears it
+    after its return, when the values are available again (BACK) or are lost (GONE).
     """
     member = tier_map.member(command.node)
     if member is None:
         return unknown(command.node)
 
-    are_copies_away = command.whereabouts is Whereabouts.AWAY
-    if are_copies_away == member.keeps_last_copies:
+    should_set_flag = command.whereabouts is Whereabouts.AWAY
+    if should_set_flag == member.keeps_last_copies:
         return noop(f"the map already records where the last copies of {member.id} are")
-    if command.whereabouts is Whereabouts.BACK and member.changed_version > command.known_version:
+
+    # The member may have failed again since it said that the values are back.
+    has_changed_since = member.changed_version > command.known_version
+    if command.whereabouts is Whereabouts.BACK and has_changed_since:
         return stale(f"{member.id} has changed since version {command.known_version}")
 
-    after = with_member(tier_map, replace(member, keeps_last_copies=are_copies_away))
+    after = with_member(tier_map, replace(member, keeps_last_copies=should_set_flag))
     return done(after, f"the last copies of {member.id} are {command.whereabouts}")
 
 
 def invalidate_ledger(tier_map: TierMap, command: InvalidateLedger) -> Verdict:
-    """Record that a member's ledger has missed writes, and must not be trusted after a crash.
+    """Record that a member's database of persistent entries (its ledger) has missed writes.
 
-    This applies only to a ledger that was last written under ``command.known_version`` or earlier.
-    So a late duplicate of the command does not affect a newer ledger.
+    The ledger must then not be trusted after a crash. Each ledger notes the map version under which
+    it was last written. Only a ledger up to ``command.known_version`` is invalidated, so that a
+    late duplicate of the command does not affect a newer one.
     """
     member = tier_map.member(command.node)
     if member is None:
@@ -159,8 +163,8 @@ def invalidate_ledger(tier_map: TierMap, command: InvalidateLedger) -> Verdict:
     if command.known_version > tier_map.version:
         return stale(f"the map has version {tier_map.version}, not {command.known_version}")
 
-    # A stopping node saves the changes that its ledger has missed, together with a ledger header.
-    # Accepting the command now would invalidate that header.
+    # When the cluster stops, the node saves the writes that its ledger has missed. Accepting the
+    # command now would invalidate those too.
     if tier_map.is_stopped:
         return stale(tier_map.why_stopped)
     if command.known_version <= member.ledger_invalid_until:

@@ -2,6 +2,9 @@
 
 Keys are hashed into *slots*. The hash *ring* gives each slot an owner and replicas, which together
 are its *holders*.
+
+Each version notes how slots may have moved (`_record_slot_movements`). A replica that is marked out
+of sync loses slots too, but `Member.out_of_sync_version` records that separately.
 """
 
 from __future__ import annotations
@@ -46,49 +49,49 @@ _COMMANDS_THAT_MOVE_KEYS = (
 
 
 def apply_frame(state: MapState, frame: bytes) -> MapState:
-    """Apply an encoded command from the log. An invalid one changes nothing, on any member.
-
-    The log may still hold commands in the previous release's encoding (format 3). Each map has a
-    digest of all commands so far, which the nodes compare to check that they agree.
-    """
+    """Decode a command from the log, and apply it. An invalid command changes nothing."""
     try:
         format_version, command = decode_with_format(frame)
     except ValueError:
         return state
-    if format_version != format3.VERSION:
+
+    is_from_previous_release = format_version == format3.VERSION
+    if not is_from_previous_release:
         return apply(state, command)
 
-    # The digest must cover the command as it was written. Otherwise an upgrade would fork the map:
-    # 1. Voter A has a snapshot of version 10, and voter B one of version 20.
-    # 2. Both are upgraded, and A replays the commands up to version 20 with new digests.
-    # 3. B's snapshot has the old digest of that version, so the two never agree again.
+    # Nodes check that they agree by comparing a hash of all commands so far. So the original bytes
+    # must be hashed, and not the command's new encoding. Otherwise:
+    # 1. A has a snapshot of version 10, and B one of version 20. Both are upgraded.
+    # 2. A replays the commands up to version 20, and gets a new hash.
+    # 3. B's snapshot has the old hash, so the two never agree again.
     state = apply(state, command, frame)
     return replace(state, map=format3.reset_drain_modes(state.map))
 
 
 def apply(state: MapState, command: Command, frame: bytes | None = None) -> MapState:
-    """Apply one committed command to the tier map's state, and return the next state.
+    """Apply one committed command, and return the next state.
 
-    The state records the results (outcomes) of recent commands. A command whose id is already among
-    them is a duplicate, and changes nothing. Any other command adds its outcome. If the command
-    takes effect, it also creates the next version of the map, and events that describe the change.
-
-    ``frame`` is the command's encoding, if that differs from what `encode_command` gives today.
+    The state consists of the tier map, its recent events, and the outcomes of recent commands.
+    ``frame`` is the command's original encoding, if an earlier release has written it.
     """
     is_duplicate = any(outcome.command_id == command.id for outcome in state.outcomes)
     if is_duplicate:
         return state
 
+    # If the command takes effect, it creates a new version of the map.
     verdict = _run_handler(state.map, command)
     new_map = _build_next_version(state.map, verdict, command)
     if new_map is not state.map:
         digest = _digest(state.map.digest, frame or encode_command(command), new_map.version)
         new_map = replace(new_map, digest=digest)
+
+    # Describe the change for operators.
     new_events = (
         *events_of(state.map, new_map, command),
         *placement_events(state, new_map, command),
     )
 
+    # Record the outcome, even of a rejected command, so that its proposer can look it up.
     summary_of_events = brief(", ".join(f"{event.ref} {event.to_state}" for event in new_events))
     outcome = Outcome(
         command_id=command.id,
@@ -206,65 +209,71 @@ def _run_handler(tier_map: TierMap, command: Command) -> Verdict:
 
 
 def _build_next_version(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
-    """Build the next version of the tier map from the change that a command's handler has made.
+    """Turn the map that a command's handler has edited (``verdict.after``) into the next version.
 
     Returns:
-        The new map without its digest, or ``before`` if the verdict changes nothing.
+        The new map, still without its digest. If nothing has changed, ``before`` itself.
     """
     if verdict.after is None:
         return before
-    # A reported loss changes nothing in the map. It still needs a new version, because readers ask
-    # for the events that are newer than some version.
+    # A report of lost values changes nothing in the map. But it creates an event, and each event
+    # needs a new version, because readers ask for the events since some version.
     if verdict.after == before and not isinstance(command, commands.ValuesLost):
         return before
 
-    # A forced replacement of the voters makes the version jump ahead.
+    # The version normally rises by one. Replacing the voters by force makes it jump ahead.
     version = max(before.version + 1, verdict.after.recovery_version)
 
-    # Derive the consequences of the change, such as members that go DOWN or must backfill.
+    # Derive the consequences: who must copy entries, who grants leases, who is now DOWN, and
+    # whether the cluster stops.
     after = replication.with_backfills(before, verdict.after)
     after = reports.normalize_grantors(before, after)
     after = reports.normalize_reports(after)
     after = stops.normalize_stop(before, after, version)
 
+    # Note the new version on everything that has changed.
     members = tuple(
-        _stamp_changes(before.member(member.id), member, version, command.by)
+        _with_change_versions(before.member(member.id), member, version, command.by)
         for member in after.members
     )
-    return replace(_record_slot_movements(before, after, version), version=version, members=members)
+    after = _record_slot_movements(before, after, version)
+    return replace(after, version=version, members=members)
 
 
 def _record_slot_movements(before: TierMap, after: TierMap, version: int) -> TierMap:
-    """Return the new map, with ``version`` noted for each way in which slots may have moved.
+    """Return the map ``after``, with a note of how slots may have moved in this ``version``.
 
-    A node that has missed some versions of the map compares these fields with the last version that
-    it knew, to decide whether its entries are still current:
-
-    - ``ring_version``: a slot may have another owner.
-    - ``holders_version``: a slot may have another owner or other replicas.
-    - ``displaced_version``: a serving member may have stopped storing a slot.
-    - ``slot_taken_version``: a serving member may have stopped owning a slot.
-    - ``slot_returned_after``: a slot that was taken up to this version may have been given back.
+    For each kind of move, the map keeps the last version in which one may have happened. A node
+    that has missed some versions uses these notes to tell whether its entries are still current.
     """
     may_lose_slot, may_gain_slot = _moves_of_slots(before, after)
-    may_displace = _may_take_slot_from_holder(before, after)
 
+    # A slot may have a new owner.
+    ring_version = version if _may_change_owners(before, after) else before.ring_version
+
+    # A slot may have a new owner or new replicas. Here the last two versions are kept.
     holders_version = before.holders_version
     previous_holders_version = before.previous_holders_version
     if _may_change_holders(before, after):
         previous_holders_version = holders_version
         holders_version = version
 
+    # A member that still serves may have stopped storing a slot, or stopped owning one.
+    may_stop_storing = _may_take_slot_from_holder(before, after)
+    displaced_version = version if may_stop_storing else before.displaced_version
+    slot_taken_version = version if may_lose_slot else before.slot_taken_version
+
+    # If a member gains a slot, that may be one which was taken from it earlier.
     returned_after = before.slot_taken_version if may_gain_slot else before.slot_returned_after
 
     return replace(
         after,
-        ring_version=version if _may_change_owners(before, after) else before.ring_version,
-        displaced_version=version if may_displace else before.displaced_version,
-        slot_taken_version=version if may_lose_slot else before.slot_taken_version,
-        slot_returned_after=returned_after,
+        ring_version=ring_version,
         holders_version=holders_version,
         previous_holders_version=previous_holders_version,
+        displaced_version=displaced_version,
+        slot_taken_version=slot_taken_version,
+        slot_returned_after=returned_after,
     )
 
 
@@ -301,24 +310,21 @@ class _SlotMoves(NamedTuple):
 
 
 def _moves_of_slots(before: TierMap, after: TierMap) -> _SlotMoves:
-    """Determine whether a change of the tier map may move slots to or from a serving member.
+    """Determine whether a map change may make a member that keeps serving lose or gain a slot.
 
-    A member that starts to serve takes slots from the others, and one that stops leaves its slots
-    to them. While the whole cluster is stopped, a member keeps its slots for as long as its disk is
-    valid, which a non-empty ``saved_incarnation`` shows.
+    Such a member loses slots when another begins to serve, and gains slots when another stops.
     """
+    # In a stopped cluster, each member keeps its slots for as long as its saved disk is valid.
     if before.is_stopped:
-        # In a stopped cluster, owners change only if a member's saved disk has become invalid.
-        valid_disks_before = {member.id for member in before.members if member.saved_incarnation}
-        valid_disks_after = {member.id for member in after.members if member.saved_incarnation}
+        valid_disks_before = {member.id for member in before.members if member.has_saved_disk}
+        valid_disks_after = {member.id for member in after.members if member.has_saved_disk}
         has_lost_disk = bool(valid_disks_before - valid_disks_after)
         return _SlotMoves(may_lose_slot=False, may_gain_slot=has_lost_disk)
 
     serving_before = {member.id for member in before.serving}
     serving_after = {member.id for member in after.serving}
-    if after.is_stopped:
-        # Only a member with a valid saved disk keeps its slots through the stop.
-        remaining_owners = {member.id for member in after.serving if member.saved_incarnation}
+    if after.is_stopped:  # The cluster stops with this change.
+        remaining_owners = {member.id for member in after.serving if member.has_saved_disk}
     else:
         remaining_owners = serving_after
 
@@ -332,34 +338,32 @@ def _moves_of_slots(before: TierMap, after: TierMap) -> _SlotMoves:
 
 
 def _may_take_slot_from_holder(before: TierMap, after: TierMap) -> bool:
-    """Return whether this map change may take a slot from a member that keeps serving.
+    """Return whether this map change may make a member that keeps serving stop storing a slot.
 
-    A node that has missed such a change cannot trust its entries (`TierMap.displaced_version`).
-
-    If other members only go DOWN or begin to copy entries, a serving member loses nothing: it can
-    only move up in each slot's list of preferred members. A replica that is marked out of sync does
-    lose slots, but `Member.out_of_sync_version` records that separately.
+    That member then misses the slot's writes, so its entries become outdated. The answer errs on
+    the side of True.
     """
     if before.recovery_version != after.recovery_version:
         return True  # The voters were replaced by force.
     if after.is_stopped:
-        return False
+        return False  # No slot moves while the cluster is stopped.
     if before.is_stopped:
         return True  # The cluster resumes.
     if before.roles == after.roles:
-        return False
+        return False  # Nothing that decides where slots are stored has changed.
 
-    # During a rebalance, or with replicas spread over hosts, even moving up can cost a slot.
-    is_rebalancing = bool(before.old_ring)
-    spreads_over_hosts = any(host_number != 0 for *_, host_number in before.ring)
+    # Normally, no member loses a slot because another fails or begins to copy entries. But during a
+    # rebalance, or with replicas spread over hosts, any change can reshuffle a slot's replicas.
+    are_replicas_spread_over_hosts = any(host_number != 0 for *_, host_number in before.ring)
+    if before.is_rebalancing or are_replicas_spread_over_hosts:
+        return True
 
+    # Otherwise a member loses a slot only if the placement changes, or another takes its place.
     has_placement_changed = before.ring != after.new_ring or before.copies != after.copies
-    has_disk_returned = bool(before.excluded_disks - after.excluded_disks)
+    has_failed_disk_returned = bool(before.excluded_disks - after.excluded_disks)
     return (
-        is_rebalancing
-        or spreads_over_hosts
-        or has_placement_changed
-        or has_disk_returned
+        has_placement_changed
+        or has_failed_disk_returned
         or _has_member_entered_service(before, after)
         or _may_release_temporary_replicas(before, after)
         or _has_guest_given_up_slot(before, after)
@@ -391,36 +395,36 @@ def _has_guest_given_up_slot(before: TierMap, after: TierMap) -> bool:
 def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
     """Return whether this map change may take a slot away from a temporary replica.
 
-    A temporary replica stands in for a regular replica that its owner cannot reach (out of sync),
-    or that is still copying the writes it has missed (catching up). It loses the slot when that
-    replica is back, or when another member becomes the better substitute.
+    A temporary replica stands in for a regular one that is unreachable (out of sync), or is still
+    copying the writes that it missed (catching up).
     """
     old_members = {member.id: member for member in before.members if member.can_hold_entries}
     new_members = {member.id: member for member in after.members if member.can_hold_entries}
     old_and_new = [(old_members.get(node, new), new) for node, new in new_members.items()]
 
     if any(old.catching_up or new.catching_up for old, new in old_and_new):
-        return True
+        return True  # A regular replica may be taking its slots back.
     if not any(old.out_of_sync or new.out_of_sync for old, new in old_and_new):
         return False  # There are no temporary replicas.
 
-    # Marking more replicas as out of sync is a usual step of a failover, and must not count:
-    # 1. A freezes. B and C mark it out of sync, and it goes DOWN. B skips one of these maps.
-    # 2. B would distrust its replicas of A's slots, which are the only copies left.
+    # A temporary replica is released if the regular one is back, or if a better stand-in appears.
     is_any_back_in_sync = any(
         set(old.out_of_sync) - set(new.out_of_sync) for old, new in old_and_new
     )
-    have_members_changed = old_members.keys() != new_members.keys()
-    has_serving_changed = any(old.serves != new.serves for old, new in old_and_new)
-    return (
-        is_any_back_in_sync
-        or have_members_changed
-        or has_serving_changed
+    may_choose_other_stand_in = (
+        old_members.keys() != new_members.keys()
+        or any(old.serves != new.serves for old, new in old_and_new)
         or bool(after.excluded_disks)
     )
 
+    # More replicas going out of sync must not count, since that happens in each failover. A node
+    # that skipped such a map would distrust its replicas, which may be the only copies left.
+    return is_any_back_in_sync or may_choose_other_stand_in
 
-def _stamp_changes(before: Member | None, after: Member, version: int, proposer: str) -> Member:
+
+def _with_change_versions(
+    before: Member | None, after: Member, version: int, proposer: str
+) -> Member:
     """Return the member's new record, with the map version noted on each part that has changed.
 
     These versions later serve to reject outdated commands, and to order concurrent drains.

@@ -69,6 +69,7 @@ def events_of(before: TierMap, after: TierMap, command: Command) -> Iterator[Eve
     if before.is_stopped != after.is_stopped:
         yield _stop_event(after, command)
     if isinstance(command, ValuesLost):
+        # If nobody knows which values were lost, the command counts the affected slots instead.
         unit = "slots" if command.cause is Loss.UNACCOUNTED else "values"
         amount = ((unit, command.count),)
         yield _loss_event(after, command, command.by, command.cause, amount)
@@ -89,7 +90,8 @@ def _member_events(
         return
 
     have_voters_changed = after.voters_since == after.version
-    if have_voters_changed and bool(old.raft) != bool(new.raft):
+    has_gained_or_lost_vote = bool(old.raft) != bool(new.raft)  # Only voters have a Raft address.
+    if have_voters_changed and has_gained_or_lost_vote:
         yield _vote_event(after, command, old, new)
 
     for old_record, new_record in zip(old.tiers, new.tiers, strict=False):
@@ -155,9 +157,7 @@ def _stop_event(after: TierMap, command: Command) -> Event:
     else:
         from_state = "STOPPED"
         to_state = "RUNNING"
-        without_disk = ", ".join(
-            member.id for member in after.present if not member.saved_incarnation
-        )
+        without_disk = ", ".join(member.id for member in after.present if not member.has_saved_disk)
         reason = brief(f"without the disks of {without_disk}") if without_disk else "with all disks"
 
     return _create_event(
@@ -209,7 +209,7 @@ def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> E
 
 
 def placement_events(before: MapState, after: TierMap, command: Command) -> Iterator[Event]:
-    """Yield an event if the command has excluded a failed disk, or included it again."""
+    """Yield an event if a failed disk has stopped counting as a replica, or counts as one again."""
     if not isinstance(command, DiskExcluded | DiskIncluded) or after is before.map:
         return
     member = before.map.member(command.node)
@@ -226,7 +226,7 @@ def placement_events(before: MapState, after: TierMap, command: Command) -> Iter
     else:
         return  # The disk was drained, and the events of the drain and the restore say enough.
 
-    tier_state = member.tier(Tier.COLD).state  # It does not change.
+    tier_state = member.disk.state  # It does not change.
     yield _create_event(
         after,
         command,

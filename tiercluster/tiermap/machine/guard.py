@@ -89,26 +89,26 @@ class Guard:
     def _check_limits(
         self, tier: Tier, before: TierMap, after: TierMap, *, is_planned: bool
     ) -> str | None:
-        """Explain why a map change takes too many tiers of one kind (say cold) out of service.
+        """Check that a map change does not take too many tiers of one kind (say, disks) out.
 
-        Both their number and their share of the members' weight are limited by ``max_unavailable``.
-        Any number may be out if they are all on one host, or in one zone, that the cluster can do
-        without. ``is_planned`` is true for an operator's drain. Returns None if the change is
-        allowed.
+        Return the reason to refuse the change, or None. ``is_planned`` is True for maintenance.
         """
         out_before = unavailable(before, tier)
         out_after = set(unavailable(after, tier))
         if out_after.issubset(out_before):
-            return None
+            return None  # The change takes no further tier out.
 
-        # A failed disk whose data other members now store does not block a drain.
+        # A failed disk does not block maintenance, once other members store its data.
         if is_planned and tier is Tier.COLD:
             out_after -= _failed_disks_with_stand_ins(after)
+
+        # Any number may be out if they are all in one host or zone that the cluster can do without.
         members = after.present
         affected = [member for member in members if member.id in out_after]
         if share_dispensable_domain(after, affected):
             return None
 
+        # Otherwise both their number and their share of the total weight are limited.
         allowed = self.allowed_out(len(members))
         if len(affected) > allowed:
             return _describe_too_many_out(tier, out_before, len(members), allowed)
@@ -168,10 +168,10 @@ def _is_healthy(record: TierRecord) -> bool:
 
 
 def share_dispensable_domain(tier_map: TierMap, members: Sequence[Member]) -> bool:
-    """Return whether losing all these members counts as a single fault, however many they are.
+    """Return whether these members are all in one host or zone that the cluster can do without.
 
-    That is so if they share a host or zone that the cluster can do without, because it has fewer
-    than half of the lease grantors.
+    Losing them then counts as a single fault, however many they are. The cluster can do without a
+    host or zone that has fewer than half of the lease grantors.
     """
     grantor_ids = tier_map.lease_grantors
     grantors = [member for member in tier_map.members if member.id in grantor_ids]
@@ -186,23 +186,21 @@ def share_dispensable_domain(tier_map: TierMap, members: Sequence[Member]) -> bo
 
 
 def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str | None:
-    """Check whether a slow tier may be taken out of service.
+    """Return why a slow tier must stay in service, or None if it may be taken out.
 
-    A slow tier is better than none. It is taken out only if all other tiers of its kind are in
-    service, and at least MIN_OTHER_TIERS of them exist.
-
-    Returns:
-        The reason to keep the tier in service, or None if the tier may be taken out.
+    A slow tier is better than none. A slow disk, for example, is taken out only if all other disks
+    are healthy, and there are at least MIN_OTHER_TIERS of them.
     """
-    # Members on the same host may share the slow disk. Ignore them if the host is dispensable.
-    ignored = {ref.node}
+    # The members on one host may share the slow disk. If the cluster can do without that whole
+    # host, only the members on other hosts need to be healthy.
+    ignored_ids = {ref.node}
     slow_member = tier_map.member(ref.node)
     if slow_member is not None:
         same_host = [m for m in tier_map.present if m.machine == slow_member.machine]
         if share_dispensable_domain(tier_map, same_host):
-            ignored = {member.id for member in same_host}
+            ignored_ids = {member.id for member in same_host}
 
-    others = [member for member in tier_map.present if member.id not in ignored]
+    others = [member for member in tier_map.present if member.id not in ignored_ids]
     for member in others:
         problem = _why_cannot_take_over(member, ref.tier)
         if problem is not None:

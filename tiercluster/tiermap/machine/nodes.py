@@ -82,7 +82,7 @@ def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
     if member.incarnation == command.incarnation:
         return _answer_duplicate_join(member)
 
-    # A join replaces only the incarnation that its proposer has seen. Without this check:
+    # Each join has an id (its incarnation), and names the one that it replaces. Without this check:
     #   1. A node proposes its join, and dies. The proposal is still on its way.
     #   2. The node starts again, joins as a new incarnation, and serves.
     #   3. The old join is committed, and replaces the live process with the dead one.
@@ -138,7 +138,8 @@ def _accept_join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verd
     The first member founds the cluster, and fixes the shared settings. A later member with
     different settings is told that they are ignored.
     """
-    is_first_join = not command.expected  # It replaces no earlier incarnation.
+    # A new member on a machine that an operator has drained must not store anything either.
+    is_first_join = not command.expected  # It replaces no earlier join.
     if is_first_join and _joins_drained_machine(tier_map, member):
         member = _mark_all_tiers_drained(member)
 
@@ -183,7 +184,7 @@ def _joins_drained_machine(tier_map: TierMap, member: Member) -> bool:
     if node == member.id:
         return False  # It is the node's first shard, or the node has no shards.
 
-    # A readmitted shard has no incarnation until it joins, and is ignored until then.
+    # Ignore a shard that was removed and readmitted. It has no incarnation until it joins again.
     other_shards = [
         other
         for other in tier_map.present
@@ -282,36 +283,42 @@ def _update_rejoining_member(tier_map: TierMap, member: Member, command: NodeJoi
 def _tiers_after_rejoin(
     tier_map: TierMap, member: Member, command: NodeJoined, *, keeps_disk: bool
 ) -> tuple[TierRecord, ...]:
-    """Return the records of a rejoining member's tiers, with outdated contents invalidated."""
+    """Return the records of a rejoining member's tiers, with outdated contents invalidated.
+
+    ``keeps_disk`` says that the entries on the member's disk are still up to date.
+    """
     records = member.tiers
 
+    # A tier that had failed normally has to pass health probes first. A lone node that recovers
+    # from a crash skips them: it has just written to its disk, and nobody else could serve
+    # meanwhile.
     is_only_member = len(tier_map.present) == 1
     if keeps_disk and command.has_crashed and is_only_member:
-        # Skip the health probes: the node has just written to its disk successfully, and no replica
-        # could serve while the probes run.
         records = tuple(_mark_healthy(record) for record in records)
 
+    # A process that rejoins without having restarted keeps its entries in memory too.
     is_same_process = process_of(command.saved_incarnation) == process_of(command.incarnation)
     if keeps_disk and is_same_process:
-        return records  # The entries in memory are as current as those on disk.
+        return records
     return tuple(_reset_after_restart(record, keeps_disk=keeps_disk) for record in records)
 
 
 def _is_disk_current(tier_map: TierMap, member: Member, command: NodeJoined) -> bool:
     """Return whether the entries on a rejoining member's disk are still up to date."""
-    if not command.saved_incarnation:
+    disk_written_by = command.saved_incarnation  # the id of an earlier run of that node
+    if not disk_written_by:
         return False  # The node has found nothing on its disk.
+
+    # A stopped cluster takes no writes, and has recorded whose disk it waits for.
     if tier_map.is_stopped:
-        # The map has recorded which disk the stopped cluster waits for.
-        return command.saved_incarnation == member.saved_incarnation
+        return disk_written_by == member.saved_incarnation
     if command.has_crashed:
         return False
 
-    # Even a disk that was closed cleanly may be out of date:
-    #   1. A stops, with a key on its disk. B owns the key from then on, and overwrites it.
-    #   2. A comes back, and gets the key back. If it kept its disk, the old value would be there.
-    # But while the map still shows A as serving, no other member has taken over A's keys.
-    return member.serves and command.saved_incarnation == member.incarnation
+    # In a running cluster, another member takes over the keys of a stopped node, and may overwrite
+    # them. So even a cleanly saved disk is current only if the map still shows its writer as
+    # serving.
+    return member.serves and disk_written_by == member.incarnation
 
 
 def _reset_after_restart(record: TierRecord, *, keeps_disk: bool) -> TierRecord:
@@ -345,11 +352,7 @@ def _mark_healthy_and_empty(record: TierRecord) -> TierRecord:
 
 
 def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
-    """Mark a member DOWN after its clean stop.
-
-    If no running member would remain, the cluster is stopped first, so that the next start waits
-    for this member's disk.
-    """
+    """Mark a member DOWN after its clean stop."""
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -358,6 +361,9 @@ def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
 
     stopped_member = take_out_of_service(member, NodeState.DOWN, ReasonCode.STOPPED, "stopped")
     after = with_member(tier_map, stopped_member)
+
+    # If no running member would remain, mark the whole cluster as stopped first, and then try
+    # again. The next start then waits for this member's disk.
     if must_stop_first(after):
         return node_stopped(with_stop(tier_map), command)
     return done(after)

@@ -71,7 +71,7 @@ def node_backfilled(tier_map: TierMap, command: NodeBackfilled) -> Verdict:
     if not member.backfilling and not member.catching_up:
         return noop(f"{member.id} is already serving")
 
-    # The member was complete when it proposed this, but may not be now:
+    # The member had all entries when it proposed this, but may not now. Without this check:
     #   1. C has received all its entries, and proposes NodeBackfilled.
     #   2. Before that is committed, an owner loses touch with C, and ReplicaOutOfSync is committed.
     #   3. That owner acknowledges writes that C does not get.
@@ -93,11 +93,13 @@ def node_backfilled(tier_map: TierMap, command: NodeBackfilled) -> Verdict:
 def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
     """End a rebalance: switch to the new hash ring, and let the new members serve.
 
-    The command is stale if a member or the ring has changed since map version
-    ``command.known_version``, in which the proposer saw that all copies were complete.
+    The proposer has seen, in map version ``command.known_version``, that the new owners have copied
+    all their entries.
     """
-    if not tier_map.old_ring:
+    if not tier_map.is_rebalancing:
         return noop("all keys are already assigned to the current members")
+
+    # After any later change, some copies may be missing again.
     for member in tier_map.members:
         if member.changed_version > command.known_version:
             return stale(f"{member.id} has changed since version {command.known_version}")
@@ -109,7 +111,7 @@ def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
     for member in tier_map.members:
         if member.id in in_old_ring:
             members.append(member)
-        else:
+        else:  # This member is new. It has its entries now, and may serve.
             members.append(replace(member, backfilling=False))
 
     after = replace(tier_map, old_ring=(), members=tuple(members))
@@ -119,10 +121,8 @@ def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
 def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
     """Let members that are stopping or being drained give up their slots.
 
-    The command is rejected as stale if the remaining members may be missing some of their entries.
-
-    Several members of one machine can leave in one command: ``command.along`` lists the others.
-    ``command.keeping`` names those that leave with values for which no other member had room.
+    Several members of one machine can leave in one command. It is rejected if the remaining members
+    may be missing some of their entries.
     """
     after = tier_map
     leaving_owners = set[str]()
@@ -132,11 +132,12 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
         if isinstance(member, Verdict):
             return member
 
+        has_values_nobody_took = node in command.keeping
         updated_member = replace(
             member,
             handed_over=True,
-            stopping=member.stopping or command.stops,  # Its NodeStopping may have been lost.
-            keeps_last_copies=member.keeps_last_copies or node in command.keeping,
+            stopping=member.stopping or command.stops,  # Its earlier announcement may be lost.
+            keeps_last_copies=member.keeps_last_copies or has_values_nobody_took,
         )
         after = with_member(after, updated_member)
         if member.serves:
@@ -162,9 +163,10 @@ def _describe_leaving_members(command: HandedOver) -> str:
 def _find_handover_obstacle(
     before: TierMap, after: TierMap, command: HandedOver, leaving_owners: set[str]
 ) -> str | None:
-    """Explain why the remaining members may be missing entries of the leaving ones, or return None.
+    """Return why the leaving members must not give up their keys yet, or None if they may.
 
-    The proposer saw that they had all entries in map version ``command.known_version``.
+    The proposer saw, in map version ``command.known_version``, that the remaining members had
+    copied all entries. This checks that nothing has happened since to change that.
     """
     remaining = after.serving
     if not remaining:
@@ -179,17 +181,15 @@ def _find_handover_obstacle(
     if last_change > command.known_version:
         return OWNERS_CHANGED.format(last_change)
 
-    # Without replicas, the next owners have copies only for as long as the member is leaving:
-    #   1. A is drained. B has copied its entries, and A proposes the handover.
-    #   2. A is restored, so B drops the copies. A is drained again, and B starts over.
-    #   3. The proposal is committed. B would now own the keys without their entries.
-    if before.copies == 1:
-        for member in before.serving:
-            was_interrupted = (
-                member.changed_version > command.known_version or not member.is_leaving
-            )
-            if member.id in leaving_owners and was_interrupted:
-                return f"the next owners may lack entries of {member.id}"
+    if before.copies != 1:
+        return None
+
+    # Without replicas, the next owners keep their copies only while the member is leaving. If its
+    # drain was canceled meanwhile, they have dropped those, even if a new drain has begun.
+    for member in before.serving:
+        was_interrupted = member.changed_version > command.known_version or not member.is_leaving
+        if member.id in leaving_owners and was_interrupted:
+            return f"the next owners may lack entries of {member.id}"
     return None
 
 
@@ -239,7 +239,7 @@ def replica_in_sync(tier_map: TierMap, command: ReplicaInSync) -> Verdict:
     if owner not in replica.out_of_sync:
         return noop(f"{replica.id} is not out of sync with {owner}")
 
-    # The temporary replica T stays while this replica R is marked as catching up. Otherwise:
+    # Another node T has stood in for this replica R. T must stay until R has caught up. Otherwise:
     #   1. The owner acknowledges writes that only the owner and T have.
     #   2. R returns without those entries, and T drops its copies.
     #   3. The owner dies before R has copied them, and keys that had two copies are lost.
@@ -291,16 +291,17 @@ def _find_reported_replica(
 
 
 def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
-    """Update the members' replication state after a change of the tier map.
+    """Work out what a change of the tier map means for the copying of entries.
 
-    This decides which members must copy missing entries, which drained disks stop counting as
-    replicas, and whether a rebalance begins. ``version`` is the version that ``after`` will get.
+    Return the map ``after`` with those consequences applied. ``version`` is the version it will
+    get.
     """
-    is_still_up = {}
+    is_still_up = {}  # by member: whether it is UP, and has not just restarted
     for member in after.members:
         has_rejoined = _has_rejoined_or_left(before.member(member.id), member)
         is_still_up[member.id] = member.state is NodeState.UP and not has_rejoined
 
+    # Decide for each member which entries it has to copy.
     members = []
     for member in after.members:
         previous = before.member(member.id)
@@ -311,8 +312,11 @@ def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap
     if not any(member.serves for member in members):
         members = [_skip_backfill(member, before, after) for member in members]
 
+    # If the hash ring has changed, the old one stays in force until the new owners have copies.
     old_ring = _old_ring(before, after, tuple(members))
     after = replace(after, members=tuple(members), old_ring=old_ring)
+
+    # Disks that are being drained stop counting as replicas.
     return with_drained_disks_excluded(after, version)
 
 
@@ -400,7 +404,7 @@ def with_backfills(before: TierMap, after: TierMap) -> TierMap:
 def _with_replication_state(
     previous: Member | None, member: Member, is_still_up: dict[str, bool], version: int
 ) -> Member:
-    """Update one member's replication fields after a change of the map.
+    """Return a member's record, updated with which entries it must copy after a map change.
 
     Args:
         previous: The member in the previous map; None if it is new.
@@ -408,31 +412,45 @@ def _with_replication_state(
         is_still_up: For each member's id, whether it is UP and has not just rejoined.
         version: The version of the new map.
     """
-    # Divide the owners whose writes this member has missed. It is out of sync with an owner that is
-    # still running without it. Once that owner has died or restarted, it only has to catch up.
-    out_of_sync = []
-    catching_up = []
+    # Update the owners whose writes this member has missed. A rejoin makes it forget them.
+    out_of_sync: tuple[str, ...] = ()
+    catching_up: tuple[str, ...] = ()
     if not _has_rejoined_or_left(previous, member):
-        missed_owners = {*member.out_of_sync, *member.catching_up} & is_still_up.keys()
-        for owner in sorted(missed_owners):
-            if owner in member.out_of_sync and is_still_up[owner]:
-                out_of_sync.append(owner)
-            else:
-                catching_up.append(owner)
-
+        out_of_sync, catching_up = _divide_missed_owners(member, is_still_up)
     out_of_sync_before = () if previous is None else previous.out_of_sync
     is_newly_out_of_sync = any(owner not in out_of_sync_before for owner in out_of_sync)
-    begins_backfill = _begins_backfill(previous, member)
 
-    # A member that begins a backfill starts empty. It then has no old values to pass on, which is
-    # the purpose of its guest slots.
-    keeps_guest_slots = member.may_be_guest and not begins_backfill
+    # A member that has just joined, or regained a tier, starts empty and copies everything. It then
+    # has no old values to pass on to others, which is what its guest slots are for.
+    starts_empty = _begins_backfill(previous, member)
+    keeps_guest_slots = member.may_be_guest and not starts_empty
+
     return replace(
         member,
-        backfilling=member.can_hold_entries and (begins_backfill or member.backfilling),
-        out_of_sync=tuple(out_of_sync),
-        catching_up=tuple(catching_up),
+        backfilling=member.can_hold_entries and (starts_empty or member.backfilling),
+        out_of_sync=out_of_sync,
+        catching_up=catching_up,
         out_of_sync_version=version if is_newly_out_of_sync else member.out_of_sync_version,
-        emptied_version=version if begins_backfill else member.emptied_version,
+        emptied_version=version if starts_empty else member.emptied_version,
         guest_slots=member.guest_slots if keeps_guest_slots else (),
     )
+
+
+def _divide_missed_owners(
+    member: Member, is_still_up: dict[str, bool]
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Divide the owners whose writes a replica has missed into (out of sync, catching up).
+
+    The replica is out of sync with an owner that keeps writing without it. Once that owner has died
+    or restarted, the replica misses no further writes, and only has to catch up.
+    """
+    missed_owners = {*member.out_of_sync, *member.catching_up} & is_still_up.keys()
+
+    out_of_sync = []
+    catching_up = []
+    for owner in sorted(missed_owners):
+        if owner in member.out_of_sync and is_still_up[owner]:
+            out_of_sync.append(owner)
+        else:
+            catching_up.append(owner)
+    return tuple(out_of_sync), tuple(catching_up)

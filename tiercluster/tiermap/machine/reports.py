@@ -1,4 +1,4 @@
-"""Marks a member DOWN once half of the grantors, which monitor all nodes, report it unreachable.
+"""Marks a member DOWN once half of the grantors (the nodes that monitor all others) report it.
 
 The *grantors* are the few nodes that give every node its lease to serve. A member gets a new
 *incarnation* id at each join.
@@ -34,9 +34,10 @@ MIN_DOMAINS = 3  # for a majority of the grantors to survive the loss of any one
 
 
 def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict:
-    """Record that a grantor cannot reach some members.
+    """Record that one of the monitoring nodes cannot reach some members.
 
-    `normalize_reports` then decides which members have enough such reports to be marked DOWN.
+    This only adds the reports to the map. `normalize_reports` later marks a member DOWN if it has
+    enough of them.
     """
     reporter_rejection = _check_reporter(tier_map, command)
 
@@ -53,8 +54,13 @@ def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict
             results.append(_add_report(member, command, reporter_rejection))
     verdict = _combine_results(tier_map, results)
 
-    # If only stopping members would remain UP, record a cluster stop first, and then try again.
-    if verdict.after is not None and must_stop_first(normalize_reports(verdict.after)):
+    if verdict.after is None:
+        return verdict
+
+    # If the reports would leave only stopping members, the whole cluster is going down. Mark it as
+    # stopped first, so that the next start waits for the reported members' disks too.
+    map_after_reports = normalize_reports(verdict.after)
+    if must_stop_first(map_after_reports):
         return report_unreachable(with_stop(tier_map), command)
     return verdict
 
@@ -151,17 +157,18 @@ def normalize_grantors(before: TierMap, after: TierMap) -> TierMap:
 
 
 def _chosen_grantors(members: Sequence[Member]) -> set[str]:
-    """Choose up to MAX_GRANTORS members as grantors.
+    """Choose up to MAX_GRANTORS members to monitor the others, and to grant their leases.
 
-    A majority of them should survive the loss of one failure domain. So they are spread over zones,
-    or over hosts if there are too few zones.
+    A majority of them should survive the loss of any one failure domain. A domain is a zone or, if
+    there are too few zones, a host.
     """
     has_enough_zones = len({member.domain for member in members}) >= MIN_DOMAINS
     domain_of: Callable[[Member], str] = attrgetter("domain" if has_enough_zones else "machine")
 
-    # Keep picking from the domain, and then the host, that has the fewest grantors so far.
-    # In a tie, prefer current grantors, and then members that are UP.
+    # Among otherwise equal members, prefer the current grantors, and then members that are UP.
     candidates = sorted(members, key=lambda m: (not m.grants_leases, m.state is not NodeState.UP))
+
+    # Keep picking from the domain, and then the host, that has the fewest grantors so far.
     chosen: list[Member] = []
     while candidates and len(chosen) < MAX_GRANTORS:
         per_domain = Counter(domain_of(member) for member in chosen)
@@ -170,7 +177,8 @@ def _chosen_grantors(members: Sequence[Member]) -> set[str]:
         chosen.append(best)
         candidates.remove(best)
 
-    # Undo the last picks while one domain has half of the grantors.
+    # If one domain has ended up with half of them, its loss would leave no majority. Fewer grantors
+    # are better then, so undo the last picks.
     while _has_dominant_domain([domain_of(member) for member in chosen]):
         chosen.pop()
     return {member.id for member in chosen}
@@ -187,8 +195,8 @@ def _has_dominant_domain(grantor_domains: list[str]) -> bool:
 def normalize_reports(tier_map: TierMap) -> TierMap:
     """Mark DOWN each member that half of the grantors report as unreachable.
 
-    Only reports by grantors that are UP count. Members therefore go DOWN one at a time, in the
-    order of their ids, and each one's own reports are removed before the next is considered.
+    A grantor's reports count only while it is UP itself. So members are marked one at a time, and
+    the reports are counted again after each.
     """
     grantors = tier_map.lease_grantors
     while True:
@@ -210,12 +218,13 @@ def _is_voted_out(member: Member, grantor_count: int, tier_map: TierMap) -> bool
     if member.state is not NodeState.UP or len(member.unreachable_by) < required_reports:
         return False
 
-    # A silence of several timeouts always counts.
+    # If it has been silent for several timeouts, it is marked DOWN in any case.
     if len(member.long_unreachable_by) >= required_reports:
         return True
 
-    # After a shorter silence, the member may only be busy. In a cluster stop, all hosts are busy
-    # saving their entries, and a member that is DOWN could not report what it has saved.
+    # After a shorter silence, the member may only be busy. So keep it if the cluster needs it. Also
+    # keep it if it is saving its entries in a cluster stop, which it could not report once it is
+    # DOWN.
     is_saving = tier_map.is_stopped and member.stopping
     return not is_saving and _can_do_without(member, tier_map)
 

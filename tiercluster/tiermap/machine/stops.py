@@ -111,19 +111,14 @@ def must_stop_first(after: TierMap) -> bool:
 
 
 def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
-    """Record what a member has saved to disk during a cluster stop.
-
-    Besides the counts, the map notes whether the member's replicas had confirmed all its changes,
-    and whether it had all its entries. The next start uses both facts to decide which copies to
-    trust.
-    """
+    """Record that a member has saved its entries to its disk, as the whole cluster stops."""
     member = up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
     if not tier_map.is_stopped:
         return stale("the cluster is running")
 
-    # Keep the latest report of each member that is still in the map.
+    # Record how many entries it has saved and lost. Drop the reports of forgotten members.
     stop = tier_map.stop
     reports = {report.node: report for report in stop.saved if tier_map.member(report.node)}
     reports[member.id] = Saved(
@@ -131,11 +126,13 @@ def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
     )
     stop = replace(stop, saved=tuple(reports[node] for node in sorted(reports)))
 
+    # Record two facts by which the next start decides which copies to trust: whether the member's
+    # replicas had confirmed all its writes, and whether the member itself had all its entries.
     if member.id in stop.served and command.is_replicated:
         stop = replace(stop, replicated=tuple(sorted({*stop.replicated, member.id})))
-
     after = replace(tier_map, stop=stop)
     after = record_complete_disk(after, member.id, command.complete_version)
+
     return done(after, f"{member.id} has closed its disk")
 
 
@@ -157,26 +154,27 @@ def record_complete_disk(tier_map: TierMap, node: str, complete_version: int) ->
 def resume_cluster(tier_map: TierMap, command: ResumeCluster) -> Verdict:
     """Let a stopped cluster serve again, once the members that it waits for are back.
 
-    It waits for the members with valid disks, except those that the command lists as too late.
-    Members that have returned with up-to-date disks keep their keys. Other running members must
-    first copy their entries from the rest.
+    The proposer has given up waiting for the members in ``command.late``.
     """
     if not tier_map.is_stopped or tier_map.stop.since != command.since:
         return stale("that stop is over")
 
-    # A process from before the stop may have missed the stop and still serve: it must go DOWN.
+    # A member that is still UP from before the stop may have missed the stop, and still serve. It
+    # must restart or be marked DOWN first.
     not_restarted = {member.id for member in tier_map.up if not tier_map.is_back(member)}
     still_awaited = set(tier_map.awaited) - set(command.late)
     missing = not_restarted | still_awaited
     if missing:
         return stale(f"{min(missing)} is not back")
 
+    # Decide which of the saved disks remain valid.
     members = tuple(_give_up_if_absent(member) for member in tier_map.members)
     members = _discard_needless_disks(tier_map, members)
     members = _mark_intact_members(tier_map, members)
     after = replace(tier_map, members=members, stop=NO_STOP)
 
-    # `normalize_replicas` makes the members that are new since `before` copy their entries.
+    # Members with valid disks keep their keys. The others must first copy their entries, as new
+    # members do. So compare the map with an imaginary one that they had not joined yet.
     before = _as_if_diskless_members_were_new(after)
     return done(normalize_replicas(before, after, tier_map.version + 1))
 
@@ -227,26 +225,27 @@ def _discard_needless_disks(tier_map: TierMap, members: tuple[Member, ...]) -> t
 
 
 def _have_replicas_survived(tier_map: TierMap, members: tuple[Member, ...]) -> bool:
-    """Return whether every entry that some members lost in the stop still has a copy elsewhere.
-
-    Replicas are spread over hosts and zones. So the members that have crashed, lost their disk or
-    not finished copying must all be in one host or zone. In addition, either the cluster can do
-    without that host or zone, or the other members must have saved their entries.
-    """
+    """Return whether the entries that some members lost in a cluster stop all have other copies."""
     # A new member is not in the hash ring yet, and has had nothing to lose.
-    nodes_in_ring = {node for node, *_ in tier_map.ring}
-    ring_members = [m for m in members if m.state is not NodeState.LEFT and m.id in nodes_in_ring]
-    incomplete = [
-        m for m in ring_members if m.has_crashed or m.backfilling or not m.saved_incarnation
+    ids_in_ring = tier_map.ids_in_ring
+    ring_members = [m for m in members if m.state is not NodeState.LEFT and m.id in ids_in_ring]
+    incomplete_members = [
+        m for m in ring_members if m.has_crashed or m.backfilling or not m.has_saved_disk
     ]
 
-    # This check comes first, because the next one only counts votes. While a single server grows
-    # into a cluster, the new members have votes before they have copies.
-    if not _are_in_one_domain(incomplete, ring_members):
+    # An entry's copies are spread over hosts and zones. So some entry may have lost all its copies,
+    # unless the affected members are all in one host or zone.
+    if not _are_in_one_domain(incomplete_members, ring_members):
         return False
-    if guard.share_dispensable_domain(tier_map, incomplete):
+
+    # The other copies are current if the cluster could run without that host or zone. This check
+    # counts only votes, and new members get votes before they get copies, so it is not enough
+    # alone.
+    if guard.share_dispensable_domain(tier_map, incomplete_members):
         return True
-    return _have_others_saved(tier_map, ring_members, incomplete)
+
+    # Otherwise they are known to be current only if their members have reported saving them.
+    return _have_others_saved(tier_map, ring_members, incomplete_members)
 
 
 def _mark_intact_members(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
@@ -316,35 +315,36 @@ def _are_in_one_domain(affected: list[Member], all_members: list[Member]) -> boo
 
 
 def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
-    """Derive the consequences of a change of the map, for a running or a stopped cluster.
+    """Apply the consequences of a map change, which depend on whether the cluster is stopped.
 
-    - A running cluster updates its replication state, and stops once all UP members are stopping.
-    - A cluster that has just stopped records which members served until then.
-    - A cluster that was already stopped keeps its assignment of keys.
-
-    ``version`` is the version that ``after`` will get.
+    Return the map ``after`` with those consequences. ``version`` is the version it will get.
     """
     if not after.is_stopped:
         after = normalize_replicas(before, after, version)
         are_all_stopping = bool(after.up) and all(member.stopping for member in after.up)
         if not are_all_stopping:
             return after
-        # `with_stop` dates the stop one version after the map that it is given.
+
+        # Nobody stays to take over, so the whole cluster stops. `with_stop` adds 1 to the version.
         after = with_stop(replace(after, version=version - 1))
     elif before.is_stopped:
-        # If members have come or gone, `old_ring` keeps the keys where they were.
+        # Keys must not move during a stop. If members have come or gone, keep the old hash ring.
         old_ring = before.ring if before.ring != after.new_ring else ()
         after = replace(after, old_ring=old_ring)
 
-    has_just_stopped = not before.is_stopped
-    if has_just_stopped:
+    # From here on the cluster is stopped. If it has just stopped, record who served until now.
+    if not before.is_stopped:
         last_serving = tuple(member.id for member in before.serving)
         after = replace(after, stop=replace(after.stop, served=last_serving))
     return _update_stopped_members(before, after)
 
 
 def _update_stopped_members(before: TierMap, after: TierMap) -> TierMap:
-    """Update the members of a stopped cluster: they go DOWN together, once all have saved."""
+    """Update the members' records in a stopped cluster, after a change of the map.
+
+    Once all stopping members have saved their entries, they are marked DOWN together. And if a
+    member's disk has been lost, the cluster stops waiting for it.
+    """
     have_all_saved = all(after.stop.report_of(m) is not None for m in after.members if m.stopping)
 
     members = []
@@ -355,29 +355,31 @@ def _update_stopped_members(before: TierMap, after: TierMap) -> TierMap:
 
         previous = before.member(member.id)
         if previous is not None:
-            updated = _check_saved_disk(previous, updated, has_ledgers=after.has_ledgers)
+            updated = _forget_disk_if_lost(previous, updated, has_ledgers=after.has_ledgers)
         members.append(updated)
     return replace(after, members=tuple(members))
 
 
-def _check_saved_disk(previous: Member, member: Member, *, has_ledgers: bool) -> Member:
-    """Return a member of a stopped cluster, with ``saved_incarnation`` cleared if its disk is lost.
+def _forget_disk_if_lost(previous: Member, member: Member, *, has_ledgers: bool) -> Member:
+    """Return a stopped member's record, changed so that nobody waits for its disk if that is lost.
 
-    The cluster then resumes without waiting for that member. A disk is lost if it was emptied, if
-    it can supply no entries, or if its member was removed. ``previous`` is the member's record in
-    the previous map, and ``has_ledgers`` says that the members keep persistent entries on their
-    disks.
+    Args:
+        previous: The member in the previous map.
+        member: The member in the new map.
+        has_ledgers: Whether the members keep persistent entries on their disks.
     """
-    # Going DOWN normally completes a drain. With a valid disk, the drain continues after the start.
+    # When a member goes DOWN, its draining tiers are marked as drained. Undo that if the member has
+    # saved its entries, so that the drain continues after the restart.
     has_gone_down = previous.state is NodeState.UP and member.state is NodeState.DOWN
-    if has_gone_down and member.saved_incarnation:
-        member = replace(member, tiers=previous.tiers)  # Undo the completion.
+    if has_gone_down and member.has_saved_disk:
+        member = replace(member, tiers=previous.tiers)
 
-    disk = member.tier(Tier.COLD)
-    was_emptied = disk.generation != previous.tier(Tier.COLD).generation
+    disk = member.disk
+    was_emptied = disk.generation != previous.disk.generation
+    was_removed = member.state is NodeState.LEFT
     # Even a failed disk may still hold persistent entries, unless it was drained.
-    is_useful = disk.is_readable or (has_ledgers and disk.admin is AdminState.IN)
+    may_have_entries = disk.is_readable or (has_ledgers and disk.admin is AdminState.IN)
 
-    if was_emptied or not is_useful or member.state is NodeState.LEFT:
-        return replace(member, saved_incarnation="")
+    if was_emptied or was_removed or not may_have_entries:
+        return replace(member, saved_incarnation="")  # The cluster no longer waits for it.
     return member

@@ -67,6 +67,7 @@ def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
     if record.health is Health.DOWN:
         return noop(f"{command.ref} is already DOWN")
 
+    # Run the safety checks on the map as it would be without the tier.
     after = with_record(tier_map, command.ref, _mark_failed(record, command))
     refusal = None
     if command.is_slow:
@@ -76,8 +77,9 @@ def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
     if refusal is None:
         return done(after)
 
+    # The tier stays in service. Flag it as suspect, but only once, so that repeated failures do not
+    # create new versions of the map.
     reason = brief(f"refused by a safety check: {refusal}")
-    # A tier is flagged only once, so that repeated failures do not create new versions of the map.
     if command.is_slow or record.suspect:
         return refused(reason)
     suspect_record = _mark_suspect(record, command, reason)
@@ -233,13 +235,13 @@ def _start_member_drain(tier_map: TierMap, member: Member, command: Drain) -> Me
 def drain_stalled(tier_map: TierMap, command: DrainStalled) -> Verdict:
     """Let a member's stalled forced drains finish without waiting for their data to be copied.
 
-    Data that no other member has copied by then is lost. A drain that was forced after the sender's
-    map version (``command.known_version``) keeps waiting.
+    Data that no other member has copied by then is lost.
     """
     member = up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
 
+    # A drain that was forced only after the sender's map version has not had its time yet.
     stalled_tiers = tuple(
         record.tier
         for record in member.tiers
@@ -385,21 +387,21 @@ def restore(tier_map: TierMap, command: Restore) -> Verdict:
 def _restore_tier(record: TierRecord, member: Member) -> TierRecord:
     """Return a tier's record as it is after an operator has put the tier back into service.
 
-    A tier that may have been closed gets a new generation number, which invalidates its old
-    entries. Any tier that is not known to work must first pass its health probes.
+    Unless the tier is known to work, it becomes RECOVERING, and must first pass health probes.
     """
-    match record.admin, record.health:
-        case AdminState.OUT, _:
-            return _mark_restored(record, Health.RECOVERING, record.generation + 1)
-        case AdminState.DRAINING, _ if member.handed_over:
-            # After the handover, the node may already have closed the tier.
-            return _mark_restored(record, Health.RECOVERING, record.generation + 1)
-        case AdminState.DRAINING, Health.UP:
-            return _mark_restored(record, Health.UP, record.generation)
-        case (AdminState.DRAINING, _) | (_, Health.DOWN):
-            return _mark_restored(record, Health.RECOVERING, record.generation)
-        case _:
-            return record
+    is_draining = record.admin is AdminState.DRAINING
+
+    # A node closes a drained tier, and may do so as soon as it has handed over its keys. The tier's
+    # old entries are then invalid, which a higher generation number records.
+    may_have_been_closed = record.admin is AdminState.OUT or (is_draining and member.handed_over)
+    if may_have_been_closed:
+        return _mark_restored(record, Health.RECOVERING, record.generation + 1)
+
+    if is_draining and record.health is Health.UP:
+        return _mark_restored(record, Health.UP, record.generation)
+    if is_draining or record.health is Health.DOWN:
+        return _mark_restored(record, Health.RECOVERING, record.generation)
+    return record  # It is in service, or is recovering already.
 
 
 def _mark_restored(record: TierRecord, health: Health, generation: int) -> TierRecord:

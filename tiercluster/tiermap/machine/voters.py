@@ -72,25 +72,29 @@ def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
         tier_map = replace(tier_map, voter_change=NO_CHANGE)
     verdict = _begin_or_cancel_change(tier_map, member, command)
 
-    # The autopilot must not promote a member whose vote the operator removes. That does not apply
-    # if the operator only cancels an earlier request to add the vote.
-    is_removal = not command.raft
-    cancels_addition = tier_map.voter_change.learner == member.id
+    # Keep the autopilot from giving back a vote that the operator removes.
     updated_member = member
-    if is_removal and not cancels_addition:
+    if _removes_vote_for_good(tier_map, command):
         updated_member = replace(member, declines_vote=True)
 
-    # Even a request that changes no vote must be recorded, if it makes the member decline future
-    # promotions, or confirms a vote that the autopilot might take back.
+    # A request that changes no vote may still matter to the autopilot, and must then be recorded.
+    # For example, the autopilot would take back the second voter's vote if no third followed.
     has_provisional_vote = member.id == tier_map.autopilot.second
-    affects_autopilot = updated_member != member or has_provisional_vote
-    if verdict.code is OutcomeCode.NOOP and affects_autopilot:
+    matters_to_autopilot = updated_member != member or has_provisional_vote
+    if verdict.code is OutcomeCode.NOOP and matters_to_autopilot:
         verdict = done(tier_map, verdict.reason)
     if verdict.after is None:
-        return verdict
+        return verdict  # The map does not change.
 
     after = with_member(verdict.after, updated_member)
     return done(replace(after, autopilot=AUTOPILOT_IDLE), verdict.reason)
+
+
+def _removes_vote_for_good(tier_map: TierMap, command: ChangeVoters) -> bool:
+    """Return whether the operator removes a vote, other than to cancel a request to add it."""
+    is_removal = not command.raft  # Only a voter needs a Raft address.
+    cancels_addition = tier_map.voter_change.learner == command.node
+    return is_removal and not cancels_addition
 
 
 def offer_vote(tier_map: TierMap, command: OfferVote) -> Verdict:
@@ -111,18 +115,17 @@ def offer_vote(tier_map: TierMap, command: OfferVote) -> Verdict:
 
 
 def abandon_step(tier_map: TierMap, command: AbandonStep) -> Verdict:
-    """Cancel an unfinished automatic promotion of a member to Raft voter.
-
-    If a second voter was added but no third has followed, begin to remove the second again, because
-    two voters are more fragile than one.
-    """
-    if not command.since or command.since != growth.unfinished_since(tier_map):
+    """Cancel an automatic promotion of a member to Raft voter, because it is stuck."""
+    # The command names the promotion by the map version in which that began.
+    is_still_stuck = bool(command.since) and command.since == growth.unfinished_since(tier_map)
+    if not is_still_stuck:
         return stale("the automatic addition of voters is no longer at that step")
 
     second_voter = tier_map.autopilot.second
     if not second_voter:
         return done(replace(tier_map, voter_change=NO_CHANGE), "the change was canceled")
 
+    # A second voter was added, but no third has followed. Begin to remove the second again.
     removal = VoterChange(since=tier_map.version + 1, node=second_voter, is_automatic=True)
     after = replace(tier_map, voter_change=removal, autopilot=AutopilotState(second=second_voter))
     return done(
@@ -138,7 +141,7 @@ def _begin_or_cancel_change(tier_map: TierMap, member: Member, command: ChangeVo
         return refused("the map is on etcd, so there are no voters")
 
     pending = tier_map.voter_change
-    has_vote = bool(member.raft)
+    has_vote = bool(member.raft)  # Only a voter has a Raft address.
     should_vote = bool(command.raft)
 
     # Asking for the member's current role cancels a pending change of that role.
@@ -169,8 +172,9 @@ def _refusal_of_pending_change(tier_map: TierMap) -> str | None:
     if len(next_voters) > MAX_VOTERS:
         return f"there are {MAX_VOTERS} voters, which is the limit"
 
+    # A node may run several members (its shards), but only one of them may vote.
     node_by_member = tier_map.first_shard_ids()
-    new_voter = tier_map.voter_change.learner
+    new_voter = tier_map.voter_change.learner  # empty if a voter is being removed
     for voter in next_voters:
         is_on_same_node = node_by_member[voter.id] == node_by_member.get(new_voter)
         if voter.id != new_voter and is_on_same_node:
@@ -199,8 +203,8 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
 
     change = tier_map.voter_change
     next_voters = tier_map.next_voters
-    is_pending = bool(change.since) and change.since == command.since
-    if not is_pending or member not in next_voters:
+    is_about_pending_change = change.is_pending and change.since == command.since
+    if not is_about_pending_change or member not in next_voters:
         return stale("that change of the voters is no longer pending")
 
     # Rebuild the list of ready voters, with this member's new answer in place of its old one.
@@ -223,25 +227,25 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
 def _complete_change(tier_map: TierMap, member: Member) -> Verdict:
     """Give the member its Raft vote or remove it, now that enough future voters are ready.
 
-    The autopilot, which promotes members automatically, avoids ending up with two voters. It adds a
-    second voter only once another member has proved that it can be the third (the standby).
+    Two voters are less reliable than one. So when a cluster grows automatically, the first member
+    that is ready gets no vote yet. It stands by as the third voter, until a second is ready too.
     """
     change = tier_map.voter_change
-    autopilot = tier_map.autopilot
+    autopilot = tier_map.autopilot  # the progress of that automatic growth
 
-    is_second_voter = bool(change.learner) and len(tier_map.voters) == 1
-    if change.is_automatic and is_second_voter:
+    would_be_second_voter = bool(change.learner) and len(tier_map.voters) == 1
+    if change.is_automatic and would_be_second_voter:
         if growth.designated_third_voter(tier_map) is None:
-            # This member becomes the standby, and gets no vote yet.
             autopilot = AutopilotState(standby=member.incarnation)
             after = replace(tier_map, voter_change=NO_CHANGE, autopilot=autopilot)
             return done(after, f"{member.id} is ready to become the third voter")
-        # The member keeps this vote only if the standby follows as the third voter.
+
+        # Remember the second voter, because it loses its vote again if the third does not follow.
         autopilot = replace(autopilot, second=member.id)
     elif change.is_automatic:
-        autopilot = AUTOPILOT_IDLE
+        autopilot = AUTOPILOT_IDLE  # The growth is complete, or has been undone.
 
-    after = with_member(tier_map, replace(member, raft=change.raft))
+    after = with_member(tier_map, replace(member, raft=change.raft))  # No address means no vote.
     after = replace(after, autopilot=autopilot)
     after = _with_new_voters(after, since=tier_map.version + 1)
     return done(after, describe_voters(after))
@@ -266,7 +270,10 @@ def _are_enough_ready(tier_map: TierMap) -> bool:
 
 
 def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
-    """Make one node the only voter, by a forced reconfiguration after the quorum was lost."""
+    """Make one node the only voter, after so many voters were lost that there is no quorum.
+
+    An operator forces this. All members except ``command.survivors`` are treated as lost.
+    """
     new_voter = tier_map.member(command.node)
     if new_voter is None or new_voter.state is NodeState.LEFT:
         return unknown(command.node)
@@ -296,6 +303,7 @@ def resolve_split_brain(tier_map: TierMap, command: ResolveSplitBrain) -> Verdic
 
     Each side has missed the other's writes, so all members go DOWN and rejoin without entries.
     """
+    # Resolving a split changes `recovery_version`, so a repeated command no longer matches.
     if not tier_map.raft_voters or command.since != tier_map.recovery_version:
         return stale(f"the voters were last recovered in version {tier_map.recovery_version}")
 

@@ -100,7 +100,9 @@ class VoterAdmission:
         self.phase = AdmissionPhase.VOTER if admitted else AdmissionPhase.COLLECTING
         self._answers: dict[str, LogPosition] = {}  # what each peer has reported
         self._target_index = EMPTY_INDEX  # must be committed here before this member votes
-        self._has_successor = False  # whether a peer already belongs to a later set of voters
+        self._has_peer_with_newer_voters = (
+            False  # whether a peer already belongs to a later set of voters
+        )
 
     @property
     def may_vote(self) -> bool:
@@ -135,7 +137,7 @@ class VoterAdmission:
         That proves that our set has had a leader, so this member is not needed for a first
         election.
         """
-        self._has_successor = True
+        self._has_peer_with_newer_voters = True
         self.on_answer(peer, FIRST_TERM, EMPTY_INDEX)
 
     def forget_answers(self) -> None:
@@ -144,10 +146,10 @@ class VoterAdmission:
             self._answers.clear()
 
     def decide(self, commit_index: int, now: float) -> Step | None:
-        """Return what the caller must do next so that this member can vote, or None for nothing.
+        """Return the next step toward letting this member vote, or None if there is nothing to do.
 
-        That is either to adopt the peers' highest term (`Adopt`), or to record on disk that the
-        member may vote (`Admit`).
+        The member first asks all peers how far their logs reach. It then adopts their highest term
+        (`Adopt`), and copies their log. Once it has caught up, it may vote (`Admit`).
         """
         if self.phase is AdmissionPhase.VOTER:
             return None
@@ -155,11 +157,12 @@ class VoterAdmission:
             has_caught_up = commit_index >= self._target_index
             return self._admit() if has_caught_up else None
 
+        # The member is still collecting its peers' answers.
         have_all_answered = len(self._answers) == len(self._peers)
         if have_all_answered and self._is_initial_state_available():
             return self._begin_catching_up()
 
-        # Let a new cluster form although a minority has not been started yet.
+        # If most members have empty logs, the cluster is new. Let it form without the rest.
         has_waited_enough = now - self._started_at >= self._timeout_s
         if has_waited_enough and self._is_majority_empty():
             return self._admit()
@@ -182,25 +185,25 @@ class VoterAdmission:
         return Admit()
 
     def _is_needed_for_first_election(self) -> bool:
-        """Return whether a new group of voters cannot elect its first leader without our vote.
+        """Return whether a new set of voters cannot elect its first leader without our vote.
 
-        Each change of the voters begins a new log, whose initial state is at `_initial_index`. A
-        peer with a later term or a longer log shows that there has been an election, and so does a
-        peer that has already moved on to a later group (a successor).
+        If so, this member may vote without catching up, since there is no leader to catch up with.
         """
+        # Each set of voters begins a new log, at FIRST_TERM and `_initial_index`. A peer that is
+        # beyond either, or already has still newer voters, shows that there has been an election.
         answers = self._answers.values()
-        has_had_election = self._has_successor or any(
+        has_had_election = self._has_peer_with_newer_voters or any(
             answer.term > FIRST_TERM or answer.last_index > self._initial_index
             for answer in answers
         )
         if has_had_election:
             return False
 
-        # A majority that has the log's initial state can elect a leader alone. Voting would then be
-        # unsafe: with two of five disks lost, there may have been an election that the answers
-        # do not show.
-        ready_peers = [answer for answer in answers if answer.last_index == self._initial_index]
-        return not self._is_majority(len(ready_peers))
+        # If a majority has begun that log, it can elect a leader without us. Our vote would then be
+        # unsafe: if two of five disks were lost, we may have forgotten an election that nobody
+        # shows.
+        peers_with_log = [answer for answer in answers if answer.last_index == self._initial_index]
+        return not self._is_majority(len(peers_with_log))
 
     def _is_majority(self, count: int) -> bool:
         """Return whether this many voters are more than half of all, including this member."""

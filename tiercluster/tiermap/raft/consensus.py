@@ -53,7 +53,8 @@ S = TypeVar("S")
 Callback = Callable[..., None]
 
 FIRST_ENTRY: Entry = (NO_OP, 1, 0)  # the library starts every log with it
-MAX_PASSED = 256  # versions in one tick; a death takes one for each report, by half of all members
+# The most versions in one tick. A death takes one for each report, by half of all members.
+MAX_INTERMEDIATE_STATES = 256
 MAX_DIGESTS = 1024  # log indices whose digest is kept, to compare with slower members
 FORGOTTEN = "(forgotten)"  # stands for a vote that this member may have given and forgotten
 SILENT_HEARTBEATS = 3  # a leader that has missed this many heartbeats counts as silent
@@ -111,27 +112,25 @@ class Application(Generic[S]):
     cluster_id: Callable[[S], str] = lambda state: ""
 
     def until_voters_change(self, since: int) -> Application[S]:
-        """Return a state machine that ignores all commands after the next change of voters.
+        """Return a state machine that ignores all commands after the next change of the voters.
 
-        Each set of voters has its own log. The next log must start from exactly the state in which
-        the voters were changed.
+        Each set of voters has its own Raft log. The next log starts from the state just after the
+        change, so any later command in this log would be missing from it.
 
         Args:
-            since: The version that set the voters of this log.
+            since: The version in which this log's voters were chosen.
         """
 
-        def apply_until_voters_change(state: S, frame: bytes) -> S:
-            # The old voters may commit more entries before they learn that their log has ended:
-            #   1. They commit a change of the voters, and then another command.
-            #   2. A has applied only the change, and begins the next log with that state.
-            #   3. B has applied the command too, and its proposer considers it done.
-            #   4. The next log is missing the command, and gives its version to another one.
+        def apply_unless_voters_changed(state: S, frame: bytes) -> S:
+            # The old voters may commit a few more commands before they learn that their log has
+            # ended. If such a command took effect, its proposer would consider it done, and the
+            # next log would give its version to another command.
             have_voters_changed = self.voters_since(state) != since
             if have_voters_changed:
                 return state
             return self.apply(state, frame)
 
-        return replace(self, apply=apply_until_voters_change)
+        return replace(self, apply=apply_unless_voters_changed)
 
 
 class Poller(Protocol):
@@ -191,10 +190,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         self._journal = journal
         self._snapshots = snapshots
         self._admission = admission
-        self._admit = admit
+        self._admit = admit  # records on disk that this member may vote
         self._application = application
         self._clock = clock
 
+        # The state of elections. Before it stands, a member asks if it would win (a pre-vote).
         voter_count = len(peers) + 1
         self._prevote = PreVote(
             voters=voter_count, retry_s=conf.raftMinTimeout / 4, valid_s=conf.raftMinTimeout
@@ -205,10 +205,10 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         self._last_heartbeat_ack: _HeartbeatAck | None = None
         self._last_heartbeat_ack_at = 0.0
 
-        # The results of applying the log. The driver empties `passed` and `barriers`.
+        # The results of applying the log. The caller collects the earlier states and the barriers.
         self.state: S = application.initial
-        self.passed: deque[S] = deque(maxlen=MAX_PASSED)  # the states before the current one
-        self.barriers: list[bytes] = []  # the keys of applied barriers
+        self.earlier_states: deque[S] = deque(maxlen=MAX_INTERMEDIATE_STATES)
+        self.applied_barriers: list[bytes] = []  # the keys of no-ops that someone is waiting for
         self.failed_frames = 0
         self.digests = Digests(voter_count)
 
@@ -236,11 +236,10 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         close_pipe(vars(self).get("_SyncObj__pipeNotifier"))
         self._SyncObj__pipeNotifier = NullNotifier()
 
-        # H6. The library counts request ids from zero in every process:
+        # Begin with a higher request id at each start. The library would begin at zero (bug H6):
         #   1. A follower forwards a command to the leader as request 1, and restarts.
         #   2. It forwards another command, again as request 1. That one is lost.
         #   3. The leader's answer to the first arrives, and the second is reported as committed.
-        # Our first id is higher at each start.
         self._SyncObj__commandsLocalCounter = first_request_id
 
         self._SyncObj__serializer = self._snapshots
@@ -338,42 +337,51 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         super().doTick(timeToWait)
 
     def _advance_admission(self) -> None:
-        """Take the steps that are due before a member that started with an empty disk may vote."""
+        """Take the steps that are due before a member that started with an empty disk may vote.
+
+        Such a member may have forgotten its earlier votes, and must not vote twice in one term.
+        """
         while True:
             step = self._admission.decide(self.commit_index, self._clock())
             if step is None:
                 return
 
             if isinstance(step, Adopt):
-                # We may have voted in this term before the disk was lost, so must not vote again.
+                # Adopt the peers' highest term, and assume that we have voted in it already.
                 term = max(step.term, self.term)
                 voted_for = FORGOTTEN if term else None
                 self._SyncObj__setCurrentTerm(term, voted_for)
-            else:
+            else:  # We have caught up with the peers' logs.
                 self._admit()
 
     def _SyncObj__onMessageReceived(self, node: Node, message: Body) -> None:
-        """Handle a peer's message ourselves, pass it to pysyncobj, or drop it if a guard fails.
+        """Handle a peer's message ourselves, or pass it to pysyncobj. Drop it if no case matches.
 
-        A member that has started with an empty disk may have forgotten its votes, so it ignores
-        elections and leaders until `_admission` allows them. `_record_vote` is false for a vote
-        that must not count, such as a duplicate.
+        A member that has started with an empty disk may have forgotten its votes. So it ignores
+        elections and leaders until `_admission` allows them.
         """
         pass_to_library = super()._SyncObj__onMessageReceived
         match message["type"]:
+            # Elections.
             case "pre_vote":
                 self._on_pre_vote(node, message)
             case "pre_vote_answer":
                 self._on_pre_vote_answer(node, message)
             case "request_vote" if self._admission.may_vote:
                 pass_to_library(node, message)
-            case "response_vote" if self._record_vote(node, message["term"]):
-                pass_to_library(node, message)
+            case "response_vote":
+                is_new_vote = self._record_vote(node, message["term"])
+                if is_new_vote:
+                    pass_to_library(node, message)
+
+            # A leader's log entries, and a follower's answer to them.
             case "append_entries" if self._admission.may_follow:
                 self._on_append_entries(node, message)
             case "next_node_idx":
                 self._on_follower_answer(node, message)
-            case "apply_command" if is_append(message["command"]):  # no change of members (H4)
+
+            # A command that a follower forwards to the leader. It must not change the members (H4).
+            case "apply_command" if is_append(message["command"]):
                 pass_to_library(node, message)
             case "apply_command_response":
                 pass_to_library(node, message)
@@ -384,11 +392,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         self._last_heartbeat_ack_at = float("-inf")  # Our last acknowledgement may have been lost.
 
         if self.is_leader:
-            # H9. The peer may have lost its disk since its last connection:
+            # The peer may have lost its disk, so it must acknowledge its entries again. Otherwise
+            # (H9):
             #   1. A, the leader of five, appends an entry. B acknowledges it.
             #   2. B's disk is replaced, and B starts again, empty.
-            #   3. C acknowledges the entry. A counts three copies and commits, but two exist.
-            # So the peer must acknowledge again what it still has.
+            #   3. C acknowledges the entry. A counts three copies and commits, but only two exist.
             self._SyncObj__raftMatchIndex[node] = 0
             self._SyncObj__raftNextIndex[node] = self._journal.last_index + 1
 
@@ -545,13 +553,13 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
 
     def _on_follower_answer(self, node: Node, message: Body) -> None:
         """Handle a follower's answer to append_entries, unless it belongs to another term."""
-        if message["term"] > self.term:
+        if message["term"] > self.term:  # There has been a newer election, so we no longer lead.
             if self._admission.may_vote:
                 self._step_down(message["term"])
                 self._postpone_election()
             return
 
-        # H1. The library's acknowledgements carry no term. With five members:
+        # Ignore answers from earlier terms. The library would count them (bug H1). With 5 members:
         #   1. A leads. Some entries reach only B, whose acknowledgements are delayed.
         #   2. C is elected, and replaces those entries in A's log.
         #   3. A is elected again. It appends new entries at the same indices, which reach only D.
@@ -565,12 +573,13 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         self._SyncObj__lastResponseTime[node] = self._clock()
 
     def _update_follower_progress(self, follower: Node, answer: Body) -> None:
-        """Update how much of our log a follower has, and which entry to send it next.
+        """Update from a follower's answer how much of our log it has, and what to send it next.
 
-        The answer is an acknowledgement, or a reset, which asks the leader to go back in the log.
+        The follower either acknowledges entries (success), or asks us to go back in the log
+        (reset).
         """
-        match_index = self._SyncObj__raftMatchIndex
-        next_index = self._SyncObj__raftNextIndex
+        match_index = self._SyncObj__raftMatchIndex  # by follower, the last entry that it has
+        next_index = self._SyncObj__raftNextIndex  # by follower, the next entry to send
         requested_index = answer["next_node_idx"]
         acknowledged_index = requested_index - 1
 
@@ -578,16 +587,17 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             match_index[follower] = max(match_index[follower], acknowledged_index)
             next_index[follower] = max(next_index[follower], requested_index)
         elif answer["reset"]:
-            # H5. The library obeys the last reset that arrives:
-            #   1. A follower has a divergent tail, and is several batches behind. All are sent.
-            #   2. The first batch conflicts with its tail, so it asks to go back.
-            #   3. The others begin beyond its log, so it asks to go on from the end of that log.
+            # A reset may only move us back. The library would obey any reset (bug H5):
+            #   1. We send several batches to a follower whose log ends in wrong entries.
+            #   2. The first batch conflicts with those, so it asks us to go back.
+            #   3. The others begin beyond its log, so it asks us to go on from the end of that.
             #   4. That undoes step 2. The same batches are sent and refused forever.
-            # So a reset never moves forward, nor below what the follower has acknowledged.
-            lowest_index = max(match_index[follower] + 1, _FIRST_SENT_INDEX)
             earlier_index = min(next_index[follower], requested_index)
+
+            # But never go back to entries that the follower has acknowledged.
+            lowest_index = max(match_index[follower] + 1, _FIRST_SENT_INDEX)
             next_index[follower] = max(earlier_index, lowest_index)
-            self._SyncObj__newAppendEntriesTime = 0.0  # Try again at the next tick.
+            self._SyncObj__newAppendEntriesTime = 0.0  # Send again at the next tick.
 
     # --- following --------------------------------------------------------------------------------
 
@@ -598,9 +608,9 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             return
         self._follow(leader, message)
 
-        if "prevLogIdx" in message:
+        if "prevLogIdx" in message:  # log entries, or a heartbeat
             self._on_entries(leader, message)
-        elif message["serialized"] is not None:
+        elif message["serialized"] is not None:  # a chunk of a snapshot
             snapshot = self._snapshots.add_chunk(leader, tuple(message["serialized"]))
             if snapshot is not None:
                 self._on_snapshot(leader, snapshot)
@@ -652,19 +662,22 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
     def _accept_entries(
         self, leader: Node, entries: list[Entry], previous_index: int, leader_commit_index: int
     ) -> None:
-        """Store, commit and acknowledge entries. Our log matches up to ``previous_index``."""
+        """Store the leader's entries, commit as far as is safe, and acknowledge them.
+
+        The caller has checked that our log matches the leader's up to ``previous_index``.
+        """
         self._merge_entries(entries)
         verified_index = previous_index + len(entries)
 
-        # H2. The library takes the leader's commit index from any message, up to the end of its own
-        # log, whether that log was compared or not:
+        # Commit only entries that are known to match the leader's. The library would commit up to
+        # the end of our log, unchecked (bug H2):
         #   1. A leads, is cut off, and appends entries that nobody else gets.
-        #   2. B is elected, commits other entries at those indices, and trims its log.
-        #   3. A is back. B begins to send a snapshot, whose first chunk carries B's commit index.
+        #   2. B is elected, and commits other entries at those indices.
+        #   3. A is back, and gets B's commit index with the first chunk of a snapshot.
         #   4. A commits and applies its own entries, which the cluster never had.
-        # So the commit index moves only as far as this very message has verified the log.
         self._advance_commit(min(leader_commit_index, verified_index))
 
+        # A message without entries is a heartbeat, and need not always be answered.
         ack = _HeartbeatAck(leader=leader.id, term=self.term, last_index=verified_index)
         if entries or self._should_answer_heartbeat(ack):
             self._send_answer(leader, next_index=verified_index + 1, success=True)
@@ -673,13 +686,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         """Add the leader's entries to our Raft log, and sync the log to disk."""
         journal = self._journal
 
-        # H3. The library cuts off everything after the entry before the batch, and then appends:
-        #   1. B has asked more than once to go back. A sends the batches, and B stores them all.
-        #   2. One of the old requests reaches A only now, so A sends the batches again.
-        #   3. B's acknowledgements arrive, and A commits all the entries.
-        #   4. The first repeated batch arrives, and B cuts off all later entries.
-        #   5. A dies. B and C go on without entries that were committed.
-        # So we skip the entries that we have, and cut only from one whose term differs.
+        # Skip the entries that we have already. The library would instead cut off our log where the
+        # batch begins, which is unsafe if a batch arrives twice (bug H3):
+        #   1. The leader sends batches 1 and 2. We acknowledge both, and the leader commits them.
+        #   2. Batch 1 arrives again, and we cut off batch 2.
+        #   3. The leader dies, and the rest go on without entries that were committed.
         already_stored = 0
         for _, index, term in entries:
             if index > journal.last_index or journal.term_at(index) != term:
@@ -687,9 +698,10 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             already_stored += 1
         new_entries = entries[already_stored:]
 
+        # If our log has different entries at the same indices, the leader's replace them.
         if new_entries:
             first_new_index = index_of(new_entries[0])
-            if first_new_index <= journal.last_index:  # It conflicts with one of our entries.
+            if first_new_index <= journal.last_index:
                 self._raise_if_committed(first_new_index)
                 journal.deleteEntriesFrom(first_new_index - journal.first_index)
 
@@ -762,13 +774,13 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         kind = frame[:1]
         payload = frame[1:]
         if kind == BARRIER:
-            self.barriers.append(payload)
+            self.applied_barriers.append(payload)
             return
 
         previous_state = self.state
         self.state = self._application.apply(previous_state, payload)
         if self._application.version(self.state) != self._application.version(previous_state):
-            self.passed.append(previous_state)
+            self.earlier_states.append(previous_state)
 
     def _SyncObj__applyLogEntries(self) -> bool:
         """Apply the committed entries, and return whether a leader should send a heartbeat now."""
@@ -776,20 +788,21 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         unapplied_count = max(0, self.commit_index - last_applied)
         entries = self._SyncObj__getEntries(last_applied + 1, unapplied_count)
 
-        # H13. The library counts an entry as applied only after its method and its callbacks have
-        # returned. If the method raises, it is retried forever, and no later entry is applied. If a
-        # callback raises, the proposer alone applies the entry twice. So we let neither raise.
+        # Neither the command nor a callback may raise here. In the library (bug H13), a command
+        # that raises is retried forever, and a callback that raises has its entry applied twice.
         for command, index, term in entries:
             result = self._apply_command(command, index)
             self._SyncObj__raftLastApplied = index
             self.digests.record_own(index, self._application.digest(self.state))
 
+            # If this member has proposed an entry for that index, tell the proposer the result.
             for proposal_term, callback in self._SyncObj__commandsWaitingCommit.pop(index, ()):
                 if proposal_term == term:
                     call_back(callback, result, FAIL_REASON.SUCCESS)
                 else:  # Another leader's entry has replaced the proposal.
                     call_back(callback, None, FAIL_REASON.DISCARDED)
 
+        # Unless messages are batched, a leader tells its followers of new commits at once.
         return bool(entries) and not self.conf.appendEntriesUseBatch
 
     def _apply_command(self, command: bytes, index: int) -> Any:
@@ -863,6 +876,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         """
         snapshot = self._snapshots.read()
 
+        # The log must reach back to where the snapshot ends or, without one, to the very beginning.
         required_entry = FIRST_ENTRY if snapshot is None else snapshot.previous
         first_index = self._journal.first_index
         if first_index > index_of(required_entry):
@@ -886,7 +900,8 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         self._SyncObj__raftLastApplied = snapshot.index
         self._advance_commit(snapshot.index)
 
-        # The snapshot does not show whether our own proposals are among the entries it covers.
+        # Some of our proposals may be waiting for entries that the snapshot covers. We will never
+        # see those entries, so the proposers are told that the outcome is unknown.
         proposals_by_index = self._SyncObj__commandsWaitingCommit
         covered_indices = [index for index in proposals_by_index if index <= snapshot.index]
         for index in covered_indices:
@@ -894,24 +909,26 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
                 call_back(callback, None, FAIL_REASON.UNKNOWN_OUTCOME)
 
     def _trim_log_to(self, snapshot: Snapshot) -> None:
-        """Make the log start with the snapshot's last two entries, and keep valid later ones."""
+        """Drop the log entries that a snapshot covers, except for the last two.
+
+        Afterwards the log begins with ``snapshot.previous`` and ``snapshot.last``.
+        """
         journal = self._journal
-        position = snapshot.index - journal.first_index
-        has_last_entry = (
-            position < len(journal)
-            and index_of(journal[position]) == snapshot.index
-            and term_of(journal[position]) == term_of(snapshot.last)
+        last_position = snapshot.index - journal.first_index  # of `snapshot.last`, in our log
+        does_log_match_snapshot = (
+            last_position < len(journal)
+            and index_of(journal[last_position]) == snapshot.index
+            and term_of(journal[last_position]) == term_of(snapshot.last)
         )
-        is_already_trimmed = has_last_entry and position == 1  # `snapshot.previous` is at 0.
+        is_already_trimmed = does_log_match_snapshot and last_position == 1
         if is_already_trimmed:
             return
 
-        # H8. The library clears a log that does not begin where its snapshot ends:
+        # If the log matches, keep its later entries. The library would clear the log (bug H8):
         #   1. B and C acknowledge an entry. A commits it, and dies before they know that.
         #   2. B and C write snapshots, which end before the entry, and crash before the trim.
         #   3. They start again, clear their logs, and go on without the committed entry.
-        # So later entries are kept whenever the log has the snapshot's last one.
-        later_entries = journal[position + 1 :] if has_last_entry else []
+        later_entries = journal[last_position + 1 :] if does_log_match_snapshot else []
         journal.replace([snapshot.previous, snapshot.last, *later_entries])
 
 

@@ -84,7 +84,11 @@ class DataDirectory:
             self._lock = -1
 
     def _check_marker(self) -> None:
-        """Check that the directory is ours and intact, and create or update its marker file."""
+        """Check that the directory belongs to this member, and that none of its files is missing.
+
+        A marker file names the member, and says whether it may vote (is admitted). This method
+        creates that file in a new directory, and otherwise brings it up to date.
+        """
         stored = read_marker(self.path)
         log_files = {name for name in _LOG_FILES if (self.path / name).exists()}
 
@@ -101,7 +105,7 @@ class DataDirectory:
         if stored.admitted:
             self._check_can_keep_voting(stored, log_files)
 
-        # The peers' addresses may have changed, but only the disk knows whether we may vote.
+        # Take the peers' addresses from the settings, but keep the stored permission to vote.
         updated = replace(self._marker, admitted=stored.admitted)
         if updated != stored:
             self._write(updated)

@@ -64,18 +64,21 @@ class RaftDriver(Generic[S]):
     ) -> None:
         self._settings = settings
         self._application = application
-        self._session = session
+        self._session = session  # distinguishes this run of the node from earlier ones
 
+        # If the Raft member fails, for example with a full disk, it is closed and later reopened.
         self.sick = no_vote_yet  # why the member cannot use its log; empty while it can
         self.has_vote = not no_vote_yet
-        self._heal_pause_s = settings.heal_first_s
+        self._reopen_pause_s = settings.heal_first_s
 
+        # What is waiting to be added to the log.
         self._proposals: deque[_QueuedProposal] = deque()
         self._barriers: dict[bytes, _Barrier] = {}  # by the key that is committed to the log
         self._barrier_count = 0
 
-        self._closed_counters = RaftCounters()  # the sum over the members closed so far
-        self._counters_due = 0.0
+        # The metrics must not restart from zero when the member is reopened.
+        self._counters_of_closed_members = RaftCounters()
+        self._report_counters_at = 0.0
 
         # What the node was last told, so that only changes are reported.
         self._reported_state: S = application.initial
@@ -124,9 +127,11 @@ class RaftDriver(Generic[S]):
                 self._proposals.popleft()
             return []
 
+        # Each entry begins with one byte for its kind. A command is proposed only once.
         entries = [COMMAND + proposal.frame for proposal in self._proposals]
         self._proposals.clear()
 
+        # A barrier is repeated until it has been applied.
         for key, barrier in self._barriers.items():
             if now >= barrier.next_try:
                 barrier.next_try = now + self._settings.barrier_retry_s
@@ -144,6 +149,7 @@ class RaftDriver(Generic[S]):
         """Return the events for the node, after the Raft member has applied committed entries."""
         events: list[ConsensusEvent[S]] = []
 
+        # A member that had failed has recovered once it may vote again.
         self.has_vote = member.admission.may_vote
         if self.sick and self.has_vote:
             self.sick = ""
@@ -153,9 +159,11 @@ class RaftDriver(Generic[S]):
         events += self._collect_new_states(member)
         events += self._complete_barriers(member)
 
-        if now >= self._counters_due:
-            self._counters_due = now + COUNTERS_EACH_S
-            events += self._report_counters_if_changed(self._closed_counters + member.counters())
+        # Report the metrics periodically, and the leader whenever it changes.
+        if now >= self._report_counters_at:
+            self._report_counters_at = now + COUNTERS_EACH_S
+            totals = self._counters_of_closed_members + member.counters()
+            events += self._report_counters_if_changed(totals)
 
         consensus = member.consensus
         status = LeaderStatus(
@@ -170,8 +178,8 @@ class RaftDriver(Generic[S]):
     def _complete_barriers(self, member: RaftMember[S]) -> list[BarrierDone]:
         """Return an event for each of our barriers whose no-op the member has just applied."""
         consensus = member.consensus
-        applied_keys = consensus.barriers
-        consensus.barriers = []
+        applied_keys = consensus.applied_barriers
+        consensus.applied_barriers = []
 
         events = []
         for key in applied_keys:
@@ -189,16 +197,17 @@ class RaftDriver(Generic[S]):
     def _collect_new_states(self, member: RaftMember[S]) -> list[Applied[S]]:
         """Return an `Applied` event for each version of the state that the node has not seen yet.
 
-        The events are in order and include intermediate versions, which the replication of cache
-        entries needs. A reopened member replays its log, so older versions are skipped.
+        One tick may apply several versions. The node needs each of them, in order.
         """
         version_of = self._application.version
         cluster_of = self._application.cluster_id
         events = []
 
-        intermediate_states = member.consensus.passed
-        while intermediate_states:
-            state = intermediate_states.popleft()
+        # A member that was reopened replays its log, so skip the versions that were reported
+        # before.
+        earlier_states = member.consensus.earlier_states
+        while earlier_states:
+            state = earlier_states.popleft()
             if version_of(state) > version_of(self._reported_state):
                 self._reported_state = state
                 events.append(Applied(state))
@@ -209,9 +218,9 @@ class RaftDriver(Generic[S]):
         if current is reported:
             return events
 
-        # The versions of different clusters cannot be compared, so such a state is always reported.
-        is_up_to_date = version_of(current) >= version_of(reported)
-        if is_up_to_date or are_different_clusters(cluster_of(current), cluster_of(reported)):
+        # Report it unless it is older. The versions of different clusters cannot be compared.
+        is_at_least_as_new = version_of(current) >= version_of(reported)
+        if is_at_least_as_new or are_different_clusters(cluster_of(current), cluster_of(reported)):
             self._reported_state = current
             events.append(Applied(current))
         return events
@@ -234,8 +243,8 @@ class RaftDriver(Generic[S]):
 
     def on_closing(self, member: RaftMember[S]) -> list[RaftCounters]:
         """Add a closing member's counters to the totals, and report the totals if they changed."""
-        self._closed_counters += member.counters()
-        return self._report_counters_if_changed(self._closed_counters)
+        self._counters_of_closed_members += member.counters()
+        return self._report_counters_if_changed(self._counters_of_closed_members)
 
     def on_failure(self, reason: str) -> list[ConsensusEvent[S]]:
         """Record that the member has failed, drop the proposals, and return the node's events."""
@@ -250,7 +259,7 @@ class RaftDriver(Generic[S]):
     def next_pause_s(self, lasted_s: float) -> float:
         """Return the backoff before reopening a member that failed after ``lasted_s`` seconds."""
         if lasted_s > self._settings.heal_max_s:
-            self._heal_pause_s = self._settings.heal_first_s
-        pause_s = self._heal_pause_s
-        self._heal_pause_s = min(2 * pause_s, self._settings.heal_max_s)
+            self._reopen_pause_s = self._settings.heal_first_s
+        pause_s = self._reopen_pause_s
+        self._reopen_pause_s = min(2 * pause_s, self._settings.heal_max_s)
         return pause_s

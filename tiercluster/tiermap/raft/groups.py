@@ -69,12 +69,13 @@ class Participation:
     may_vote_at_once: bool = False
 
     def fits(self, tier_map: TierMap) -> bool:
-        """Return whether the node can keep its current Raft role under this tier map."""
-        voters_in_map = {node for node, _ in tier_map.raft_voters}
-        is_map_outdated = tier_map.voters_since < self.group
-        if not voters_in_map or is_map_outdated:
-            return True  # Such a map says nothing about the current voters.
-        if tier_map.voters_since > self.group:
+        """Return whether the node can keep its current Raft role (voter or not) under this map."""
+        # A group is numbered by the map version in which its voters were chosen.
+        group_in_map = tier_map.voters_since
+        voters_in_map = set(tier_map.voter_ids)
+        if not voters_in_map or group_in_map < self.group:
+            return True  # The map is empty or outdated, and says nothing about the current voters.
+        if group_in_map > self.group:
             return False  # The voters have changed since.
 
         if not self.is_voter:
@@ -87,22 +88,22 @@ class Participation:
 
         Args:
             tier_map: The new map.
-            process: The id of the node's running process, as in `Member.process`.
-            had_vote: Whether the node's disk still has the vote of an earlier group.
+            process: The id of the node's running process.
+            had_vote: Whether the node was a voter in an earlier group, and still has that disk.
         """
-        group = tier_map.voters_since
+        group = tier_map.voters_since  # A group's number is the version that chose its voters.
         peers = tuple(
             (node, address) for node, address in tier_map.raft_voters if node != self.node
         )
-        is_voter = self.node in dict(tier_map.raft_voters)
+        is_voter = self.node in tier_map.voter_ids
 
-        # A voter may skip the usual checks before its first vote only on entering a new group, and
-        # only if it cannot have forgotten an earlier vote in that group.
+        # A voter normally has to catch up with its peers before it votes, in case it has forgotten
+        # an earlier vote. On entering a new group, it may be able to rule that out.
         votes_at_once = False
         if is_voter and group > self.group:
             member = tier_map.member(self.node)
-            is_same_process = member is not None and member.process == process
-            votes_at_once = may_vote_at_once(group, tier_map.version, had_vote, is_same_process)
+            has_not_restarted = member is not None and member.process == process
+            votes_at_once = may_vote_at_once(group, tier_map.version, had_vote, has_not_restarted)
 
         return Participation(
             node=self.node,
@@ -179,22 +180,20 @@ def peers_of(data: Path, group: int) -> tuple[tuple[str, str], ...] | None:
 
 
 def founder_commands(directory: Path) -> list[bytes] | None:
-    """Read all commands from a Raft log that a sole voter began from an empty state.
+    """Return all commands since the cluster's very beginning, if this Raft log has them.
 
-    The caller replays them, to find out whether the node ever founded a cluster. The directory's
-    marker file lists the other voters, and the files ``known`` and ``snapshot`` each hold a state
-    from before the log.
-
-    Returns:
-        The encoded commands; None for any other directory, and once the log has been trimmed.
+    That is so for the log of a sole voter that started from nothing. The caller replays the
+    commands, to find out whether the node ever founded a cluster. For any other log, return None.
 
     Raises:
         JournalError: The log cannot be read.
     """
     marker = read_marker(directory)
-    if marker is None or marker.peers:
+    is_sole_voter = marker is not None and not marker.peers
+    if not is_sole_voter:
         return None
 
+    # Each of these two files holds a state from before the log's first entry.
     has_earlier_state = (directory / "known").exists() or (directory / "snapshot").exists()
     if has_earlier_state or not (directory / "journal").exists():
         return None
@@ -208,13 +207,14 @@ def founder_commands(directory: Path) -> list[bytes] | None:
 
 
 def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
-    """Create this member's directory for a group of voters atomically, unless it exists.
+    """Create this member's directory for a new group of voters, unless it exists.
 
     Args:
         settings: The directory, the group and its voters.
-        state: The encoded state with which the member enters the group.
-        has_vote: If true, the log starts from ``state``, and the member may vote at once. Otherwise
-            ``state`` is only saved, so that a later start can read it with `known_before`.
+        state: The encoded tier map with which the member enters the group.
+        has_vote: If true, the new log starts from ``state``, and the member may vote at once.
+            Otherwise the member gets the log from its peers, and saves ``state`` only for its next
+            start.
 
     Raises:
         JournalError: The directory cannot be written.
@@ -222,13 +222,14 @@ def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
     directory = settings.directory
     try:
         if not directory.exists():
+            # Build it under another name, so that a crash leaves no half-written directory.
             staging = directory.with_name(f"{directory.name}.new")
             _prepare_staging_directory(staging)
             _write_initial_files(staging, settings, state, has_vote)
             staging.rename(directory)
         elif not (directory / "member").exists():
-            # The directory exists without its marker file: it was emptied by hand, or is a new
-            # mount point. Save only the state, so that the member knows its cluster.
+            # The file that names the directory's owner is missing. The directory was emptied by
+            # hand, or is a new mount point. Save the state, so that the member knows its cluster.
             replace_durably(directory / "known", seal(KNOWN, state), settings.fsync)
 
         if settings.fsync:
@@ -240,7 +241,8 @@ def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
 def _prepare_staging_directory(staging: Path) -> None:
     """Make an empty directory for a new Raft log, and move an earlier log's reserve file into it.
 
-    The reserve is moved rather than recreated, because another program could take the freed space.
+    The reserve is a dummy file, which is shrunk to make room when the disk is full. It is moved
+    rather than recreated, because another program could take the freed space.
     """
     reserve_directory = largest_reserve(staging.parent)
     # If the disk is too full even for a directory, this frees some of the reserve.

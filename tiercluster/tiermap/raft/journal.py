@@ -115,19 +115,24 @@ class Journal(JournalInterface):  # type: ignore[misc]
     """
 
     def __init__(self, directory: Path, fsync: bool = True, rewrite: bool = False) -> None:
+        """Open the log in a directory, or create it. With ``rewrite``, also write it out anew."""
         self._path = directory / "journal"
         self._vote_path = directory / "vote"
         self._fsync = fsync
         self._broken: JournalError | None = None  # the disk error that ended this journal's use
         self._fd = -1
 
+        # A second file has the member's term and vote, and the last commit index that was saved.
         self._vote, data = self._read_or_create_files()
-        self._hint_is_dirty = False  # whether the commit index has changed since it was written
+        self._has_unsaved_commit_index = (
+            False  # whether the commit index has changed since it was saved
+        )
 
+        # Load all entries into memory.
         parsed = _scan(self._path, data)
         self._entries = parsed.entries
         self._record_offsets = parsed.record_offsets
-        self._end = parsed.end_offset
+        self._end = parsed.end_offset  # The next record is written at this offset.
         self._durable = parsed.end_offset  # The file is synced up to this offset.
         self._check_end_of_log(file_bytes=len(data))
 
@@ -162,7 +167,8 @@ class Journal(JournalInterface):  # type: ignore[misc]
                 f"that this member has run before; {REJOIN}"
             )
 
-        # Write the vote first. After a crash in between, an empty vote alone is accepted above.
+        # This is a new member. Write the vote file first: if we crash before the log is written,
+        # the check above accepts an empty vote without a log.
         write_vote(self._vote_path, Vote(), self._fsync)
         replace_durably(self._path, b"", self._fsync)
         return Vote(), b""
@@ -298,7 +304,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
         if raftCommitIndex != self._vote.commit:
             self._vote = replace(self._vote, commit=raftCommitIndex)
-            self._hint_is_dirty = True
+            self._has_unsaved_commit_index = True
 
     def getRaftCommitIndex(self) -> int:
         return self._vote.commit
@@ -310,7 +316,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
 
     def _store_hint(self) -> None:
         """Write the commit index to the vote file, if it has changed."""
-        if self._hint_is_dirty:
+        if self._has_unsaved_commit_index:
             self.sync()  # the hint must not be durable before the entries that it refers to
             self._store_vote(self._vote)
 
@@ -323,7 +329,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
             self._broken = error
             raise
         self._vote = vote
-        self._hint_is_dirty = False
+        self._has_unsaved_commit_index = False
 
     def close(self) -> None:
         """Flush, unless the disk has failed, and close."""
@@ -356,7 +362,8 @@ class Journal(JournalInterface):  # type: ignore[misc]
         record_sizes = [_HEAD.size + _METADATA.size + len(command) for command, _, _ in new_entries]
         file_bytes = sum(record_sizes)
 
-        # The whole file is synced before it replaces the old one, so each record may say so.
+        # Each record notes how much of the file is known to be on disk. Here that is all of it,
+        # because the file is synced before it replaces the old one.
         data = b"".join(_record(entry, durable_bytes=file_bytes) for entry in new_entries)
         try:
             new_fd = self._replace_file(data)
@@ -450,6 +457,7 @@ def _scan(path: Path, data: bytes) -> _ParsedLog:
     while offset < len(data):
         record = _parse_record(data, offset)
         if record is None:
+            # A crash may leave a half-written tail. But data that was synced must be valid.
             _raise_if_synced(path, data, offset)
             break
 

@@ -112,7 +112,7 @@ class Links(Transport):  # type: ignore[misc]
         self._group = group  # the number of its set of voters
         self._voters_checksum = zlib.crc32(" ".join(sorted({node_id, *peers})).encode())
         self._address = address
-        self._session = session
+        self._session = session  # a number that rises each time that this member restarts
 
         self._wire = wire
         self._clock = clock
@@ -121,7 +121,7 @@ class Links(Transport):  # type: ignore[misc]
 
         self._peers = {peer: _Peer(Node(peer)) for peer in sorted(peers)}
         self._next_hello = clock()
-        self.learner = ""  # a future voter, which gets only answers to its hellos (raft_learner.py)
+        self.learner = ""  # the id of a future voter, which may test its connection to us
         self.refused = 0  # counts the messages that were invalid, or not for us
 
     # --- called by the wire's owner ---------------------------------------------------------------
@@ -134,6 +134,7 @@ class Links(Transport):  # type: ignore[misc]
         """
         peer = self._peers.get(sender)
         if peer is None:
+            # The sender is not a voter. Only a future voter that tests its connection is answered.
             is_answered = sender == self.learner and self._answer_learner(data)
             if not is_answered:
                 self.refused += 1
@@ -205,6 +206,7 @@ class Links(Transport):  # type: ignore[misc]
         if hello.address:
             self._wire.on_advertised(peer.node.id, hello.address)
 
+        # Each change of the voters has a number (the group). Both that and their ids must match.
         if hello.group != self._group:
             self._on_other_group(peer, hello.group)
         elif hello.voters != self._voters_checksum:
@@ -216,21 +218,23 @@ class Links(Transport):  # type: ignore[misc]
             self._update_sessions(peer, hello)
 
     def _update_sessions(self, peer: _Peer, hello: PeerHello) -> None:
-        """Learn the peer's session from its hello, and bring the link up once the peer knows ours.
+        """Carry out the handshake with a peer, in which each side confirms the other's session.
 
-        A higher session than before shows that the peer has restarted, which ends the old link.
+        Each run of a member has a session number, which rises when it restarts. A hello has the
+        sender's number, and echoes the receiver's. The link is up once we see our own number
+        echoed.
         """
         peer.greeted_at = self._clock()
 
-        # Session numbers start from the wall clock, and must rise even if a clock is set back.
+        # The numbers start from the wall clock, so a clock that was set back makes one too low.
         if hello.session < peer.session:
-            self._send_hello(peer)  # Our echo tells the peer to choose a higher number.
+            self._send_hello(peer)  # Our echo of its old number tells the peer to go higher.
             return
-        if hello.echo > self._session:  # The peer remembers a higher number from before our start.
+        if hello.echo > self._session:  # The same has happened to us.
             self._renew_session(hello.echo + 1)
 
-        is_new_session = hello.session > peer.session
-        if is_new_session:
+        has_peer_restarted = hello.session > peer.session
+        if has_peer_restarted:
             self._mark_down(peer)
             peer.session = hello.session
             peer.is_mismatch_logged = False
@@ -240,7 +244,7 @@ class Links(Transport):  # type: ignore[misc]
             self.on_hello(peer.node.id, hello)
 
         # Answer at once if the handshake is not yet complete on the peer's side.
-        if is_new_session or hello.echo != self._session:
+        if has_peer_restarted or hello.echo != self._session:
             self._send_hello(peer)
 
     def _answer_learner(self, data: bytes) -> bool:
@@ -279,8 +283,12 @@ class Links(Transport):  # type: ignore[misc]
             log.error("cannot connect to the voter %s: %s", peer.node.id, why)
 
     def _on_other_group(self, peer: _Peer, group: int) -> None:
-        """Handle a hello from a peer with an older or newer set of voters, without connecting."""
-        if group < self._group:
+        """Handle a hello from a peer that has a different set of voters, and so gets no link.
+
+        ``group`` is the number of the peer's set of voters. Later sets have higher numbers.
+        """
+        is_peer_outdated = group < self._group
+        if is_peer_outdated:
             self._send_hello(peer)  # From our hello, the peer learns that it is behind.
             return
 
@@ -336,10 +344,9 @@ class Links(Transport):  # type: ignore[misc]
 
     def _send_hello(self, peer: _Peer) -> None:
         """Send a peer our handshake, which also serves as a keep-alive."""
-        # Echoing the peer's session tells it that we hear it, so we must stop when we no longer do:
-        # 1. The peer's connection moves to a node that has taken our old address.
-        # 2. Our hellos still reach the peer. If they echoed its session, it would think that the
-        #    link is up, and never reconnect to us.
+        # We confirm that we hear the peer by echoing its session number. Stop that if it has gone
+        # silent. Its messages may be going to another node that has taken our old address, and as
+        # long as we echoed, it would never reconnect.
         is_peer_heard = peer.is_up or self._clock() - peer.greeted_at <= self._link_timeout_s
         echo = peer.session if is_peer_heard else 0
 
