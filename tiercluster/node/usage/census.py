@@ -97,16 +97,20 @@ class Census(Job):
     def __init__(self, store: EntryStore, reads: BlockReads) -> None:
         self._store = store
         self._reads = reads
-        self._owned_slots = b""  # the owned slots, for which `_count` and `_result` are valid
-        self._count: _Count | None = None  # under way
-        self._requested = Requested.NOTHING  # for the next count
-        self._step_at = 0.0  # the earliest time for the next step of `_count`
-        self._routine_count_at = 0.0  # the earliest time for the next routine count
-        self._names: dict[int, bytes] = {}  # namespaces by hash, kept to save disk reads
+        self._owned_slots = b""  # Only these are counted. If they change, the counting starts over.
+
+        # The count that is under way, if any, and the next one.
+        self._count: _Count | None = None
+        self._next_step_at = 0.0
+        self._requested = Requested.NOTHING  # what a waiting caller needs from the next count
+        self._next_routine_count_at = 0.0  # when to count although nobody has asked
+
+        # The last finished count.
         self._result: NodeUsage | None = None
+        self.largest_values: tuple[tuple[bytes, int], ...] = ()  # their keys and sizes
+        self._names: dict[int, bytes] = {}  # namespaces by hash, kept to save disk reads
         self._counted_at = 0.0
-        self._counted_state: _StoreState | None = self._store_state
-        self.largest_values: tuple[tuple[bytes, int], ...] = ()
+        self._counted_state: _StoreState | None = self._store_state  # to detect later changes
 
     @property
     def is_busy(self) -> bool:
@@ -159,7 +163,7 @@ class Census(Job):
             return
 
         self._owned_slots = self._store.owned
-        self._routine_count_at = now + STABLE_AFTER_S
+        self._next_routine_count_at = now + STABLE_AFTER_S
         if self._count is not None:
             # If a caller was waiting for that count, it gets a new one.
             self._requested = max(self._requested, self._count.requested)
@@ -175,12 +179,12 @@ class Census(Job):
             self._begin_count(now)
 
         count = self._count
-        if count is None or now < self._step_at:
+        if count is None or now < self._next_step_at:
             return
 
         is_caller_waiting = count.requested is not Requested.NOTHING
         pause_s = HURRIED_PAUSE_S if is_caller_waiting else PAUSE_S
-        self._step_at = now + pause_s
+        self._next_step_at = now + pause_s
 
         is_finished = count.step(now)
         if is_finished:
@@ -192,7 +196,7 @@ class Census(Job):
             return False
         if self._requested is not Requested.NOTHING:
             return True
-        return now >= self._routine_count_at and self._is_outdated
+        return now >= self._next_routine_count_at and self._is_outdated
 
     def _begin_count(self, now: float) -> None:
         """Start a new pass over the store, which fulfils the pending request if there is one."""
@@ -201,11 +205,11 @@ class Census(Job):
             reads=self._reads,
             names=self._names,
             requested=self._requested,
-            state=self._store_state,
+            store_state=self._store_state,
             now=now,
         )
         self._requested = Requested.NOTHING
-        self._step_at = min(self._step_at, now + HURRIED_PAUSE_S)
+        self._next_step_at = min(self._next_step_at, now + HURRIED_PAUSE_S)
 
     @property
     def _is_outdated(self) -> bool:
@@ -216,17 +220,17 @@ class Census(Job):
         self._count = None
         self._result = count.result()
         self._names = count.names
-        self._counted_at = count.began
-        self._counted_state = count.state
+        self._counted_at = count.began_at
+        self._counted_state = count.store_state
         if count.requested is Requested.LARGEST_VALUES:
             self.largest_values = count.largest_values
 
         # The more work a count takes, the less often it is repeated.
         period_s = max(MIN_COUNT_INTERVAL_S, count.work_us * PERIOD_S_PER_WORK_US)
-        self._routine_count_at = count.began + period_s
+        self._next_routine_count_at = count.began_at + period_s
 
 
-class _Example(NamedTuple):
+class _NameSource(NamedTuple):
     """An entry that can be read to learn the name of its namespace."""
 
     size_class: int
@@ -237,15 +241,15 @@ class _Example(NamedTuple):
 class _Totals:
     """The running totals of one namespace, while the node's entries are being counted.
 
-    Below the hot tier, the index has only a hash of the namespace's name. So ``example`` keeps the
-    size class and the location of the smallest such entry, which is read to learn the name.
+    Below the hot tier, the index has only a hash of the namespace's name. So ``name_source`` keeps
+    the size class and the location of the smallest such entry, which is read to learn the name.
     """
 
     entries: int = 0
     size_bytes: float = 0.0
     largest_bytes: float = 0.0
     name: bytes | None = None
-    example: _Example | None = None
+    name_source: _NameSource | None = None
 
     def add(self, entries: int, size_bytes: float, largest_bytes: float) -> None:
         self.entries += entries
@@ -256,7 +260,7 @@ class _Totals:
         return Usage(self.name, self.entries, round(self.size_bytes), round(self.largest_bytes))
 
 
-class _Candidate(NamedTuple):
+class _SizedValue(NamedTuple):
     """A value that may be among the node's largest, which the usage report lists.
 
     For a value in the warm tier or on disk, ``key`` is empty until it is read, and the size is an
@@ -265,7 +269,7 @@ class _Candidate(NamedTuple):
 
     size_bytes: float
     key: bytes = b""
-    packed: NeedsFetch = NeedsFetch(0, 0)
+    location: NeedsFetch = NeedsFetch(0, 0)
 
 
 class _Count:
@@ -276,7 +280,7 @@ class _Count:
     Attributes:
         names: The names of namespaces, by their hash in the index.
         requested: What the caller wants from this count.
-        state: `Census._store_state` when the count began; None if the count must be repeated.
+        store_state: `Census._store_state` when the count began; None if the count must be repeated.
         work_us: The work done so far, in estimated microseconds.
         largest_values: The keys and sizes of the largest values, once the count has finished.
     """
@@ -287,41 +291,42 @@ class _Count:
         reads: BlockReads,
         names: dict[int, bytes],
         requested: Requested,
-        state: _StoreState,
+        store_state: _StoreState,
         now: float,
     ) -> None:
+        """Prepare one pass over the store. ``names`` has the namespaces known so far, by hash."""
         self._store = store
         self._packed = store.packed
         self._reads = reads
         self.names = names
         self.requested = requested
-        self.state: _StoreState | None = state
-        self.began = now
+        self.store_state: _StoreState | None = store_state
+        self.began_at = now
         self._now = now
         self.work_us = 0.0
 
-        # What to count. The leases of writers and the catalog of cached functions are left out.
+        # Count the slots that this node owns, without the internal namespaces that all users share.
         self._slots = [slot for slot in range(SLOTS) if store.owned[slot]]
         self._ignored_hashes = {store.hashes.namespace_hash(prefix) for prefix in SHARED_PREFIXES}
         self._may_be_incomplete = _may_miss_entries(store, self._slots)
 
-        # In a large index, only one of every `_stride` entries is checked.
+        # If there are many entries, only a sample of them is checked.
         indexed_count = store.packed.index.count + store.ledger_index.count
-        self._stride = max(1, ceil(indexed_count / SAMPLE_ENTRIES))
-        self._is_sampled = self._stride > 1
+        self._entries_per_sample = max(1, ceil(indexed_count / SAMPLE_ENTRIES))
+        self._is_sampled = self._entries_per_sample > 1
 
         self._totals: dict[int, _Totals] = {}  # by the hash of the namespace
         self._unnamed_totals = _Totals()  # of the namespaces that are too small to be listed
 
-        # The largest values so far, as a heap, and the size that a new one has to exceed.
-        self._candidates: list[_Candidate] = []
-        self._min_candidate_bytes = -1.0 if requested is Requested.LARGEST_VALUES else inf
+        # Track the largest values in a heap, if they were requested. Otherwise no size is enough.
+        self._largest_so_far: list[_SizedValue] = []
+        self._size_to_beat = -1.0 if requested is Requested.LARGEST_VALUES else inf
         self.largest_values: tuple[tuple[bytes, int], ...] = ()
 
         self._steps = self._all_steps()
 
     def step(self, now: float) -> bool:
-        """Do one turn's share of the work, and return whether the count has finished."""
+        """Continue the count for about WORK_PER_TURN_US, and return whether it has finished."""
         self._now = now
         work_limit_us = self.work_us + WORK_PER_TURN_US
 
@@ -337,6 +342,7 @@ class _Count:
 
     def _all_steps(self) -> Steps:
         """Run the complete count, yielding the estimated microseconds of work after each step."""
+        # Count the entries in memory, those in compressed blocks, and the persistent ones.
         ledger_index = self._store.ledger_index
         for slot in self._slots:
             yield from self._count_hot(slot)
@@ -344,11 +350,12 @@ class _Count:
             if ledger_index.count:
                 yield from self._count_packed(slot, ledger_index.index)
 
-        # The large values may change between steps, so iterate over a copy.
+        # Count the large values, which are files. They may change between steps, so copy the list.
         large_values = list(self._store.parts.values.values())
         for value in large_values:
             yield from self._count_parts(value)
 
+        # The indexes have only hashes, so names and keys must be read from the entries themselves.
         yield from self._read_namespace_names()
         if self.requested is Requested.LARGEST_VALUES:
             yield from self._read_largest_keys()
@@ -362,9 +369,10 @@ class _Count:
 
         if namespace_hash not in self._totals:
             if len(self._totals) >= MAX_TRACKED_NAMESPACES:
-                # The result is no longer exact: a dropped namespace may appear again, from zero.
+                # To limit memory, lump the smaller half of the namespaces together. The result is
+                # then inexact, because one of those may appear again, and start from zero.
                 self._is_sampled = True
-                self._keep_largest(MAX_TRACKED_NAMESPACES // 2)
+                self._merge_all_but_largest(MAX_TRACKED_NAMESPACES // 2)
             self._totals[namespace_hash] = _Totals(name=self.names.get(namespace_hash))
 
         return self._totals[namespace_hash]
@@ -375,7 +383,7 @@ class _Count:
         totals.name = namespace_of(key)
         return totals
 
-    def _keep_largest(self, max_count: int, min_bytes: float = 0.0) -> None:
+    def _merge_all_but_largest(self, max_count: int, min_bytes: float = 0.0) -> None:
         """Keep separate totals for at most ``max_count`` namespaces of at least ``min_bytes``.
 
         The smaller namespaces are merged into one total without a name.
@@ -391,15 +399,16 @@ class _Count:
             else:
                 self._unnamed_totals.add(totals.entries, totals.size_bytes, totals.largest_bytes)
 
-    def _note_candidate(self, candidate: _Candidate) -> None:
+    def _keep_if_among_largest(self, candidate: _SizedValue) -> None:
         """Remember a value if it is among the MAX_REPORTED_KEYS largest that were seen so far."""
-        if candidate.size_bytes > self._min_candidate_bytes:
-            heappush(self._candidates, candidate)
-            if len(self._candidates) > MAX_REPORTED_KEYS:
-                self._min_candidate_bytes = heappop(self._candidates).size_bytes
+        if candidate.size_bytes > self._size_to_beat:
+            heappush(self._largest_so_far, candidate)
+            if len(self._largest_so_far) > MAX_REPORTED_KEYS:
+                self._size_to_beat = heappop(self._largest_so_far).size_bytes
 
     def result(self) -> NodeUsage:
         """Return the usage of the largest namespaces, followed by the sum of all the others."""
+        # Several totals may have the same name. Those without a name are collected under None.
         usage_by_name: dict[bytes | None, Usage] = {None: self._unnamed_totals.usage()}
         for totals in self._totals.values():
             usage_so_far = usage_by_name.get(totals.name, Usage(totals.name))
@@ -422,7 +431,7 @@ class _Count:
         """Count a slot's entries in the hot tier, yielding the work done after each batch."""
         store = self._store
         for keys in _in_batches(list(store.hot_index.positions[slot])):
-            # The position of an entry that has expired or is hidden is 0.
+            # Look up the size of each value. A position of 0 means expired or invalidated.
             positions = store.visible_positions(keys, [slot] * len(keys), self._now)
             values = store.hot.values
             value_bytes_by_key = {
@@ -431,6 +440,7 @@ class _Count:
                 if position
             }
 
+            # Add the sizes to the totals of their namespaces.
             sizes_by_namespace = defaultdict[bytes, list[int]](list)
             for key, value_bytes in value_bytes_by_key.items():
                 # Hot path: an encoded key begins with a length byte and its namespace.
@@ -440,17 +450,18 @@ class _Count:
             for namespace_prefix, sizes in sizes_by_namespace.items():
                 self._totals_for_key(namespace_prefix).add(len(sizes), sum(sizes), max(sizes))
 
+            # Look for values that are among the largest so far.
             for key, value_bytes in value_bytes_by_key.items():
-                if value_bytes > self._min_candidate_bytes and not is_internal(key):
-                    self._note_candidate(_Candidate(value_bytes, key))
+                if value_bytes > self._size_to_beat and not is_internal(key):
+                    self._keep_if_among_largest(_SizedValue(value_bytes, key))
 
             yield KEY_COST_US * len(keys) + ENTRY_COST_US * len(sizes_by_namespace)
 
     def _count_parts(self, value: LargeValue) -> Steps:
-        """Add the sizes of a large value's parts to its namespace's totals.
+        """Add a large value to its namespace's totals, and yield the microseconds that took.
 
-        Only parts in slots that this node owns are added. A part's offset gives a lower bound on
-        the value's size, so the node that has the last part knows the exact size.
+        A large value is split into parts, which are spread over the nodes. Each node adds only the
+        parts that it owns, so that the sum over all nodes counts each part once.
         """
         store = self._store
         stored_parts = [held_part.part for held_part in value.parts if held_part.is_stored]
@@ -460,21 +471,24 @@ class _Count:
             owned_bytes = sum(
                 part.size_bytes for part in stored_parts if store.owned[slot_of_part(part)]
             )
+            # The value is at least this large. The node that has its last part gets the exact size.
             value_bytes = max(part.offset + part.size_bytes for part in stored_parts)
 
             totals = self._totals_for_key(value.key)
             totals.add(entries=0, size_bytes=owned_bytes, largest_bytes=value_bytes)
-            self._note_candidate(_Candidate(value_bytes, value.key))
+            self._keep_if_among_largest(_SizedValue(value_bytes, value.key))
 
-        yield 3 * ENTRY_COST_US + KEY_COST_US * len(stored_parts)  # the estimated microseconds
+        yield 3 * ENTRY_COST_US + KEY_COST_US * len(stored_parts)
 
     # --- packed entries ---------------------------------------------------------------------------
 
     def _count_packed(self, slot: int, index: PackedIndex) -> Steps:
-        """Count a slot's entries in an index, and yield the microseconds of work after each leaf.
+        """Count a slot's entries in an index, one small section (a leaf) at a time.
 
-        Each leaf is divided into ranges, and one sampled entry stands for each range.
+        Checking every entry would take too long. So each leaf is divided into ranges, and only one
+        entry of each range is checked. This yields the estimated microseconds of each leaf.
         """
+        # A range is best ended where a namespace ends. This limits the ranges that are added so.
         extra_ranges_left = SAMPLE_ENTRIES // len(self._slots)
 
         for leaf in list(index.leaves.get(slot, [])):
@@ -484,29 +498,30 @@ class _Count:
 
             examined_count = 0
             if self.requested is Requested.LARGEST_VALUES:
-                examined_count = self._find_candidates(index, slot, leaf)
+                examined_count = self._search_for_largest(index, slot, leaf)
 
             sampling_us = ENTRY_COST_US * (1 + len(ranges))
-            yield (
-                sampling_us + KEY_COST_US * examined_count + SUMMING_COST_US * len(leaf.key_hashes)
-            )
+            searching_us = KEY_COST_US * examined_count
+            summing_us = SUMMING_COST_US * len(leaf.key_hashes)
+            yield sampling_us + searching_us + summing_us
 
     def _split_leaf(self, leaf: Leaf, extra_ranges: int) -> tuple[list[tuple[int, int]], int]:
-        """Divide a leaf of the index into ranges, from each of which one entry is sampled.
+        """Divide a section (a leaf) of the index into ranges, to sample one entry from each.
 
-        Up to ``extra_ranges`` times, a range is ended early where a new namespace begins, so that
-        even the smallest namespace gets ranges of its own.
+        The ranges normally have equal lengths. A tiny namespace might then never be sampled. So a
+        range ends early where a new namespace begins, but at most ``extra_ranges`` times.
 
         Returns:
             The (start, end) of each range, and how many of the extra ranges are left.
         """
-        # The key hashes are sorted, and their bits above IN_NAMESPACE_BITS identify the namespace.
+        # A key hash's high bits identify its namespace. The hashes are sorted, so the entries of
+        # each namespace are neighbours.
         key_hashes = leaf.key_hashes
         ranges = []
         start = 0
 
         while start < len(key_hashes):
-            end = min(start + self._stride, len(key_hashes))
+            end = min(start + self._entries_per_sample, len(key_hashes))
             first_namespace = key_hashes[start] >> IN_NAMESPACE_BITS
             last_namespace = key_hashes[end - 1] >> IN_NAMESPACE_BITS
             if extra_ranges and first_namespace != last_namespace:
@@ -520,49 +535,49 @@ class _Count:
         return ranges, extra_ranges
 
     def _count_range(self, index: PackedIndex, slot: int, leaf: Leaf, start: int, end: int) -> None:
-        """Add the entries from ``start`` to ``end`` of a leaf to the totals of their namespace.
+        """Add a range of neighbouring entries of the index to the totals of their namespace.
 
-        To save time, only one entry of the range is checked. It decides whether all of them count
-        as live, and to which namespace they belong.
+        To save time, only one entry of the range is checked. If that sample is live, all entries of
+        the range are counted, and are credited to the sample's namespace.
         """
         key_hashes = leaf.key_hashes
         entry_count = end - start
-        sample = start + key_hashes[start] % entry_count  # pseudo-random, because it uses a hash
-        address = self._address_of(index, slot, leaf, sample)
+        sample = start + key_hashes[start] % entry_count  # The hash serves as a random number.
+        address = self._address_if_counted(index, slot, leaf, sample)
         if address is None:
             return
 
+        # A key hash's high bits identify its namespace.
+        first_namespace = key_hashes[start] >> IN_NAMESPACE_BITS
+        last_namespace = key_hashes[end - 1] >> IN_NAMESPACE_BITS
+        totals = self._totals_for_hash(key_hashes[sample] >> IN_NAMESPACE_BITS)
+
         # Use all the sizes if possible: a sample would miss the few entries that take most room.
-        # The bits of a key hash above IN_NAMESPACE_BITS identify its namespace.
-        is_one_namespace = (
-            key_hashes[start] >> IN_NAMESPACE_BITS == key_hashes[end - 1] >> IN_NAMESPACE_BITS
-        )
-        if is_one_namespace:
+        if first_namespace == last_namespace:
             size_classes = leaf.sizes[start:end]
         else:
             size_classes = leaf.sizes[sample : sample + 1]
 
-        # Hot path: `map` looks up the bytes of each size class without a Python loop.
+        # Hot path: `map` converts each size class (a rounded size) to bytes without a Python loop.
         summed_bytes = sum(map(BYTES_BY_SIZE_CLASS.__getitem__, size_classes))
         estimated_bytes = summed_bytes * entry_count / len(size_classes)
-        totals = self._totals_for_hash(key_hashes[sample] >> IN_NAMESPACE_BITS)
         totals.add(entry_count, estimated_bytes, BYTES_BY_SIZE_CLASS[max(size_classes)])
 
+        # The index lacks the namespace's name, so an entry is read later to learn it. Choose the
+        # smallest, which is the cheapest to read.
         if totals.name is None:
-            # The index has only the namespace's hash, so one entry must be read later to learn its
-            # name. Remember the smallest, which is the cheapest to read.
             size_class = leaf.sizes[sample]
-            if totals.example is None or size_class < totals.example.size_class:
-                totals.example = _Example(size_class, NeedsFetch(slot, address))
+            if totals.name_source is None or size_class < totals.name_source.size_class:
+                totals.name_source = _NameSource(size_class, NeedsFetch(slot, address))
 
-    def _find_candidates(self, index: PackedIndex, slot: int, leaf: Leaf) -> int:
-        """Search a leaf of the index for values that may be among the largest.
+    def _search_for_largest(self, index: PackedIndex, slot: int, leaf: Leaf) -> int:
+        """Search one section (a leaf) of an index for values that are among the largest so far.
 
         Return how many entries had to be examined, as a measure of the work done.
         """
-        # The index has each entry's size as a size class, which is a position in
-        # BYTES_BY_SIZE_CLASS.
-        min_size_class = bisect_right(BYTES_BY_SIZE_CLASS, self._min_candidate_bytes)
+        # The index has only rounded sizes (size classes). Find the first class that is large
+        # enough.
+        min_size_class = bisect_right(BYTES_BY_SIZE_CLASS, self._size_to_beat)
         if max(leaf.sizes, default=0) < min_size_class:
             return 0
 
@@ -573,62 +588,68 @@ class _Count:
         ]
         for position in large_positions:
             size_bytes = BYTES_BY_SIZE_CLASS[leaf.sizes[position]]
-            if size_bytes <= self._min_candidate_bytes:
+            if size_bytes <= self._size_to_beat:
                 continue  # Larger values have been found meanwhile.
 
-            address = self._address_of(index, slot, leaf, position)
+            address = self._address_if_counted(index, slot, leaf, position)
             if address is not None:
-                self._note_candidate(_Candidate(size_bytes, packed=NeedsFetch(slot, address)))
+                self._keep_if_among_largest(
+                    _SizedValue(size_bytes, location=NeedsFetch(slot, address))
+                )
 
         return len(large_positions)
 
-    def _address_of(self, index: PackedIndex, slot: int, leaf: Leaf, position: int) -> int | None:
-        """Return the storage address of the entry at a position of the index, if it is counted.
-
-        Returns:
-            None for an entry that is expired, unreadable, internal, or also in the hot tier.
-        """
-        if leaf.expiries[position] + index.shift_s <= self._now:
+    def _address_if_counted(
+        self, index: PackedIndex, slot: int, leaf: Leaf, position: int
+    ) -> int | None:
+        """Return where an entry of the index is stored, or None if it must not be counted."""
+        expires_at = leaf.expiries[position] + index.shift_s  # converted to this process's clock
+        if expires_at <= self._now:
             return None
 
         namespace_hash = leaf.key_hashes[position] >> IN_NAMESPACE_BITS
         if namespace_hash in self._ignored_hashes:
-            return None
+            return None  # It is an internal entry.
 
         address = index.address(leaf.locations[position])
-        if index is not self._packed.index:
-            # The ledger's index has row numbers instead of addresses.
+        is_persistent = index is not self._packed.index
+        if is_persistent:
+            # The index of persistent entries has database row numbers in place of addresses.
             row_id = slot << ROW_BITS | address
             if self._store.ledger_index.has_hot_copy(row_id):
-                return None
+                return None  # It is counted with the entries in memory.
             address = address_of_row(row_id)
 
         tier_index, _block_number, _block_bytes = self._store.locate(address)
         if tier_index == GONE or self._store.is_out_of_service(tier_index):
-            return None
+            return None  # It cannot be read.
         return address
 
     # --- what has to be read ----------------------------------------------------------------------
 
     def _read_namespace_names(self) -> Steps:
-        """Learn the names of the namespaces that are known only by hash, from one entry of each."""
+        """Learn the names of the namespaces that are known only by their hashes.
+
+        Each key begins with its namespace's name, so reading one entry of each is enough.
+        """
         if len(self._totals) > MAX_NAMED:
             self._merge_small_namespaces()
 
-        examples = {
-            namespace_hash: totals.example.location
+        locations_to_read = {
+            namespace_hash: totals.name_source.location
             for namespace_hash, totals in self._totals.items()
-            if totals.name is None and totals.example is not None
+            if totals.name is None and totals.name_source is not None
         }
-        records = yield from self._read(list(examples.values()), metadata_only=True)
+        records = yield from self._read(list(locations_to_read.values()), metadata_only=True)
 
-        for namespace_hash, location in examples.items():
+        for namespace_hash, location in locations_to_read.items():
             record = records[location.address]
             if isinstance(record, Record):
                 self._totals[namespace_hash].name = namespace_of(record.key)
             else:
-                self.state = None  # The read has failed, so this count must be repeated.
+                self.store_state = None  # The read has failed. This makes the count be repeated.
 
+        # Remember the names, so that the next count need not read them again.
         self.names = {
             namespace_hash: totals.name
             for namespace_hash, totals in self._totals.items()
@@ -643,19 +664,23 @@ class _Count:
         """
         all_totals = (self._unnamed_totals, *self._totals.values())
         total_bytes = sum(totals.size_bytes for totals in all_totals)
-        self._keep_largest(MAX_NAMED, min_bytes=total_bytes / MIN_NAMED_DIVISOR)
+        self._merge_all_but_largest(MAX_NAMED, min_bytes=total_bytes / MIN_NAMED_DIVISOR)
 
     def _read_largest_keys(self) -> Steps:
-        """Read the keys of the largest values, one at a time so as to leave the disk to clients."""
+        """Find out the keys and exact sizes of the largest values, and set `largest_values`.
+
+        Values outside the hot tier must be read for that. They are read one at a time, to leave the
+        disk to clients. This yields the estimated microseconds of each step.
+        """
         sizes_by_key: dict[bytes, int] = {}
-        for candidate in sorted(self._candidates):
-            if candidate.key:
-                sizes_by_key[candidate.key] = round(candidate.size_bytes)
+        for value in sorted(self._largest_so_far):
+            if value.key:  # The key is known already.
+                sizes_by_key[value.key] = round(value.size_bytes)
                 continue
 
-            records = yield from self._read([candidate.packed], metadata_only=False)
-            record = records[candidate.packed.address]
-            if isinstance(record, Record):
+            records = yield from self._read([value.location], metadata_only=False)
+            record = records[value.location.address]
+            if isinstance(record, Record):  # Otherwise the read has failed.
                 value_bytes = len(record.value)
                 sizes_by_key[record.key] = max(value_bytes, sizes_by_key.get(record.key, 0))
                 yield KEY_COST_US * value_bytes / 1024  # A KiB takes about as long as a key.
