@@ -316,7 +316,7 @@ class PartService(Job):
         3. The large disk learns that the value has ended, and removes the last copy.
         """
         budget = self._store.budget
-        is_peer_larger = drop.limit_bytes > budget.limit + 2 * budget.min_reserve_bytes
+        is_peer_larger = budget.is_clearly_larger(drop.limit_bytes, than=budget.limit)
         slots = {slot_of_part(held_part.part) for held_part in value.parts}
         if not is_peer_larger and any(map(self._copy_rules.has_larger_holder, slots)):
             return False

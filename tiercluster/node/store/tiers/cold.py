@@ -457,6 +457,10 @@ class DiskBudget:
         """
         return size_bytes + 2 * self.margin_bytes <= self.room_for_extra_copies(band)
 
+    def is_clearly_larger(self, limit_bytes: int, *, than: int) -> bool:
+        """Compare the size limits of two disks, ignoring a difference that is small for ours."""
+        return limit_bytes > than + 2 * self.min_reserve_bytes
+
     def should_also_evict(self, band: int, their_limit: int, is_short: bool) -> bool:
         """Return whether to evict a value because another node's disk has evicted its copy.
 
@@ -475,7 +479,7 @@ class DiskBudget:
             their_limit: The other disk's size limit.
             is_short: Whether that limit is below the other disk's configured size.
         """
-        is_larger_disk = their_limit < self.limit - 2 * self.min_reserve_bytes
+        is_larger_disk = self.is_clearly_larger(self.limit, than=their_limit)
         is_worth_keeping = is_valuable(band) and self.spare_bytes > self.min_reserve_bytes
         if is_larger_disk and (is_short or is_worth_keeping):
             return False
