@@ -423,7 +423,7 @@ def decode_index(store: EntryStore, index: bytes, ledger: FoundLedger | None) ->
         log = reader.read_log(store)
         parts_on_disk = log.table.parts
 
-    return DecodedIndex(header, SavedParts(parts_on_disk, recorded=parts_in_ledger), log)
+    return DecodedIndex(header, SavedParts(parts_on_disk, ledger_pages=parts_in_ledger), log)
 
 
 def restore(

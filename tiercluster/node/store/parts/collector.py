@@ -98,22 +98,25 @@ class Collector:
     missing: Missing
 
     def __post_init__(self) -> None:
+        # Garbage is collected in rounds: routinely, and urgently when a writer needs space.
         self._routine_task = Task()
         self._urgent_task = Task()
         self._urgent_began_at = 0.0
-        self._last_clean_round_at = -inf  # when the last urgent round without garbage began
+        self._last_clean_round_at = -inf  # the start of the last urgent round that found no garbage
 
         self._first_tick_at = inf
         self._ticked_at = -inf
-        self._last_change_count = 0  # `PartTable.change_count` at the last tick
+        # Rounds are more frequent for a while after a part was added or removed.
+        self._last_change_count = 0  # the number of such changes at the last tick
         self._changed_at = -inf
 
+        # Each round checks a sample of the values, which shows how much garbage there is.
         self._samples = _draw_samples(self.table)
         self._garbage_fraction = 0.0  # of the last sample's bytes
-        self._sample_valid_until_change = 0  # a value of `PartTable.change_count`
+        self._sample_valid_until_change = 0  # the number of changes at which that becomes outdated
 
     def tick(self, now: float) -> None:
-        """Remove dead values that nobody is reading, and start a routine round if one is due."""
+        """Delete the garbage that nobody is still reading, and look for more if that is due."""
         self._first_tick_at = min(self._first_tick_at, now)
         self._ticked_at = now
         table = self.table
@@ -189,7 +192,9 @@ class Collector:
         yield from self._end_values_with_lost_parts(sampled_parts)
 
     def _run_round(self, sample: list[LargeValue]) -> Steps[dict[LargeValue, Manifest]]:
-        """Check the new values, those that were probably deleted, and a sample of all others.
+        """Look for garbage among the suspicious values, and in a sample of all others.
+
+        A value is suspicious if its key was deleted or overwritten, or if it was uploaded recently.
 
         Returns:
             The live values of the sample, with their manifests.
@@ -220,8 +225,9 @@ class Collector:
         sample_bytes = sum([value.size_bytes for value in sample])
         self._garbage_fraction = garbage_bytes / max(sample_bytes, 1)
 
-        has_little_garbage = CLEAN_SAMPLE_DIVISOR * self._garbage_fraction <= 1
+        has_little_garbage = self._garbage_fraction <= 1 / CLEAN_SAMPLE_DIVISOR
         if has_little_garbage:
+            # The more values there are, the more changes it takes to make much of them garbage.
             unsampled_count = len(table.values) - VALUES_PER_ROUND
             allowed_changes = min(unsampled_count // CLEAN_SAMPLE_DIVISOR, MAX_CLEAN_CHANGES)
             self._sample_valid_until_change = table.change_count + allowed_changes
@@ -251,15 +257,16 @@ class Collector:
             yield from self._mark_garbage(live_values[start : start + VALUES_PER_ROUND])
 
     def _mark_garbage(self, values: list[LargeValue]) -> Steps[dict[LargeValue, Manifest]]:
-        """Mark the values that nobody can read any more as garbage, and return the live ones.
+        """Mark the large values that nobody can read any more as garbage. Return the live ones.
 
-        A value is garbage if its upload is over and its key has no manifest of it, or if one of its
-        tags has been invalidated. The result has the manifest of each live value.
+        A writer first uploads a value's files, and then stores a *manifest* that lists them under
+        the key. So a value is garbage if its upload is over and the key has no such manifest. It is
+        also garbage if one of its tags has been invalidated.
         """
-        # Check the upload leases first, and the manifests second. In the other order:
+        # Check the uploads first, and the manifests second. In the other order:
         # 1. We find no manifest, because the upload is still running.
-        # 2. The writer stores the manifest, releases its lease, and is acknowledged.
-        # 3. We find no lease either, and remove a live value.
+        # 2. The writer stores the manifest, and ends its upload.
+        # 3. We find the upload finished, and remove a live value.
         finished_uploads = yield from self._find_finished_uploads(values)
         entries = yield from self.inspect(value.key for value in values)
 
@@ -286,12 +293,13 @@ class Collector:
         return live_values
 
     def _find_finished_uploads(self, values: list[LargeValue]) -> Steps[set[LargeValue]]:
-        """Return the values whose uploads are over, so that no manifest can be stored later.
+        """Return the values whose uploads are over.
 
-        An upload is over once its manifest has been stored, or its lease has ended. A lease that
-        this node does not hold itself is an entry in the cache, whose owner is asked.
+        A writer holds a lease while it uploads. The upload is over once that lease has ended, or
+        the writer has stored the value's manifest (the list of its files) under the key.
         """
         table = self.table
+        # A lease is either recorded on this node, or is an entry in the cache. Look those up.
         uploads_by_lease_key = {
             lease_key(value.id, value.key): value
             for value in values
@@ -320,7 +328,7 @@ class Collector:
         return value.lease_s > 0 and self._ticked_at < renewed_at + value.lease_s
 
     def _end_values_with_lost_parts(self, parts: list[Part]) -> Steps[None]:
-        """Search the cluster for these parts, and mark a value as lost if one is nowhere."""
+        """Search the cluster for these parts, and mark a value as lost if no node has its part."""
         lost_parts = yield from self.find_parts_on_no_node(
             parts, (PartState.ABSENT, PartState.NO_DISK)
         )
@@ -329,6 +337,7 @@ class Collector:
             if value is None:  # this node's own parts were removed meanwhile; see `losses.py`
                 continue
 
+            # Report the loss of a valuable value, unless it was evicted or deleted on purpose.
             is_expected = value.was_evicted or value in self.table.dead_values
             if value.is_valuable and not is_expected:
                 cause = self.missing.parts.get(part, Loss.HOLDERS_GONE)
@@ -341,8 +350,8 @@ class Collector:
         A part is gone if a node knows that its value was deleted, replaced or lost. It is also
         gone if no node has it, and no disk that might have it is unavailable.
         """
-        has_ended = self.table.is_dead
-        parts_to_search = [part for part in parts if not has_ended(part.id)]
+        is_dead = self.table.is_dead
+        parts_to_search = [part for part in parts if not is_dead(part.id)]
         parts_found_nowhere = yield from self.find_parts_on_no_node(
             parts_to_search, (PartState.ABSENT,)
         )
@@ -350,7 +359,7 @@ class Collector:
         return [
             part
             for part in parts
-            if has_ended(part.id) or (is_own_disk_usable and part in parts_found_nowhere)
+            if is_dead(part.id) or (is_own_disk_usable and part in parts_found_nowhere)
         ]
 
     def find_parts_on_no_node(
@@ -440,8 +449,10 @@ def _draw_samples(table: PartTable) -> Iterator[list[LargeValue]]:
     parts: list[Part] = []
     change_count_when_listed = 0
     for sample_number in count():
-        # Each sample starts one part later than the previous one.
-        stride = ceil(len(table) / VALUES_PER_ROUND) if len(table.values) > VALUES_PER_ROUND else 1
+        # Choose n (the stride) so that a sample has about VALUES_PER_ROUND parts. Each sample
+        # starts one part later than the previous one, so n samples cover all parts.
+        has_many_values = len(table.values) > VALUES_PER_ROUND
+        stride = ceil(len(table) / VALUES_PER_ROUND) if has_many_values else 1
         offset = sample_number % stride
 
         # List the parts again for each new cycle, or if many have been added or removed.
@@ -451,12 +462,16 @@ def _draw_samples(table: PartTable) -> Iterator[list[LargeValue]]:
             parts = list(table.held_parts)
             change_count_when_listed = table.change_count
 
+        # Yield each value of the sampled parts once, unless it is already gone or dead.
         values = dict.fromkeys(table.values.get(part.id) for part in parts[offset::stride])
         yield [value for value in values if value is not None and value not in table.dead_values]
 
 
 def _decode_manifest(value: LargeValue, entry: Entry) -> _DecodedManifest | None:
-    """Decode an entry as this large value's manifest, or return None if it is anything else."""
+    """Decode an entry as the manifest of this large value; None if it is anything else.
+
+    A manifest is the entry that lists a large value's files.
+    """
     if entry is None or entry.flags != ENVELOPE:
         return None
 
@@ -472,7 +487,8 @@ def _decode_manifest(value: LargeValue, entry: Entry) -> _DecodedManifest | None
     namespace_length = value.key[0]
     namespace = value.key[1 : 1 + namespace_length]
 
-    # The manifest has the token that each tag had at the write. Invalidating a tag changes it.
+    # Each tag has a token, which changes when the tag is invalidated. The manifest records the
+    # tokens that its tags had when the value was written.
     tag_prefix = Space(namespace).tags().prefix
     tag_tokens = {tag_prefix + tag: token for tag, token in envelope.metadata.tokens}
     return _DecodedManifest(manifest, tag_tokens)

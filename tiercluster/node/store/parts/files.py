@@ -204,7 +204,7 @@ class PartFiles:
     def _submit_transfer(
         self, command: ColdMovePart, held_part: HeldPart, done: Done, now: float, sender: Sender
     ) -> None:
-        """Send a read or write of a part to the cold process, and call ``done`` when it ends.
+        """Have the disk process read or write a part, and call ``done`` when it has finished.
 
         ``done`` gets None if the disk has failed, or if the part was removed meanwhile.
         """
@@ -219,7 +219,7 @@ class PartFiles:
             if is_write:
                 held_part.end_write(now, has_succeeded=isinstance(outcome, ColdPartDone))
 
-            is_still_held = held_part in self._table
+            is_still_held = held_part in self._table  # it may have been removed meanwhile
             if is_still_held and isinstance(outcome, ColdPartDone):
                 self._handle_success(held_part, command, outcome, operation, now)
                 done(outcome, now)
@@ -230,10 +230,11 @@ class PartFiles:
 
         if is_write:
             held_part.begin_write()
-        if command.ticket:  # the bytes go over a channel, not through this process
+        uses_channel = bool(command.ticket)  # a direct connection to the disk process
+        if uses_channel:
             self._has_channels = True
 
-        patience_s = SLOW_COMMAND_TIMEOUT_S if command.ticket else MAX_DISK_SILENCE_S
+        patience_s = SLOW_COMMAND_TIMEOUT_S if uses_channel else MAX_DISK_SILENCE_S
         request_id = self.cold_queue.transfer(command, finish, now, patience_s)
         needed_right = Right.WRITE if is_write else Right.READ
         self.running_transfers[request_id] = RunningTransfer(sender, needed_right, held_part.part)
@@ -246,26 +247,23 @@ class PartFiles:
         operation: FailedOperation,
         now: float,
     ) -> None:
-        """Record a read or write that had no disk error, as a sign that the disk is healthy.
-
-        A transfer that was cut short is ignored.
-        """
+        """Record a read or write of a part that had no disk error, unless it was cut short."""
         if not outcome.is_complete:
             return
 
+        # The success shows that the disk is healthy.
         is_write = operation.is_write
         self._table.note_reads(are_failing=False)
         self.recovery.succeeded(COLD, is_write, now)
         self.store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
 
-        # A write returns data only if the part has turned out shorter than announced. That data
-        # describes the shorter part.
+        # A writer may announce a larger part than it sends. The outcome then has the real size.
         end = command.end
         if is_write and outcome.data:
             end = read_part(bytes(outcome.data)).size_bytes
             self._table.shorten(held_part, end)
 
-        used_channel = bool(command.ticket)
+        used_channel = bool(command.ticket)  # a direct connection to the disk process
         counter = "part_bytes_direct" if used_channel else "part_bytes_relayed"
         self._table.counts[counter] += end - command.start
         if is_write:
@@ -307,7 +305,7 @@ class PartFiles:
     # --- the directory ----------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """Clean up abandoned uploads, delete and sync files, and look for stray files."""
+        """Clean up abandoned uploads, delete and sync files, and look for unknown files."""
         table = self._table
         abandoned_parts = [
             held_part for held_part in table.arriving if not held_part.is_active(now, ABANDONED_S)
@@ -318,6 +316,7 @@ class PartFiles:
         self.unlink(now)
         self._sync_files(now)
 
+        # To find unknown (stray) files, list the directory, and then go through it in batches.
         if not self.is_readable:
             # Anything may happen to the files meanwhile, so list them again when the disk is back.
             self._listed_names = None
@@ -335,9 +334,9 @@ class PartFiles:
         return was_needed
 
     def unlink(self, now: float) -> None:
-        """Tell the cold process to delete the files of all removed parts.
+        """Tell the disk process to delete the files of all removed parts.
 
-        This is done even on a disk that is out of service, since it may be out because it is full.
+        This is done even if the disk is out of service, because the reason may be that it is full.
         """
         names = " ".join(self._table.take_files_to_unlink())
         if not names:

@@ -93,7 +93,8 @@ class Inliner(Job):
     def inline_and_send(self, origin: Origin, fields: Values, body: bytes, now: float) -> None:
         """Replace the manifests in an answer with their values, and then send the answer.
 
-        If the disk is slow or busy, send the answer at once, with its manifests.
+        The manifests are those in ``origin.manifests``. If the disk is slow or busy, send the
+        answer at once as it is, and the client downloads the files itself.
         """
         manifests = dict(origin.manifests)
         origin.manifests = ()
@@ -133,7 +134,7 @@ class Inliner(Job):
             if not (held_part and held_part.is_stored and self.files.is_readable):
                 continue  # the client will download this value itself
 
-            # A value that is taken from the cache goes back in as the most recently read.
+            # A few recently read values are kept in memory. `_replace_manifest` puts this one back.
             cached_entry = self._cached_values.pop((held_part, answer.entries[index]), None)
             if cached_entry:
                 self._replace_manifest(answer, index, held_part, cached_entry, now)
@@ -154,9 +155,8 @@ class Inliner(Job):
     ) -> None:
         """Start reading the file of the value at ``index`` of the answer.
 
-        The client expects an ordinary entry. So the disk process is given the bytes to put before
-        and after the file's content, which are built from the manifest's metadata. That saves
-        copying the value here.
+        The client expects an ordinary entry, which has metadata before and after the value. That
+        metadata comes from the manifest. The disk process adds it, which saves a copy here.
         """
         part = held_part.part
 
@@ -167,7 +167,7 @@ class Inliner(Job):
             header = manifest.header.pack()
             head = envelope_head(COMPRESSED, metadata, len(header) + part.size_bytes) + header
         command = ColdMovePart(
-            request_id=0,
+            request_id=0,  # the queue assigns the real id
             part=part.pack(),
             start=0,
             end=part.size_bytes,

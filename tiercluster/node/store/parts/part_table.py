@@ -1,7 +1,7 @@
 """Keeps the in-memory table of this node's parts, the files of large values.
 
-Values are evicted by *priority*, the lowest first. *Newcomers*, the recently written values, go
-last; only they have a *stamp*, which is their position in the order of writes.
+Values are evicted by *priority*, the lowest first. The recently written values go last; only they
+have a *stamp*, which is their position in the order of writes.
 
     reserved --its file is created--> being written --all bytes are there--> stored --> removed
 
@@ -99,6 +99,11 @@ class LargeValue:
     @property
     def rank(self) -> Rank:
         return Rank(self.stamp, self.priority)
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether the value was written so recently that it is evicted after all older ones."""
+        return self.stamp != 0
 
     @property
     def band(self) -> int:
@@ -257,13 +262,13 @@ class PartTotals:
         if not value.size_bytes:
             return
 
-        band = value.band
+        band = value.band  # the computing time saved per byte, on a logarithmic scale
         self.by_band.add(band, count * value.size_bytes)
 
         if is_valuable(band) and value not in self.dead_values:
             self.valuable_values.add(count, value.size_bytes)
             self.at_risk.add(count, value.under_replicated_bytes)
-            compute_time_s = value.cost * value.size_bytes
+            compute_time_s = value.cost * value.size_bytes  # the cost is in seconds per byte
             if compute_time_s >= VERY_COSTLY_S:
                 self.by_band.very_costly[band] += count
 
@@ -276,7 +281,7 @@ class SavedParts:
 
     Args:
         pages: The parts; None if the disk has never had one.
-        recorded: The parts that the ledger lists.
+        ledger_pages: The parts that the ledger lists.
 
     Attributes:
         parts_to_correct_in_ledger: The parts that are in only one of those two lists.
@@ -285,19 +290,18 @@ class SavedParts:
         written: A lower bound on its `Ranking.written`.
     """
 
-    def __init__(self, pages: PartPages | None, recorded: PartPages = ()) -> None:
+    def __init__(self, pages: PartPages | None, ledger_pages: PartPages = ()) -> None:
         """Rebuild the table of parts from the records that an earlier process has saved.
 
         Args:
-            pages: The saved records of the parts, or None if there are none.
-            recorded: The ledger's records of the parts, which may differ from ``pages``.
+            pages: The saved records, or None if the disk has never had a part.
+            ledger_pages: The ledger's own list of the parts, which may be outdated.
         """
         self.had_parts = pages is not None
 
-        # The base priority for new values, and the total bytes written, from which stamps are
-        # taken. `_add_part` raises both to fit the saved records.
-        self.clock = 0.0
-        self.written = 0
+        # Two counters of the eviction policy, which `_add_part` estimates from the records.
+        self.clock = 0.0  # the base priority for new values
+        self.written = 0  # the total of all bytes ever written
 
         self.values: dict[bytes, LargeValue] = {}
         self.held_parts: dict[Part, HeldPart] = {}
@@ -305,27 +309,27 @@ class SavedParts:
         for row in rows_in(pages or ()):
             self._add_part(row)
 
-        # The parts whose records the ledger has yet to correct.
-        self.parts_to_correct_in_ledger = (
-            [] if pages is recorded else self._find_differences(recorded)
-        )
+        self.parts_to_correct_in_ledger: list[Part] = []
+        if pages is not ledger_pages:
+            self.parts_to_correct_in_ledger = self._find_differences(ledger_pages)
 
         # Build the table's queues and lookups. The dicts with None values are ordered sets.
         values = self.values.values()
-        self.unverified: dict[HeldPart, None] = dict.fromkeys(self.held_parts.values())
-        self.unfinished = {value: None for value in values if value.lease_s}
-        self.newest = {value.key: value.id for value in values}
-        self.recently_written = dict.fromkeys(sorted(values, key=attrgetter("stamp")))
+        self.unverified = dict.fromkeys(self.held_parts.values())  # their replicas are unchecked
+        self.unfinished_uploads = {value: None for value in values if value.lease_s}
+        self.newest_id_by_key = {value.key: value.id for value in values}
+        in_order_of_writes = sorted(values, key=attrgetter("stamp"))
+        self.recently_written = dict.fromkeys(in_order_of_writes)
 
-    def _find_differences(self, recorded: PartPages) -> list[Part]:
-        """Return the parts that are either saved here or recorded in the ledger, but not both."""
+    def _find_differences(self, ledger_pages: PartPages) -> list[Part]:
+        """Return the parts that are either saved here or listed in the ledger, but not both."""
         only_saved = self.held_parts.copy()
-        only_recorded = []
-        for packed_part, *_ in rows_in(recorded):
+        only_in_ledger = []
+        for packed_part, *_ in rows_in(ledger_pages):
             part = read_part(packed_part)
             if only_saved.pop(part, None) is None:
-                only_recorded.append(part)
-        return [*only_recorded, *only_saved]
+                only_in_ledger.append(part)
+        return [*only_in_ledger, *only_saved]
 
     def _add_part(self, row: PartRow) -> None:
         """Add a part from its saved record, and create its value if this is its first part."""
@@ -334,19 +338,20 @@ class SavedParts:
 
         value = self.values.get(part.id)
         if value is None:
-            value = LargeValue(part.id, part.key, cost, _interned(scope_of(part.key)), hits=hits)
+            namespace = _interned(scope_of(part.key))
+            value = LargeValue(part.id, part.key, cost, namespace, hits=hits)
             self.values[part.id] = value
         value.priority = priority
         value.lease_s = max(value.lease_s, lease_s)
         value.stamp = max(value.stamp, stamp)  # its position in the order of writes
 
-        held_part = HeldPart(part, _NEVER, has_file=True, written=part.size_bytes)
+        held_part = HeldPart(part, written_at=_NEVER, has_file=True, written=part.size_bytes)
         value.parts.insert(value.index_of(part.number), held_part)
         self.held_parts[part] = held_part
         self.totals.add(value, disk_bytes_of(part))
 
-        # The earlier process's counters were not saved, so derive lower bounds for them. A value's
-        # priority was the clock plus its gain, and its stamp was the bytes written before it.
+        # The eviction policy's two counters were not saved, so work out lower bounds for them.
+        # A priority is `clock` plus the value's own gain. A stamp is `written` before the value.
         self.clock = max(self.clock, priority - value.gain)
         self.written = max(self.written, stamp + value.size_bytes)
 
@@ -399,19 +404,19 @@ class PartTable:
         self.needs_listing = self.change_count > 0
 
     def _adopt(self, saved: SavedParts) -> None:
-        """Replace the table's contents with saved parts."""
+        """Replace the table's contents with the parts that an earlier process has saved."""
         self.values = saved.values
         self.held_parts = saved.held_parts
-        self._newest_id_by_key = saved.newest
+        self._newest_id_by_key = saved.newest_id_by_key
 
         # Parts and values that wait for some work. The dicts with None values are ordered sets.
-        self.arriving: dict[HeldPart, None] = {}
-        self.unverified = saved.unverified
-        self.extra_copies = OrderedDict[HeldPart, None]()
-        self.unfinished_uploads = saved.unfinished
+        self.arriving: dict[HeldPart, None] = {}  # still being written
+        self.unverified = saved.unverified  # their replicas have yet to be checked
+        self.extra_copies = OrderedDict[HeldPart, None]()  # stored in place of an absent node
+        self.unfinished_uploads = saved.unfinished_uploads
         self.uploads_with_stored_manifest: set[LargeValue] = set()
-        self.deleted_values: dict[LargeValue, None] = {}
-        self.dead_values = saved.totals.dead_values
+        self.deleted_values: dict[LargeValue, None] = {}  # probably garbage
+        self.dead_values = saved.totals.dead_values  # certainly garbage
         self.files_to_unlink: list[str] = []
 
         # The state of the list of parts that is saved in the node's database.
@@ -420,8 +425,8 @@ class PartTable:
         self._is_recorded = False
         self._parts_to_correct_in_ledger = saved.parts_to_correct_in_ledger
 
-        # The eviction order. Recently written values (newcomers) go last, the oldest of them first.
-        # The others are in a heap of (priority, id), whose priorities may be outdated.
+        # The eviction order: first a heap of (priority, id), whose priorities may be outdated, and
+        # then the recently written values, the oldest first.
         self._recently_written = saved.recently_written
         self._heap: list[tuple[float, bytes]] = []
 
@@ -539,7 +544,7 @@ class PartTable:
             self._update_priority(value)
 
     def note_written(self, held_part: HeldPart, end: int) -> None:
-        """Record that the part's file has all bytes up to the offset ``mark_dead``."""
+        """Record that the part's file has all bytes up to the offset ``end``."""
         held_part.written = max(held_part.written, end)
         has_just_completed = held_part.is_stored and held_part in self.arriving
         if not has_just_completed:
@@ -643,7 +648,7 @@ class PartTable:
         self.extra_copies.pop(held_part, None)
         self.unsynced.pop(held_part, None)
 
-        # The ledger, the replicator and the cold process each have to learn of the removal.
+        # Queue the removal for the ledger's list of parts, and the file for deletion.
         if self._is_recorded and held_part.is_stored:
             self.uncommitted_parts[part] = _NOT_SENT
         self._on_removal(held_part)
@@ -664,12 +669,10 @@ class PartTable:
         if self._newest_id_by_key.get(value.key) == value.id:
             del self._newest_id_by_key[value.key]
 
-        # Removed values stay in the eviction heap, so rebuild it once they are the majority. Values
-        # with a stamp were written recently, and are not in the heap.
+        # Removed values stay in the eviction heap, so rebuild it once they are the majority.
         if len(self._heap) > 2 * len(self.values):
-            self._heap = [
-                (other.priority, other.id) for other in self.values.values() if not other.stamp
-            ]
+            older_values = (other for other in self.values.values() if not other.is_recent)
+            self._heap = [(other.priority, other.id) for other in older_values]
             heapq.heapify(self._heap)
 
     def _change_size(self, value: LargeValue, size_bytes: int) -> None:
@@ -732,7 +735,7 @@ class PartTable:
         incoming_value: LargeValue | None = None,
         more_bytes: int = 0,
     ) -> list[LargeValue]:
-        """Choose values to evict, the lowest rank first.
+        """Choose the large values to evict, in order to free ``size_bytes``.
 
         Args:
             size_bytes: The space to free.
@@ -788,10 +791,10 @@ class PartTable:
             value = self.values.get(value_id)
             if value is None:  # it was removed
                 continue
-            if value.stamp:  # it was written to again, and so is a newcomer
+            if value.is_recent:  # it was written to again, and so no longer belongs in the heap
                 continue
 
-            if priority_in_heap < value.priority:  # it has been read since it was pushed
+            if priority_in_heap < value.priority:  # reads have raised it since it was pushed
                 heapq.heappush(self._heap, (value.priority, value_id))
             else:
                 popped_values[value_id] = value

@@ -184,9 +184,9 @@ class Replicator:
 
         # The last tier map that was seen.
         self._map_version = 0
-        self._layout: object = None  # its holders and their disks, kept only to notice changes
-        # The holders by slot, while copies are postponed because a node is expected back soon.
-        self._awaited_holders: Sequence[tuple[str, ...]] = ()
+        self._holders_and_disks: object = None  # kept only to notice when they change
+        # While a node restarts, its parts are not copied elsewhere. This has each slot's nodes.
+        self._holders_before_restart: Sequence[tuple[str, ...]] = ()
 
         # Verifying that other nodes have the parts.
         self._task = Task()
@@ -194,7 +194,7 @@ class Replicator:
         self._check_progress = _CheckProgress()
         # After a new map, all parts are queued as unverified again, a batch at a time.
         self._parts_to_queue: Iterator[HeldPart | None] = iter(())
-        self._unqueued_count = 0  # about how many are left to queue; 0 only if there are none
+        self._left_to_queue_count = 0  # about how many are left to queue; 0 only if there are none
         self._rechecks: dict[HeldPart, None] = {}  # verified, but due for another check
         self._parts_with_busy_receiver: dict[HeldPart, None] = {}
 
@@ -202,12 +202,12 @@ class Replicator:
         self._copiers = [Task() for _ in range(MAX_SMALL_COPIES)]
         self._queued_copies: dict[tuple[str, HeldPart], Evicts] = {}  # by receiver and part
         self._detours = Detours()  # the peers to which direct connections have recently failed
-        self._channels = IdleChannels[bytes](lambda name: None)  # the cold process closes them
+        self._channels = IdleChannels[bytes](lambda name: None)  # open connections to peers' disks
         self._paused_until = 0.0  # the end of the pause that receivers have asked for
 
         # Parts for which no node has room.
-        self._retry_states: dict[HeldPart, _RetryState] = {}  # written by `_set_retry_state`
-        self.stranded_count = 0  # how many of those are STRANDED
+        self._retry_states: dict[HeldPart, _RetryState] = {}
+        self.stranded_count = 0  # how many of those will be lost when this node leaves
         self.keeps_last_copies = False  # this node is stopping, and a valuable part found no room
 
     # --- what others want to know -----------------------------------------------------------------
@@ -247,7 +247,9 @@ class Replicator:
         It may be too high while files are still being queued after a new map.
         """
         table = self.table
-        return min(len(table.unverified) + self._unqueued_count, len(table) - len(table.arriving))
+        return min(
+            len(table.unverified) + self._left_to_queue_count, len(table) - len(table.arriving)
+        )
 
     @property
     def missing(self) -> int:
@@ -298,7 +300,9 @@ class Replicator:
     def is_busy(self) -> bool:
         """Whether replication work is due right now. Pending retries wait for a regular tick."""
         has_work = (self.table.unverified or self._rechecks) and self.files.is_readable
-        return bool(self._unqueued_count or (has_work and self._next_round_at <= self._ticked_at))
+        return bool(
+            self._left_to_queue_count or (has_work and self._next_round_at <= self._ticked_at)
+        )
 
     # --- what sets it to work ---------------------------------------------------------------------
 
@@ -309,35 +313,34 @@ class Replicator:
             self._restart_verification()
 
     def _restart_verification(self) -> None:
-        """Queue all parts to have their copies verified again, because the tier map has changed.
-
-        If the parts' holders or their disks have changed, the queue is rebuilt with the most
-        valuable parts first. Otherwise the parts that are still unverified stay at its front, so
-        that frequent changes cannot starve them.
-        """
+        """Queue all parts to have their replicas checked again, after a change of the tier map."""
+        # If the parts now belong on other disks, start over with the most valuable parts. Otherwise
+        # leave the unchecked parts at the front of the queue, so that frequent changes cannot
+        # starve them.
         tier_map = self.view.map
         disks = [(member.id, member.tier(Tier.COLD).generation) for member in tier_map.members]
-        layout = holders_by_slot(tier_map), disks
-        if layout != self._layout:
-            self._layout = layout
+        holders_and_disks = holders_by_slot(tier_map), disks
+        if holders_and_disks != self._holders_and_disks:
+            self._holders_and_disks = holders_and_disks
             self.table.unverified.clear()
 
         # Forget the decisions that were made under the old map.
-        self._awaited_holders = ()
+        self._holders_before_restart = ()
         self._queued_copies = {}
         self._retry_states = {}
         self.stranded_count = 0
         self.keeps_last_copies = False
 
+        # The parts are queued a batch at a time, beginning now.
         self._next_round_at = 0.0
         self._parts_to_queue = self.table.parts_by_priority()
-        self._unqueued_count = len(self.table)
+        self._left_to_queue_count = len(self.table)
         self._check_progress = _CheckProgress(total_bytes=self.table.room_bytes)
         self._queue_some_unverified()
 
     def _queue_some_unverified(self) -> None:
         """After a new map, queue the next batch of parts to have their copies verified."""
-        if not self._unqueued_count:
+        if not self._left_to_queue_count:
             return
 
         batch = list(islice(self._parts_to_queue, PARTS_QUEUED_PER_TURN))
@@ -345,9 +348,10 @@ class Replicator:
         parts = [held_part for held_part in batch if held_part is not None]
         may_have_more = len(batch) == PARTS_QUEUED_PER_TURN
         if may_have_more:
-            self._unqueued_count = max(self._unqueued_count - len(parts), 1)
+            # The count is only an estimate, and must not reach 0 before the last batch.
+            self._left_to_queue_count = max(self._left_to_queue_count - len(parts), 1)
         else:
-            self._unqueued_count = 0
+            self._left_to_queue_count = 0
         self.table.mark_unverified(parts)
 
     def recheck(self, value: LargeValue) -> None:
@@ -363,8 +367,8 @@ class Replicator:
         """Continue with the queued copies. When they are done, verify the next batch of parts."""
         self._ticked_at = now
 
-        # Copies may have been postponed for a restarting node that is no longer expected.
-        if self._awaited_holders and self._awaited_holders != self.usual_holders(now):
+        # Copies are postponed while a node restarts. Once that is over, check all parts again.
+        if self._holders_before_restart and self._holders_before_restart != self.usual_holders(now):
             self._restart_verification()
         self._queue_some_unverified()
         self._start_copies(now)
@@ -378,7 +382,7 @@ class Replicator:
         """Choose a batch of parts, and start to ask other nodes whether they have them."""
         self._next_round_at = now + RETRY_S
 
-        # Without peers, the only reason to check a part is to report that it has no other copy.
+        # Without peers, check parts only if the lack of replicas has to be reported.
         unverified = self.table.unverified
         has_peers = bool(self.view.others_up)
         has_risk_to_report = self._is_leaving or self.table.at_risk.amount.values > 0
@@ -393,11 +397,11 @@ class Replicator:
             self._task.start(self._verify(batch), now)
 
     def _take_next_batch(self, now: float) -> list[HeldPart]:
-        """Choose the parts to verify next: some from each queue, so that no queue starves."""
+        """Choose the parts whose replicas to check next, some from each of three queues."""
         # Retry the parts whose receivers were busy first. Otherwise:
-        # 1. A full peer answers BUSY while it looks for garbage.
-        # 2. All other parts are offered first, so the peer forgets that this one has waited.
-        # 3. Its wait starts over at the next offer, and never ends.
+        # 1. A full peer answers BUSY, and gives its garbage collector a moment to free space.
+        # 2. We offer all other parts first, so the peer forgets that this one has waited.
+        # 3. The peer starts waiting anew at each offer, and never takes the part.
         retries = self._parts_with_busy_receiver
         self._parts_with_busy_receiver = {}
 
@@ -408,11 +412,8 @@ class Replicator:
             if not held_part.is_active(now, WRITER_HEAD_START_S)
         )
         queues = (retries, unverified, self._rechecks)
-        return list(
-            dict.fromkeys(
-                held_part for queue in queues for held_part in islice(queue, PARTS_PER_ROUND)
-            )
-        )
+        batch = [held_part for queue in queues for held_part in islice(queue, PARTS_PER_ROUND)]
+        return list(dict.fromkeys(batch))  # without duplicates
 
     def forget(self, held_part: HeldPart) -> None:
         """Drop all records of a part that was removed from the table."""
@@ -442,8 +443,9 @@ class Replicator:
     def find(self, asked: Iterable[tuple[str, Part]], placement: PartPlacement) -> Steps[States]:
         """Ask nodes whether they have parts, and return the `PartState` by node and part.
 
-        Only answers given under the placement's map count, and only while that is still this node's
-        map. A node that lacks a part and would not take it is reported as NO_DISK.
+        ``asked`` has pairs of a node and a part. A node is left out of the result if it has not
+        answered, or has another tier map than ``placement``. If this node's own map has changed
+        meanwhile, the result is empty.
         """
         parts_by_node = defaultdict[str, list[Part]](list)
         for node, part in asked:
@@ -502,18 +504,23 @@ class Replicator:
                 if held_part in table:
                     self._act_on_answers(held_part, placement, states)
 
-            # Update the progress of a handover, and the estimate of what is left to copy.
-            has_verified_any = any(
-                held_part not in table.unverified for held_part in unverified_parts
-            )
-            if self._is_leaving and has_verified_any:
-                self.background.progress.advance("parts", self.pending)
-            self._check_progress.seen_bytes += sum(
-                [disk_bytes_of(held_part.part) for held_part in unverified_parts]
-            )
-            self._check_progress.lacking_bytes += self._queued_copy_bytes
+            self._record_progress(unverified_parts)
 
         self._start_copies(self._task.now)
+
+    def _record_progress(self, checked_parts: set[HeldPart]) -> None:
+        """Update the progress reports, after a check of these unverified parts."""
+        # A node that is leaving keeps waiting for its copies only while they make progress.
+        has_verified_any = any(
+            held_part not in self.table.unverified for held_part in checked_parts
+        )
+        if self._is_leaving and has_verified_any:
+            self.background.progress.advance("parts", self.pending)
+
+        # These two sums give the estimate of how much is left to copy.
+        checked_bytes = sum([disk_bytes_of(held_part.part) for held_part in checked_parts])
+        self._check_progress.seen_bytes += checked_bytes
+        self._check_progress.lacking_bytes += self._queued_copy_bytes
 
     def _requeue(self, batch: list[HeldPart]) -> None:
         """Update the queues for a batch of parts that is about to be verified."""
@@ -524,10 +531,9 @@ class Replicator:
                 del unverified[held_part]
                 unverified[held_part] = None
             elif held_part in self._retry_states:
-                # The nodes that were full may have room by now.
-                self._set_retry_state(
-                    held_part, _RetryState(self._retry_states[held_part].stage, full_nodes=())
-                )
+                # No node had room for this part. Forget which nodes were full, to ask them again.
+                stage = self._retry_states[held_part].stage
+                self._set_retry_state(held_part, _RetryState(stage, full_nodes=()))
             self._rechecks.pop(held_part, None)
 
     def _gather_states(self, batch: list[HeldPart], placement: PartPlacement) -> Steps[States]:
@@ -555,12 +561,13 @@ class Replicator:
     ) -> None:
         """Use the nodes' answers about a part to mark it as replicated, or to queue copies.
 
-        ``states`` has what each node has reported about the part.
+        ``states`` has what each node has reported about the part. A part has a *retry state* if an
+        earlier copy of it has found no room.
         """
         table = self.table
         retry_state = self._retry_state_of(held_part)
         if retry_state.stage is _SearchStage.STRANDED:
-            # No node took the part last time. Try again, and let the receivers evict for it.
+            # No node took the part last time. Try again, and insist that the receivers make room.
             self._set_retry_state(
                 held_part, _RetryState(_SearchStage.INSISTING, retry_state.full_nodes)
             )
@@ -579,20 +586,19 @@ class Replicator:
         if is_done:
             self._mark_verified(held_part, was_refused=bool(retry_state.full_nodes))
         elif not is_retry:
-            # Check the part again later. A part that full nodes have already refused is not queued
-            # again, because a drain or repair would then wait for it forever.
+            # Keep the part in the queue. A retry is not queued, because the other nodes may stay
+            # full, and a drain or repair waits until the queue is empty.
             table.unverified[held_part] = None
 
     def _mark_verified(self, held_part: HeldPart, *, was_refused: bool) -> None:
         """Take a part off the queue of unverified parts, because it needs no more work for now.
 
-        ``was_refused`` says that a full node has refused its copy. The part then keeps its retry
-        state, as does a stranded part, so that the copy is attempted again later.
+        ``was_refused`` says that a full node has refused a copy of the part.
         """
         unverified = self.table.unverified
 
-        # During a repair or with a long queue, start the next round at once. A few new parts can
-        # wait for the regular round, or else every write would cause a round of its own.
+        # Check the next batch at once if there is a backlog, or if old parts are being repaired.
+        # New parts wait for the regular interval, or else each write would start a check.
         now = self._task.now
         is_repair = held_part in unverified and not held_part.is_active(now, NEW_PART_AGE_S)
         has_backlog = max(len(unverified), len(self._rechecks)) >= PARTS_PER_ROUND
@@ -600,7 +606,9 @@ class Replicator:
             self._next_round_at = 0.0
 
         unverified.pop(held_part, None)
-        if not was_refused and self._retry_state_of(held_part).stage is not _SearchStage.STRANDED:
+        # If a copy has found no room, keep the retry state, so that it is attempted again later.
+        has_no_receiver = self._retry_state_of(held_part).stage is _SearchStage.STRANDED
+        if not (was_refused or has_no_receiver):
             self._set_retry_state(held_part, None)
 
     def _nodes_to_ask(
@@ -637,7 +645,10 @@ class Replicator:
     def _record_copy_count(
         self, held_part: HeldPart, placement: PartPlacement, states: States
     ) -> None:
-        """Record whether the part is under-replicated, unless a copy may be on its way."""
+        """Record whether the part has too few copies, given what the nodes report in ``states``.
+
+        While a missing copy may be on its way, the earlier verdict is left as it is.
+        """
         part = held_part.part
         if not self._has_too_few_copies(part, placement, states):
             self.table.note_copies(held_part, is_under_replicated=False)
@@ -658,14 +669,14 @@ class Replicator:
     ) -> list[str]:
         """Return the other nodes that should have a copy of this part.
 
-        These are the nodes to which it is assigned, except those that are full or have no working
-        disk. If that leaves none and this node is leaving, it is the next node that can take it.
+        These are the nodes to which the part is assigned, except those that are full or have no
+        working disk. If that leaves none and this node is leaving, the next best node is used.
         """
         part = held_part.part
         full_nodes = self._retry_state_of(held_part).full_nodes
         candidates = [
             node
-            for node in placement.takers(part)
+            for node in placement.takers(part)  # all nodes that accept parts, the best first
             if node != self.view.node and node not in full_nodes
             if states.get((node, part)) not in (PartState.NO_DISK, PartState.OUT)
         ]
@@ -678,7 +689,8 @@ class Replicator:
     def _queue_copies(self, held_part: HeldPart, placement: PartPlacement, states: States) -> bool:
         """Queue transfers to the nodes that lack a part. Return True if no work remains.
 
-        If all holders have the part and this node is not one of them, its own copy is removed.
+        ``states`` has what each node has reported about the part. If the part has all its copies
+        and no longer belongs on this node, it is removed here.
         """
         part = held_part.part
         targets = self._target_nodes(held_part, placement, states)
@@ -696,7 +708,8 @@ class Replicator:
         if is_fully_replicated_elsewhere and self._is_surplus(part, placement):
             self.table.remove(held_part)
 
-        # Queue the copies, with a limit on what each receiver may evict to make room.
+        # Queue the copies, with a limit on what each receiver may evict to make room. Skip the
+        # nodes that only stand in for another one during its restart.
         due_receivers = [node for node in receivers if not self._postpone_copy(node, part)]
         for node in due_receivers:
             if self._can_send(states[node, part]):
@@ -708,9 +721,6 @@ class Replicator:
         """Queue a copy of a part that only this leaving node has. Return True if no work remains.
 
         The copy goes to the first of ``targets``, with a limit on what that node may evict for it.
-        A
-        cheap part may evict as a write does. A valuable one may do so only once all nodes have
-        refused to take it into their spare room.
         """
         part = held_part.part
         if not targets:
@@ -721,9 +731,10 @@ class Replicator:
             return False
 
         if not self._may_force_eviction(held_part):
+            # A valuable part first looks for a node that has room without evicting much.
             eviction_limit = self.copy_rules.evicts(receiver, slot_of_part(part), self._task.now)
-        elif stops_with_disk(self.view.me):  # the part will come back with this node's disk
-            eviction_limit = Evicts.CHEAP
+        elif stops_with_disk(self.view.me):
+            eviction_limit = Evicts.CHEAP  # the part will come back with this node's disk anyway
         else:
             eviction_limit = Evicts.ALWAYS
         self._queued_copies[receiver, held_part] = eviction_limit
@@ -745,7 +756,7 @@ class Replicator:
         if not stays_on_this_disk:
             self._set_retry_state(held_part, _RetryState(_SearchStage.STRANDED, full_nodes))
         elif self.table.values[held_part.part.id].is_valuable:
-            self.keeps_last_copies = True
+            self.keeps_last_copies = True  # the cluster should wait for this disk to return
         return True
 
     def _may_force_eviction(self, held_part: HeldPart) -> bool:
@@ -773,8 +784,8 @@ class Replicator:
         This remembers the holders that are awaited, so that `tick` notices when the wait is over.
         """
         usual_holders = self.usual_holders(self._task.now)  # empty unless a node is restarting
-        if not self._awaited_holders:
-            self._awaited_holders = usual_holders
+        if not self._holders_before_restart:
+            self._holders_before_restart = usual_holders
         return bool(usual_holders) and node not in usual_holders[slot_of_part(part)]
 
     # --- copying ----------------------------------------------------------------------------------
@@ -786,7 +797,10 @@ class Replicator:
                 copier.start(self._copy_queued_parts(copier), now)
 
     def _copy_queued_parts(self, task: Task) -> Steps[None]:
-        """Send queued copies one after the other, until none is left or a pause is due."""
+        """Send queued copies one after the other, until none is left or a pause is due.
+
+        Several tasks run this loop at the same time.
+        """
         while self._queued_copies:
             resume_at = max(self._throttle.next_batch_at, self._paused_until)
             if task.now < resume_at:
@@ -809,11 +823,15 @@ class Replicator:
                 self._handle_not_copied(node, held_part, state, task.now)
 
     def _handle_copied(self, node: str, held_part: HeldPart, map_version: int, now: float) -> None:
-        """Record that a node has stored a copy, which was begun under ``map_version``."""
+        """Record that a node has stored a copy of a part.
+
+        ``map_version`` is the version of the tier map when the copy began.
+        """
         self.background.copied.add(held_part.part.size_bytes, now)
         self._throttle.spend(estimate_part_work_s(held_part.part), now)
 
         if self._is_leaving:
+            # Show that the handover is making progress.
             self.background.progress.advance(("part", node, held_part.part), 0)
             # One copy is enough for a node that leaves. Count the part as verified right away, or
             # the stop would have to wait for another pass over all parts.
@@ -826,7 +844,10 @@ class Replicator:
         self._next_round_at = 0.0  # start the next round of verification at once
 
     def _handle_not_copied(self, node: str, held_part: HeldPart, state: int, now: float) -> None:
-        """Plan what to do after a node has answered a copy with a state other than STORED."""
+        """Decide what to do next, after a node has not stored a copy of a part.
+
+        ``state`` is the node's answer: it is full, it is busy, or the transfer has failed.
+        """
         self._throttle.spend(WORK_PER_FILE_S, now)
         is_still_held = held_part in self.table
 
@@ -890,7 +911,10 @@ class Replicator:
         return (yield from self._relay(upload))
 
     def _relay(self, upload: _Upload) -> Steps[int]:
-        """Send a part in ordinary requests, a piece at a time. Return its `PartState` there."""
+        """Send a part to a node in ordinary requests, a piece at a time.
+
+        Return the part's final `PartState` on that node.
+        """
         held_part = upload.held_part
         size_bytes = held_part.part.size_bytes
 
@@ -899,7 +923,7 @@ class Replicator:
         if not _is_small(held_part.part) or held_part in self._retry_states:
             answer = yield from self._request_write(upload, start=0, end=0, via=Via.RELAY)
 
-        # The receiver says where to continue. Stop if it has less than was already sent.
+        # Each answer says how many bytes the receiver has. Stop if it has lost some, or has all.
         sent_bytes = 0
         while answer.state == PartState.READY and sent_bytes <= answer.written < size_bytes:
             # Read the next piece from the local file, and send it.
@@ -907,7 +931,7 @@ class Replicator:
             end = min(start + bytes_of(piece_count=1), size_bytes)
             command = ColdMovePart(request_id=0, part=held_part.part.pack(), start=start, end=end)
             (piece,) = yield [partial(self.files.start_transfer, held_part, command)]
-            if piece is None:
+            if piece is None:  # the part was removed, or cannot be read
                 return PartState.ABSENT
 
             answer = yield from self._request_write(
@@ -961,10 +985,10 @@ class Replicator:
     def _send_over_channel(
         self, task: Task, member: Member, held_part: HeldPart, ticket: bytes, idle_channel: bytes
     ) -> Steps[int | None]:
-        """Send a part over a channel: a direct connection between the two nodes' cold processes.
+        """Send a part over a *channel*: a direct connection between two nodes' disk processes.
 
-        ``ticket`` is the peer's authorization for the transfer. ``idle_channel`` names an open
-        channel to reuse; if it is empty, a new one is opened.
+        ``ticket`` is the peer's permission for the transfer. ``idle_channel`` names an open channel
+        to reuse; if it is empty, a new one is opened.
 
         Returns:
             The part's `PartState` on the node, or None if no connection could be opened.
@@ -982,7 +1006,7 @@ class Replicator:
                 channel=idle_channel,
             )
             (outcome,) = yield [partial(self.files.start_transfer, held_part, command)]
-            if outcome is None:
+            if outcome is None:  # the part was removed, or cannot be read
                 return PartState.ABSENT
 
         if not idle_channel:  # remember whether new connections to this node work
@@ -995,5 +1019,5 @@ class Replicator:
             return PartState.FAILED
 
         self.table.counts["parts_copied"] += 1
-        self._channels.add(member, read_ticket(ticket).secret, task.now)
+        self._channels.add(member, read_ticket(ticket).secret, task.now)  # keep it for reuse
         return PartState.STORED

@@ -152,8 +152,8 @@ class Room:
     ) -> PartState | None:
         """Try to shrink the existing parts to ``max_total_bytes``, to make room for a new part.
 
-        Dead values go first, then extra copies, and only then live values. ``eviction_limit`` is an
-        `Evicts`, which says how valuable those live values may be.
+        Garbage goes first, then the copies that are stored only for absent nodes, and only then
+        live values. ``eviction_limit`` is an `Evicts`, which says how valuable those may be.
 
         Returns:
             Why the part has to wait or is refused, or None if neither is the case.
@@ -176,8 +176,7 @@ class Room:
     def tick(self, now: float) -> None:
         """Evict large values if their files now take more disk space than is left for them.
 
-        That happens when the block log grows into its reserved space, ledger rows with a higher
-        priority arrive, or the disk's limit falls.
+        That happens when the other kinds of data on the disk grow, or the disk's limit falls.
         """
         budget = self._budget
         self._used_bytes_at_last_tick = budget.used_bytes
@@ -187,11 +186,11 @@ class Room:
         max_file_bytes = budget.max_kept_bytes() - budget.ledger_bytes
         is_urgent = budget.is_short_of_space or self.store.is_frozen_for_shutdown
 
-        # Dead values go first. Unless the space is needed urgently, wait while more are searched
-        # for.
+        # Garbage goes first. Unless the space is needed urgently, give the collector time to find
+        # it.
         fits_without_dead_values = self._remove_dead_values(max_file_bytes)
         if fits_without_dead_values or not self._table.values:
-            self._requests_for_room.pop(None, None)  # end the wait that is not for any part
+            self._requests_for_room.pop(None, None)  # stop waiting for the collector
             return
         if not is_urgent:
             is_collection_over = self._poll_garbage_collection(part=None, now=now)
@@ -203,7 +202,8 @@ class Room:
         if self.extras.has_pending_evictions or budget.part_bytes <= max_file_bytes:
             return
 
-        # Evict only the values that rank below all rows. The ledger evicts rows for the rest.
+        # Large values and the ledger's rows share one order of eviction. Evict the values that come
+        # before the first row, and leave the rest to the ledger.
         victims = self._table.choose_victims(budget.part_bytes - max_file_bytes, now)
         self._evict_and_announce(self._take_ranked_below(self._lowest_row_rank, victims), now)
 
@@ -253,60 +253,60 @@ class Room:
     def _poll_garbage_collection(self, part: Part | None, now: float) -> bool:
         """Return whether the garbage collector has had enough time, so that live values may go.
 
-        Callers poll this, and the first call starts the wait. It ends when the collector finds no
-        more dead values, or takes too long. ``part`` is the part that needs the space, or None if
-        the disk is simply too full.
+        The first call starts a wait, which ends when the collector finds no more garbage, or takes
+        too long. ``part`` is the part that needs the space, or None if the disk is simply too full.
         """
-        # Find out when this caller began to wait, and record that it has polled again.
-        first_asked_at, last_asked_at = self._requests_for_room.pop(part, (now, now))
-        if now >= last_asked_at + WRITER_POLL_INTERVAL_S:
-            # The earlier request was abandoned, so start again.
-            first_asked_at = now
-        self._requests_for_room[part] = first_asked_at, now
-        if len(self._requests_for_room) > MAX_WAITING:
-            self._requests_for_room.popitem(last=False)
+        first_asked_at = self._note_request_for_room(part, now)
 
-        # The collector cannot tell that a value is dead until its manifest is loaded from the disk.
+        # After a restart, the collector can do nothing until the keys are loaded from the disk.
         if self.store.is_loading and now < first_asked_at + MAX_LOADING_WAIT_S:
             self._last_loading_wait_at = now
             return False
 
         waiting_since = first_asked_at
         if part is None:
-            # Count the wait from the start of the running collection, which a silent peer can hold
-            # up. A disk that is already too full must not wait anew after each eviction.
+            # A disk that is too full must not wait anew after each eviction. So count from the
+            # start of the running collection, which an unresponsive peer may be holding up.
             waiting_since = min(waiting_since, now - self.collector.urgent_round_duration_s(now))
 
-        # Time spent waiting for the ledger to load does not count, up to MAX_LOADING_WAIT_S.
+        # The time spent waiting for the keys to load does not count, up to MAX_LOADING_WAIT_S.
         latest_start = waiting_since + MAX_LOADING_WAIT_S
         waiting_since = min(max(waiting_since, self._last_loading_wait_at), latest_start)
 
         is_garbage_gone = self.collector.collect_until_clean(waiting_since, now)
         return is_garbage_gone or now >= waiting_since + MAX_COLLECTION_WAIT_S
 
+    def _note_request_for_room(self, part: Part | None, now: float) -> float:
+        """Record that room is wanted for a part, and return when that was first requested.
+
+        A waiting writer repeats its request. After a long gap, a request counts as a new one.
+        """
+        first_asked_at, last_asked_at = self._requests_for_room.pop(part, (now, now))
+        if now >= last_asked_at + WRITER_POLL_INTERVAL_S:
+            first_asked_at = now
+
+        self._requests_for_room[part] = first_asked_at, now
+        if len(self._requests_for_room) > MAX_WAITING:
+            self._requests_for_room.popitem(last=False)  # forget the oldest
+        return first_asked_at
+
     def _evict_for(
         self, value: LargeValue, needed_bytes: int, max_bytes: int, eviction_limit: int, now: float
     ) -> PartState | None:
         """Evict live large values to make room for a new part of ``value``.
 
-        Eviction stops where a ledger row ranks lower than the next large value. The ledger then
-        frees the rest by evicting rows.
-
-        Args:
-            value: The large value that is being written.
-            needed_bytes: The bytes that the new file takes.
-            max_bytes: The size to which the existing files must shrink.
-            eviction_limit: Which values may be evicted, as an `Evicts`.
-            now: The monotonic time.
+        The part takes ``needed_bytes``, and the existing parts must shrink to ``max_bytes``.
+        ``eviction_limit`` is an `Evicts`, which says how valuable the evicted values may be.
 
         Returns:
-            The reason why the file is refused, or None if it is not.
+            The reason why the part is refused, or None if it is not.
         """
         excess_bytes = self._budget.part_bytes - max_bytes
         if not self._budget.admits(needed_bytes, value.band, eviction_limit):
             return PartState.NO_ROOM
 
-        # `row_rank` is the rank of the next row that the ledger would evict, or LAST if none.
+        # Large values share one order of eviction with the ledger's rows. Take only the values
+        # that come before the first row (LAST if there is none). The ledger frees the rest.
         victims, row_rank = self._choose_victims(value, needed_bytes, max_bytes, now)
         can_ledger_evict = row_rank != LAST
         if not can_ledger_evict and _size_of(victims) < excess_bytes:
@@ -318,10 +318,12 @@ class Room:
             return PartState.NO_ROOM
 
         ranking = self._budget.ranking
-        if eviction_limit == Evicts.IF_WORTH_IT:
+        if eviction_limit == Evicts.IF_WORTH_IT:  # a huge, cheap value must not evict costly ones
             highest_priority = self._highest_evicted_priority(victims, row_rank, excess_bytes, now)
             if not self._is_worth_it(value, needed_bytes, highest_priority):
-                ranking.age(value.priority)  # the stored values age as if it had been evicted
+                ranking.age(
+                    value.priority
+                )  # the stored values grow older as if it had been evicted
                 self._table.counts["large_values_not_admitted"] += 1
                 return PartState.NOT_WORTH_IT
 
@@ -358,8 +360,8 @@ class Room:
         """Choose what to evict for a new part of ``value``, so that other files fit ``max_bytes``.
 
         Returns:
-            The large values to evict, which may not free enough; and the eviction rank of the first
-            row of the ledger that may be evicted, or LAST if none may.
+            The large values to evict, which may not free enough. The ledger can free the rest by
+            evicting rows, so the second result is the rank of its next row, or LAST if none may go.
         """
         excess_bytes = self._budget.part_bytes - max_bytes
         value_bytes = value.size_bytes + needed_bytes
@@ -399,7 +401,8 @@ class Room:
         """Evict these values, and tell the other nodes, which may drop their parts too."""
         ranking = self._budget.ranking
         highest_priority = max([victim.priority for victim in victims], default=0.0)
-        # Each eviction raises the baseline priority, so that values which are never read age.
+        # New values get priorities above those just evicted, so values that are not read fall
+        # behind.
         ranking.age(min(highest_priority, ranking.newest))
 
         for victim in victims:
@@ -407,8 +410,8 @@ class Room:
             if may_be_a_loss:
                 self.store.note_missing(victim, Loss.EVICTED)
 
-        # The peers must keep the values of which this node had only extra copies. So they are asked
-        # to send those again, instead of being told to evict them too.
+        # This node stored the extra values only in place of an absent node. The peers must keep
+        # those, and are asked to send them again later. They may evict the others too.
         own_ids = [victim.id for victim in victims if not self._is_extra(victim)]
         extra_ids = [victim.id for victim in victims if self._is_extra(victim)]
         self.request_new_copies(extra_ids)
@@ -483,13 +486,14 @@ class Room:
         may_exceed_quota = self._table.bytes_by_namespace[account.name] > max_bytes
         live_values = self._purge_and_list_live_values(account) if may_exceed_quota else []
 
-        # Parts written since the quota was last resized always count. Otherwise a writer could fill
-        # this node with parts of slots that it does not hold.
+        # Old parts that are moving to other nodes are not charged. New ones always are, or else a
+        # writer could fill this node with parts that do not belong here.
         charged_bytes = self._bytes_charged_to_quota(live_values, account.resized_at)
         excess_bytes = sum(charged_bytes.values()) - max_bytes
         if excess_bytes <= 0:
             return None
 
+        # Let the garbage collector free space first, and then evict live values.
         is_collection_over = self._poll_garbage_collection(part, now)
         if not is_collection_over:
             return PartState.BUSY
@@ -514,9 +518,9 @@ class Room:
     ) -> dict[LargeValue, int]:
         """Return the bytes of each large value that count against its namespace's quota, if any.
 
-        During a rebalance, parts in slots that this node no longer holds do not count if they were
-        written by the time ``exempt_until``. Their share of the quota has moved with the slots, and
-        a rebalance must not cause evictions.
+        When slots move to another node, their share of the quota moves at once, but their parts
+        follow later. Meanwhile those parts must not cause evictions here. So they are not charged,
+        provided that they were written by the time ``exempt_until``.
         """
         if not (values and self.may_have_parts_to_send()):
             return {value: value.size_bytes for value in values}
@@ -538,8 +542,8 @@ class Room:
     def trim_to_quota(self, account: Account, now: float) -> float:
         """Evict a namespace's large values down to its quota, and return the bytes that remain.
 
-        Eviction may first have to wait for the garbage collector. The result is then the size that
-        will remain afterwards, so that the caller does not evict small entries for the same excess.
+        If eviction must first wait for the garbage collector, return the size that will remain
+        afterwards. Otherwise the caller would evict small entries for the same excess.
         """
         # Values that are being written are evicted last.
         values = sorted(
@@ -548,8 +552,8 @@ class Room:
         charged_bytes = self._bytes_charged_to_quota(values, exempt_until=inf)
         total_bytes = sum(charged_bytes.values())
 
-        # Large values get more of the quota if a single one would not fit otherwise. So base the
-        # limit on the largest value that could fit at all.
+        # Large values share the quota with small entries, but get more of it if a single value
+        # would not fit otherwise. So the limit depends on the largest value that can fit at all.
         fitting_sizes = [
             size for size in charged_bytes.values() if size <= account.max_part_bytes(size)
         ]
@@ -595,7 +599,7 @@ class Room:
         if excess_bytes <= 0:
             return 0
 
-        # Ranking the values is slow, so evict in batches.
+        # Sorting the values is slow, so evict more than is needed, to do it less often.
         min_victims = len(charged_bytes) // EVICTION_BATCH_DIVISOR
         victims: list[LargeValue] = []
         freed_bytes = 0
@@ -606,7 +610,7 @@ class Room:
             freed_bytes += size_bytes
 
         if victims:
-            # Age the namespace's other values, so that they do not outrank new ones forever.
+            # Lower the priorities of the other values, or they would outrank new ones forever.
             evicted_priority = min(new_priority, victims[-1].priority)
             self._table.lower_priorities(charged_bytes, evicted_priority)
 

@@ -293,8 +293,8 @@ class PartService(Job):
                 self._table.mark_dead(value_id)  # so that its parts are refused from now on
             return
 
-        # A peer that has only lost its copy, or is still joining, wants to get the value again. It
-        # says so by sending a special value in place of its disk's limit.
+        # The notice normally has the size limit of the peer's disk. A special value in its place
+        # says that the peer has only lost its copy, or is still joining, and wants the value again.
         wants_new_copy = (drop.limit_bytes, drop.is_short) == RESEND_VALUE
         if not wants_new_copy:
             value.note_evicted_elsewhere()
@@ -402,20 +402,27 @@ class PartService(Job):
                 f"one part of a large value can have at most {bytes_of(PART_PIECES)} bytes"
             )
 
-        # A new part must not have the id of another key's value, or the number of another part.
-        # But a part that is still arriving may turn out shorter than its writer has announced.
-        value = self._table.values.get(part.id)
         is_new_part = args.is_write and part not in self._table.held_parts
-        existing = self._find_part_of_any_size(part)
-        is_number_taken = existing and (
-            existing.is_stored or existing.part.size_bytes <= part.size_bytes
-        )
-        is_conflicting = value and (value.key != part.key or is_number_taken)
-        if is_new_part and is_conflicting:
+        if is_new_part and self._conflicts_with_stored_part(part):
             raise SerializationError(
                 "this part of a large value conflicts with a part that the node already has"
             )
         return part
+
+    def _conflicts_with_stored_part(self, part: Part) -> bool:
+        """Return whether a new part has the id of another key's value, or a number in use."""
+        value = self._table.values.get(part.id)
+        if value is None:
+            return False
+        if value.key != part.key:
+            return True
+
+        existing = value.find_part(part.number)
+        if existing is None:
+            return False
+        # A part that is still arriving may turn out shorter than its writer has announced.
+        may_be_same_part = not existing.is_stored and existing.part.size_bytes > part.size_bytes
+        return not may_be_same_part
 
     def _find_part_of_any_size(self, part: Part) -> HeldPart | None:
         """Return the part of the same value and number that this node has, whatever its size."""
@@ -426,8 +433,8 @@ class PartService(Job):
         """Serve a request to read or write a part. Return None if the answer is sent later."""
         args = request.args
 
-        # A retry of a transfer that has already begun gets the first answer again. If it were
-        # refused, the client and that transfer would wait for each other forever.
+        # A retry of a transfer that has already begun on an open connection (channel) gets the
+        # same answer again. After a refusal, the client and the transfer would wait for each other.
         if args.channel and args in self._tickets_in_use:
             return _answer_with_ticket(self._tickets_in_use[args])
 
@@ -437,14 +444,9 @@ class PartService(Job):
 
         held_part = self._table.held_parts.get(request.part)  # None if this node lacks the part
         if args.is_write and held_part is None:
-            # A client that does not know a part's size yet announces an upper bound, so this part
-            # may already exist under a larger size. If that write is still active, a replicating
-            # node waits for it. In any other case, the unfinished part is replaced.
-            growing_part = self._find_part_of_any_size(request.part)
-            if growing_part is not None:
-                if args.is_copy and growing_part.is_active(now, WRITER_HEAD_START_S):
-                    return _answer_with_state(PartState.BUSY)
-                self._table.remove(growing_part)
+            may_write = self._replace_oversized_reservation(request, now)
+            if not may_write:
+                return _answer_with_state(PartState.BUSY)
 
         if args.is_write:
             state = self._state_for_writer(args, request.part, request.origin, now)
@@ -460,6 +462,21 @@ class PartService(Job):
         if held_part is None:
             return self._reserve_and_transfer(request, now)
         return self._transfer(request, held_part, now)
+
+    def _replace_oversized_reservation(self, request: _TransferRequest, now: float) -> bool:
+        """Remove an unfinished version of a part before writing it. Return False to wait instead.
+
+        A client that does not know a part's size yet announces an upper bound. So the same part may
+        already be arriving under a larger size. A node that is only sending a copy waits for that
+        write, as long as it is active.
+        """
+        unfinished_part = self._find_part_of_any_size(request.part)
+        if unfinished_part is None:
+            return True
+        if request.args.is_copy and unfinished_part.is_active(now, WRITER_HEAD_START_S):
+            return False
+        self._table.remove(unfinished_part)
+        return True
 
     def _defer_transfer(self, now: float) -> Answer:
         """Tell a requester to ask again, because too many transfers are running.
@@ -481,7 +498,7 @@ class PartService(Job):
         """
         state = self._files.state_of(part)
         is_absent = state is PartState.ABSENT
-        if state is PartState.OUT or (is_absent and not self._files.takes_parts):
+        if state is PartState.OUT or (is_absent and not self._files.takes_parts):  # no working disk
             return PartState.NO_DISK
         if is_absent and args.is_cheap and self._files.has_long_queue(now):
             return PartState.NO_DISK  # recomputing the value is quicker than waiting
@@ -498,26 +515,17 @@ class PartService(Job):
         held_part = self._table.held_parts.get(part)
         if held_part is None or state is not PartState.ARRIVING:
             return state
-
-        # Somebody is already writing the part. A second writer does no harm, but a node that only
-        # sends a redundant copy should wait for the first writer.
-        is_redundant_copy = args.evicts <= Evicts.LESSER
-        is_first_request = args.via == Via.CHANNEL or args.end == 0  # relays begin with no bytes
-        would_race = (
-            is_redundant_copy and is_first_request and held_part.is_active(now, WRITER_HEAD_START_S)
-        )
-        return PartState.BUSY if would_race or held_part.is_being_created else state
+        return PartState.BUSY if _must_wait_for_other_writer(args, held_part, now) else state
 
     def _reserve_and_transfer(self, request: _TransferRequest, now: float) -> Answer | None:
-        """Make room for a new part, and begin to write it. None means a later answer."""
+        """Make room for a new part, and begin to write it. Return None to answer later."""
         args = request.args
         part = request.part
         value = self._table.value_for(part, args.cost, args.hits, args.lease_s)
         value.note_writer(request.sender.application)
 
-        # An extra copy is stored only in place of an absent node, and may use only spare room.
-        # That does not apply to a value's last copy, which its sender marks by letting it evict
-        # more.
+        # A part that is stored only in place of an absent node (an extra copy) may use only spare
+        # room. But a value's last copy may evict more, as its sender says in `args.evicts`.
         is_last_copy = args.is_copy and args.evicts > Evicts.LESSER
         is_extra_copy = self.extras.includes(part) and not is_last_copy
         refusal = self._check_admission(request, value, is_extra_copy=is_extra_copy)
@@ -527,6 +535,7 @@ class PartService(Job):
         # Make room. The answer tells the writer how many values were evicted for its part.
         evictions_before = self._table.counts["large_values_evicted"]
         if args.is_copy and self._copy_rules.is_repair(args.evicts):
+            # What a repair evicts may be lost because of a fault, and has to be reported.
             self._store.missing.note_copy(part.size_bytes, now, is_offer=True)
         state = self.room.make_room(value, part, args.evicts, now)
         evicted_count = self._table.counts["large_values_evicted"] - evictions_before
@@ -586,6 +595,8 @@ class PartService(Job):
             is_write=args.is_write,
             data=request.body,
         )
+        # The bytes either travel over a direct connection (channel), for which the requester gets
+        # a ticket, or inside this request and its answer.
         if args.via == Via.CHANNEL:
             command = replace(command, channel=args.channel, is_patient=args.is_patient)
             return _answer_with_ticket(
@@ -615,7 +626,7 @@ class PartService(Job):
     def _may_start_transfer(self, sender: Sender, now: float) -> bool:
         """Return whether the limit on concurrent transfers lets this sender begin another.
 
-        A transfer that is authorized but not yet connected counts until its ticket expires.
+        A transfer also counts while its requester has a ticket for it, but has not connected yet.
         """
         self._drop_expired_tickets(now)
 
@@ -683,6 +694,21 @@ class PartService(Job):
         self._files.start_transfer(
             ticket.held_part, command, lambda outcome, now: None, now, ticket.sender
         )
+
+
+def _must_wait_for_other_writer(args: MovePart, held_part: HeldPart, now: float) -> bool:
+    """Return whether a write must wait, because somebody else is already writing the same part.
+
+    Two writers do no harm once the file exists, since both write the same bytes. But a node that
+    only adds a redundant copy need not begin while the first writer is active.
+    """
+    if held_part.is_being_created:
+        return True
+
+    is_redundant_copy = args.evicts <= Evicts.LESSER  # such a copy may evict little or nothing
+    is_first_request = args.via == Via.CHANNEL or args.end == 0  # relays begin with no bytes
+    is_other_writer_active = held_part.is_active(now, WRITER_HEAD_START_S)
+    return is_redundant_copy and is_first_request and is_other_writer_active
 
 
 def _answer_with_ticket(ticket: bytes) -> Answer:
