@@ -93,9 +93,10 @@ class MapLog:
     """One node's access to the log of tier map commands in etcd, and the resulting state."""
 
     def __init__(self, name: str, node: str, call: Call) -> None:
+        """Use the keys under the prefix ``name``. ``call`` sends one request to etcd."""
         self._call = call
-        self._state_key = f"{name}/state"
-        self._probe_key = f"{name}/probe"
+        self._state_key = f"{name}/state"  # holds the snapshot
+        self._probe_key = f"{name}/probe"  # is written only to test that etcd accepts writes
         self._log_prefix = f"{name}/log/"
         self._own_prefix = f"{self._log_prefix}{node}/"  # of the entries that this node appends
 
@@ -246,6 +247,7 @@ class MapLog:
         put = {"request_put": _put_request(self._state_key, zlib.compress(encode_state(state)))}
         deletes = [{"request_delete_range": {"key": b64(entry.key)}} for entry in covered_entries]
 
+        # etcd applies the writes only if the comparison holds.
         transaction = {"compare": [snapshot_is_unchanged], "success": [put, *deletes]}
         response = self._call("/v3/kv/txn", transaction)
         if not response.get("succeeded"):

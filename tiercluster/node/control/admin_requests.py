@@ -122,21 +122,23 @@ class AdminRequests:
     def _accept_command(
         self, request_id: int, frame: bytes, state: MapState, now: float
     ) -> AdminAnswer | RecoverVoters | None:
-        """Queue an encoded command, so that it is proposed until its outcome is known.
+        """Queue a requested command, so that it is proposed until its outcome is known.
 
         Returns:
-            None if the command was queued, or an answer if it is invalid or already decided.
-            A `RecoverVoters` command is returned instead of queued, because it is meant for a
-            cluster that cannot commit anything.
+            None if the command was queued. Otherwise an answer for the requester, or the command
+            itself if the caller has to apply it by force.
         """
         try:
             command = decode_command(frame)
         except ValueError as error:
             return _refusal(request_id, Status.BAD_REQUEST, f"invalid command: {error}")
 
+        # The request may be a retry of a command that was committed already.
         answer = _answer_if_decided(state, request_id, command.id)
         if answer is not None:
             return answer
+
+        # This command is meant for a cluster without a quorum, which could never commit it.
         if isinstance(command, RecoverVoters):
             return command
 
@@ -271,8 +273,7 @@ def force_recovery(
     and only after it has been without a quorum for LONG_QUORUM_LOSS_S seconds.
 
     Returns:
-        The answer for the operator, and the resulting state. If the map is unchanged, that is the
-        ``state`` object itself.
+        The answer for the operator, and the resulting state. That is ``state`` itself on failure.
     """
     if command.node != node:
         return _refusal(request_id, Status.REFUSED, f"only {command.node} can do that"), state
@@ -285,7 +286,8 @@ def force_recovery(
     answer = _answer_if_decided(new_state, request_id, command.id)
     assert answer is not None
 
-    if new_state.map is state.map:
+    was_rejected = new_state.map is state.map
+    if was_rejected:
         return answer, state
     return answer, new_state
 

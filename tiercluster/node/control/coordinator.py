@@ -284,8 +284,7 @@ class Coordinator:
         )
         self._record_copy_progress(node, report, now)
 
-        # A node that is not voting gets its maps from a peer, and must switch if that one is
-        # silent.
+        # A node that is not voting gets its maps from a peer, and must leave a silent one.
         if not self._quorum.is_voting:
             self._actions += [Suspect(member_id) for member_id in sorted(report.unreachable)]
 
@@ -409,9 +408,9 @@ class Coordinator:
         self._update_membership(state.map, now)
 
     def _deliver_outcomes(self, state: MapState, now: float) -> None:
-        """Pass on the outcomes of the commands that the new cluster state has decided.
+        """Pass on the outcomes of this node's commands that have just been committed.
 
-        They go to the components that proposed them, to the log, and to any waiting operators.
+        They go to the components that proposed the commands, to the log, and to waiting operators.
         """
         for decision in self._proposer.pop_decided(state, now):
             self._tiers.record_outcome(decision.command, decision.outcome)
@@ -495,17 +494,19 @@ class Coordinator:
         report = stats.slow_disk
         if report is None:
             return
-        previous_report = self._slow_disk
-        if previous_report is not None and previous_report.stays_because == report.stays_because:
-            return
+        reason_to_keep_disk = report.stays_because
 
-        will_be_taken_out = report.stays_because is None
+        previous_report = self._slow_disk
+        if previous_report is not None and previous_report.stays_because == reason_to_keep_disk:
+            return  # We have given this warning already.
+
+        will_be_taken_out = reason_to_keep_disk is None
         self._log(
             "warning",
             "tier_slow",
             tier=Tier.COLD,
             goes=will_be_taken_out,
-            stays_because=report.stays_because or "",
+            stays_because=reason_to_keep_disk or "",
             evidence=dict(evidence_of_slowness(report)),
             remedy="check the disk with `iostat -x 1` and `dmesg`, and replace it if it is failing",
         )
@@ -622,7 +623,8 @@ class Coordinator:
         )
         self._send_answers([answer])
 
-        if new_state is not self._state:
+        has_succeeded = new_state is not self._state
+        if has_succeeded:
             self._log(
                 "critical",
                 "voters_recovered",
@@ -843,8 +845,7 @@ class Coordinator:
         joining = self._lifecycle.joining
         timeout_multiplier = self._detector.timeout_multiplier
 
-        # Which earlier run of this node saved the entries on its disk is unknown until that is
-        # open.
+        # Until the disk is open, we do not know which earlier run of this node has saved it.
         is_disk_open = joining.disk_report is not None
         disk_saved_by = joining.saved_incarnation if is_disk_open else None
         proposals = self._resumption.detect_unrecorded_stop(

@@ -167,9 +167,9 @@ class FailureDetector:
         return self._detect_local_stall(previous_report_at, report.at)
 
     def _detect_local_stall(self, last_ran_at: float | None, now: float) -> float:
-        """Return for how many seconds one of this node's loops was stalled; 0 if it ran on time.
+        """Return for how many seconds one of this node's threads was stalled; 0 if it ran on time.
 
-        After a local stall the silence of other members proves nothing, so their timers restart.
+        A stalled node hears no pings, so the others' silence proves nothing. Their timers restart.
         """
         if last_ran_at is None:
             return 0.0
@@ -295,10 +295,12 @@ class FailureDetector:
         window_start = min(self._peers[node].heard_at for node in newly_silent)
         window_end = window_start + window_s
 
-        # Wait while any of them has yet to be reported, but only until all would have timed out.
+        # By this time, all of those members would have timed out.
         wait_until = window_start + self._timeout_s + window_s
         if now >= wait_until:
             return False
+
+        # Until then, wait while any of them has yet to be found silent.
         return any(
             window_start <= peer.heard_at < window_end and not peer.is_silent
             for peer in self._peers.values()

@@ -171,9 +171,9 @@ class Joining:
         return joined_before_stop and not me.stopping and not is_stopping
 
     def _on_stage_changed(self, tier_map: TierMap, now: float) -> list[Action]:
-        """Reset the state that belongs to the previous join stage, and log the new stage."""
+        """Record and log that this process has joined, has lost its membership, or was removed."""
         me = tier_map.member(self._settings.id)
-        self.is_offering_disk = False
+        self.is_offering_disk = False  # No join is pending any more.
 
         if self.stage is JoinStage.JOINED:
             self.joined_at = now
@@ -305,11 +305,8 @@ class Joining:
     def _back_off_if_flapping(
         self, events: Iterable[Event], now: float, wall: float
     ) -> list[Action]:
-        """Delay the next join if the cluster's event log shows that this node keeps failing.
-
-        The delay is set once for each failure, on the monotonic clock, so that a wrong wall clock
-        cannot prolong it.
-        """
+        """Delay the next join if the cluster's event log shows that this node keeps failing."""
+        # Set the delay only once for each failure, so that a wrong wall clock cannot prolong it.
         failures = failures_of(self._settings.id, events)
         if not failures or failures[-1] == self._last_failure:
             return []
@@ -404,8 +401,7 @@ class Joining:
             return ""
 
         # Find out who last used the database of persistent values (the ledger), and under which
-        # map. If the disk has not opened, our record of the writes that it missed has the same
-        # facts.
+        # map. If the disk has not opened, our record of its missed writes tells us that.
         has_disk_opened = self.disk_report is not None and not self.disk_report.failure
         report = self.disk_report if has_disk_opened else self.missed_changes
         if report is None or report.ledger_map is None:

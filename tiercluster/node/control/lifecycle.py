@@ -62,8 +62,7 @@ class Lifecycle:
         self.stopping = Stopping(settings, self.joining, counters)
         self.is_ready = False  # whether the successful start has been announced
 
-        # The cluster rejects a node that an operator has removed, except that Raft still needs a
-        # voter.
+        # The cluster rejects a node that an operator has removed, unless Raft needs its vote.
         self._has_handled_removal = False
         self._keeps_running_if_removed = settings.has_vote
 

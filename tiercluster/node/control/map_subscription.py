@@ -204,7 +204,8 @@ class MapSubscriber:
         self._upstream.suspected(node, now)
 
     def _subscribe_to_next(self, now: float) -> None:
-        """Connect to the next member that may supply maps, and assume no quorum meanwhile."""
+        """Connect to the next member that may supply tier maps."""
+        # What the previous member said about the quorum no longer counts.
         had_upstream = self._address is not None
         if had_upstream:
             self._deliver(LeaderStatus(leader=None, is_leader=False, quorum=False, term=0))
@@ -212,9 +213,9 @@ class MapSubscriber:
         known_map = self._subscribed.map
         self._address = self._upstream.choose(known_map, self._seed_addresses(), now)
         self._link.connect(self._address)
-        self._renewed_at = -math.inf
+        self._renewed_at = -math.inf  # This makes the subscription request due at once.
 
-        # A node that has no cluster yet accepts any.
+        # The member must first show that it is in our cluster, unless we have no cluster yet.
         self._is_upstream_trusted = not known_map.members
 
     def _seed_addresses(self) -> tuple[str, ...]:
@@ -242,8 +243,8 @@ class MapSubscriber:
         self._last_request_id += 1
         request_id = self._last_request_id
 
-        # A proposal must not reach another cluster. Until the upstream is known to be in ours, the
-        # proposal only gets an id, and `_on_map_update` sends it later.
+        # A proposal must not reach another cluster. So it is held back until the upstream's map has
+        # shown that it is in ours. Meanwhile the caller keeps it under this id.
         if kind is Kind.PROPOSE and not self._is_upstream_trusted:
             return request_id
 
@@ -387,10 +388,10 @@ class MapSubscriber:
             self._forward(command)
 
     def _on_foreign_cluster(self, address: str, has_our_name: bool) -> None:
-        """Record that another cluster answers at an address.
+        """Record that a different cluster answers at an address, and exit if it replaces ours.
 
-        If a cluster with our name answers at the addresses of most voters, then the cluster was
-        founded anew without this node. The `Superseded` event then makes this node exit.
+        If a cluster with our name answers at the addresses of most of our voters, then our cluster
+        was wiped and set up again without this node.
         """
         self._is_upstream_trusted = False
         if address not in self._foreign_addresses:
@@ -402,7 +403,7 @@ class MapSubscriber:
             voter.id for voter in voters if voter.address in self._foreign_addresses
         )
         if has_our_name and len(replaced_voters) > len(voters) / 2:
-            self._deliver(Superseded(replaced_voters))
+            self._deliver(Superseded(replaced_voters))  # This event makes the node exit.
 
     def _on_status(self, status: NodeStatus, now: float) -> None:
         """Pass on the Raft leader and quorum reported by the member that supplies the tier maps.

@@ -106,10 +106,10 @@ class QuorumStatus:
         self._mismatched_voters: str | None = None
 
     def handle(self, event: ControlEvent, state: MapState, now: float) -> list[Action]:
-        """Update the state of the quorum from an event of the consensus.
+        """Update from an event what this node knows about its Raft worker and the quorum.
 
         Returns:
-            The log lines, and any switch between the Raft worker and a subscription.
+            Log lines, and any order to start or stop getting the tier maps from a peer.
         """
         match event:
             case LeaderStatus():
@@ -119,7 +119,7 @@ class QuorumStatus:
             case Stalled(is_stalled):
                 self._set_stalled(is_stalled, now)
                 return [self._stall_log_line()]
-            case BarrierDone(barrier_id, ok):
+            case BarrierDone(barrier_id, ok):  # the result of the test that our map is current
                 has_just_caught_up = self.on_barrier_done(barrier_id, ok, now)
                 if has_just_caught_up:
                     after_s = round(now - self._started_at, 3)
@@ -129,7 +129,7 @@ class QuorumStatus:
                 return self._follow_recovered_cluster(address, version, state, now)
             case SplitBrainDetected():
                 return self._record_split_brain(event)
-            case Sick(reason):
+            case Sick(reason):  # The Raft worker cannot use its log.
                 return self._on_log_unusable(reason, state)
             case Healed():
                 return self._on_log_usable_again(now)

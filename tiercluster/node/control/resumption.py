@@ -245,8 +245,7 @@ class Resumption:
         """
         node = self._settings.id
 
-        # Sign 1: our previous run has shut down and saved its disk, yet the map shows it as
-        # serving.
+        # Sign 1: our previous run has shut down cleanly, yet the map shows it as serving.
         me = tier_map.member(node)
         if me is not None and me.serves and me.incarnation == disk_saved_by:
             self._has_sign_of_clean_stop = True

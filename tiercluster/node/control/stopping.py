@@ -87,9 +87,8 @@ class Stopping:
         self._store_closed: StoreClosed | None = None
         self._last_needed_at = 0.0  # when other stopping members last needed this node
 
-        # Step 3: the shard has ended. The process exits once the map shows that, or at the
-        # deadline.
-        self._exit_deadline: float | None = None
+        # Step 3: the shard has ended. The process exits once the map shows that it has left.
+        self._exit_deadline: float | None = None  # when to exit even if the map does not
         self._is_finished = False
 
     @property
@@ -308,9 +307,9 @@ class Stopping:
     # --- ending ---------------------------------------------------------------------------------
 
     def on_store_closed(self, closed: StoreClosed, has_quorum: bool, now: float) -> list[Action]:
-        """Record that the shard has closed its store; log how many entries were saved and lost."""
+        """Record that this node has closed its store; log how many entries it saved and lost."""
         self._store_closed = closed
-        self._last_needed_at = now
+        self._last_needed_at = now  # If the whole cluster stops, our wait for the others begins.
 
         lost_count = self._count_lost_entries(closed, has_quorum)
         with_cluster = self._map.is_stopped

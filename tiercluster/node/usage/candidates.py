@@ -304,7 +304,7 @@ class NamespaceEntries:
         if not (self._protects_any and flags & PERSISTENT and key.startswith(self._user_prefix)):
             return False
 
-        # Its value is judged from its row in the database on disk.
+        # Its worth is recorded with its row in the database on disk.
         row = self._store.ledger_index.find(key, slot_of(key))
         if row is None:
             return False

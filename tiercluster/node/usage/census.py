@@ -488,7 +488,7 @@ class _Count:
         Checking every entry would take too long. So each leaf is divided into ranges, and only one
         entry of each range is checked. This yields the estimated microseconds of each leaf.
         """
-        # A range is best ended where a namespace ends. This limits the ranges that are added so.
+        # Small namespaces get extra ranges of their own, up to this many for the slot.
         extra_ranges_left = SAMPLE_ENTRIES // len(self._slots)
 
         for leaf in list(index.leaves.get(slot, [])):
@@ -575,8 +575,7 @@ class _Count:
 
         Return how many entries had to be examined, as a measure of the work done.
         """
-        # The index has only rounded sizes (size classes). Find the first class that is large
-        # enough.
+        # The index has only rounded sizes (size classes). Find the first that is large enough.
         min_size_class = bisect_right(BYTES_BY_SIZE_CLASS, self._size_to_beat)
         if max(leaf.sizes, default=0) < min_size_class:
             return 0

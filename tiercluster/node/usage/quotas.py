@@ -260,8 +260,7 @@ class Quotas(Job):
             if account not in self._rounds_in_progress:
                 self._rounds_in_progress[account] = self._run_round(account)
 
-        # Continue a round in progress. If there is none, measure a namespace as a matter of
-        # routine.
+        # Continue a round in progress. If there is none, begin a routine one.
         if self._rounds_in_progress:
             waiting_accounts = list(self._rounds_in_progress)
         else:

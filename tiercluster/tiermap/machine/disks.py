@@ -88,7 +88,7 @@ def disk_included(tier_map: TierMap, command: DiskIncluded) -> Verdict:
     if member.disk_counts_as_copy:
         return noop(f"{member.id}/cold already counts as a replica")
 
-    # The member had all its entries when it proposed this, but may not under a later map:
+    # The member had all its entries when it proposed this, but may not now. Without this check:
     #   1. X has all its entries, and proposes DiskIncluded.
     #   2. Its disk fails again, or it restarts, falls out of sync, or gains slots.
     #   3. DiskIncluded is committed. The other members would now drop entries that X is missing.

@@ -261,21 +261,24 @@ def _update_rejoining_member(tier_map: TierMap, member: Member, command: NodeJoi
     reason = "restarted" if member.state is NodeState.UP else f"came back after {member.state}"
     return replace(
         member,
+        # Take the node's current settings.
         address=command.address,
         raft=_choose_raft_address(tier_map, command),
         weight=command.weight,
         host=command.host,
         zone=command.zone,
         declines_vote=command.declines_vote,
+        # Start afresh as a live member.
         state=NodeState.UP,
         incarnation=command.incarnation,
         unreachable_by=(),
         long_unreachable_by=(),
         stopping=False,
-        saved_incarnation=command.saved_incarnation if keeps_disk else "",
-        has_crashed=keeps_disk and command.has_crashed,
         reason=reason,
         reason_code=ReasonCode.JOINED,
+        # Keep the entries on its disk only if they are still up to date.
+        saved_incarnation=command.saved_incarnation if keeps_disk else "",
+        has_crashed=keeps_disk and command.has_crashed,
         tiers=_tiers_after_rejoin(tier_map, member, command, keeps_disk=keeps_disk),
     )
 
@@ -289,9 +292,8 @@ def _tiers_after_rejoin(
     """
     records = member.tiers
 
-    # A tier that had failed normally has to pass health probes first. A lone node that recovers
-    # from a crash skips them: it has just written to its disk, and nobody else could serve
-    # meanwhile.
+    # A failed tier normally has to pass health probes first. A lone node skips them after a crash,
+    # because it has just written to its disk, and nobody else could serve meanwhile.
     is_only_member = len(tier_map.present) == 1
     if keeps_disk and command.has_crashed and is_only_member:
         records = tuple(_mark_healthy(record) for record in records)
@@ -315,9 +317,8 @@ def _is_disk_current(tier_map: TierMap, member: Member, command: NodeJoined) -> 
     if command.has_crashed:
         return False
 
-    # In a running cluster, another member takes over the keys of a stopped node, and may overwrite
-    # them. So even a cleanly saved disk is current only if the map still shows its writer as
-    # serving.
+    # In a running cluster, others take over the keys of a stopped node, and may overwrite them. So
+    # even a cleanly saved disk is current only if the map still shows its writer as serving.
     return member.serves and disk_written_by == member.incarnation
 
 

@@ -196,9 +196,9 @@ def _find_handover_obstacle(
 def _member_to_hand_over(
     tier_map: TierMap, node: str, incarnation: str, *, is_stopping: bool
 ) -> Member | Verdict:
-    """Return the member if it still has to pass its keys on to others before a stop or drain.
+    """Look up a member that is to give up its keys, and check that it is really still leaving.
 
-    Otherwise return the verdict that says why it does not.
+    Return the member or, if the check fails, the verdict with which to reject the command.
     """
     member = tier_map.member(node)
     if member is None:

@@ -41,6 +41,7 @@ def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict
     """
     reporter_rejection = _check_reporter(tier_map, command)
 
+    # For each member, collect its new record, or the verdict that says why it is unchanged.
     results: list[Member | Verdict] = []
     for node, incarnation in command.about:
         # A report counts only if the member has not rejoined since it was silent. Otherwise:
@@ -95,7 +96,7 @@ def _add_report(
     if reporter == member.id:
         return stale(f"{reporter} is not another member that is UP")
 
-    # "Lost" is a second, stronger report: the silence has lasted several timeouts.
+    # A member is reported twice: after one timeout, and as "lost" after several.
     earlier_reporters = member.long_unreachable_by if command.lost else member.unreachable_by
     if reporter in earlier_reporters:
         return noop(f"{reporter} has reported {member.id} already")
@@ -111,6 +112,8 @@ def _add_report(
 def report_reachable(tier_map: TierMap, command: ReportReachable) -> Verdict:
     """Withdraw a node's reports that members are unreachable, because it reaches them again."""
     reporter = command.by
+
+    # For each member, collect its new record, or the verdict that says why it is unchanged.
     results: list[Member | Verdict] = []
     for node, incarnation in command.about:
         member = current_member(tier_map, node, incarnation)
@@ -222,9 +225,8 @@ def _is_voted_out(member: Member, grantor_count: int, tier_map: TierMap) -> bool
     if len(member.long_unreachable_by) >= required_reports:
         return True
 
-    # After a shorter silence, the member may only be busy. So keep it if the cluster needs it. Also
-    # keep it if it is saving its entries in a cluster stop, which it could not report once it is
-    # DOWN.
+    # After a shorter silence it may only be busy, so keep it if the cluster needs it. Also keep it
+    # while it saves its entries in a cluster stop, since a DOWN member could not report that.
     is_saving = tier_map.is_stopped and member.stopping
     return not is_saving and _can_do_without(member, tier_map)
 

@@ -239,8 +239,7 @@ def _have_replicas_survived(tier_map: TierMap, members: tuple[Member, ...]) -> b
         return False
 
     # The other copies are current if the cluster could run without that host or zone. This check
-    # counts only votes, and new members get votes before they get copies, so it is not enough
-    # alone.
+    # must come second: it only counts votes, and new members get votes before they get copies.
     if guard.share_dispensable_domain(tier_map, incomplete_members):
         return True
 

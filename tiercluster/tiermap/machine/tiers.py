@@ -133,6 +133,7 @@ def tier_recovered(tier_map: TierMap, command: TierRecovered) -> Verdict:
     """Mark a node's tiers healthy again in the tier map, after they have passed their probes."""
     after = tier_map
     for tier, generation, keeps_entries in command.about:
+        # Reject the command if the tier has been emptied since (has a new generation).
         ref = TierRef(command.ref.node, tier)
         record = _record_at_generation(after, ref, generation)
         if isinstance(record, Verdict):
@@ -190,7 +191,8 @@ def drain(tier_map: TierMap, command: Drain) -> Verdict:
     """
     after = tier_map
     changed_members = []
-    for node in (command.node, *command.along):
+    named_nodes = (command.node, *command.along)
+    for node in named_nodes:
         member = present_member(after, node)
         if isinstance(member, Verdict):
             return member
@@ -222,7 +224,8 @@ def _start_member_drain(tier_map: TierMap, member: Member, command: Drain) -> Me
 
     drained_nodes = (command.node, *command.along)
     other_members = [other for other in tier_map.up if other.id not in drained_nodes]
-    if command.tiers == (Tier.COLD,):
+    is_only_disk_drained = command.tiers == (Tier.COLD,)
+    if is_only_disk_drained:
         can_move_data = any(has_working_disk(other) for other in other_members)
     else:
         can_move_data = any(other.has_usable_tier for other in other_members)
@@ -312,8 +315,8 @@ def _start_tier_drain(record: TierRecord, member: Member, command: Drain) -> Tie
             )
         return record
 
-    # OUT tells an operator that the disk may be pulled. A running node keeps even a failed tier
-    # open, to probe it. So the tier stays DRAINING until the node reports that it has closed it.
+    # OUT tells an operator that the disk may be unplugged. So on a running node, even a failed tier
+    # is DRAINING until the node reports that it has closed the tier.
     if member.state is not NodeState.UP:
         admin = AdminState.OUT
         mode = None
@@ -346,6 +349,7 @@ def drained(tier_map: TierMap, command: Drained) -> Verdict:
     if updated != member:
         return done(with_member(tier_map, updated))
 
+    # Nothing has changed. Explain why.
     subject = _start_sentence_about(command.node, command.tiers)
     if all(member.tier(tier).admin is AdminState.OUT for tier in command.tiers):
         return noop(f"{subject} already drained")

@@ -200,8 +200,7 @@ class VoterAdmission:
             return False
 
         # If a majority has begun that log, it can elect a leader without us. Our vote would then be
-        # unsafe: if two of five disks were lost, we may have forgotten an election that nobody
-        # shows.
+        # unsafe: if two of five disks were lost, the answers may hide an election.
         peers_with_log = [answer for answer in answers if answer.last_index == self._initial_index]
         return not self._is_majority(len(peers_with_log))
 

@@ -392,8 +392,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         self._last_heartbeat_ack_at = float("-inf")  # Our last acknowledgement may have been lost.
 
         if self.is_leader:
-            # The peer may have lost its disk, so it must acknowledge its entries again. Otherwise
-            # (H9):
+            # The peer must acknowledge its entries again, as it may have lost its disk (bug H9):
             #   1. A, the leader of five, appends an entry. B acknowledges it.
             #   2. B's disk is replaced, and B starts again, empty.
             #   3. C acknowledges the entry. A counts three copies and commits, but only two exist.
@@ -454,12 +453,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         if not self._admission.may_lead(self._journal.last_index):
             return False
 
-        # Standing at once would let one member disrupt the others:
+        # First ask whether the others would vote for us (a pre-vote: Ongaro's thesis, 9.6). That
+        # changes no term, and peers that hear a leader say no. Without it:
         #   1. A member is cut off. At each timeout it raises its term, and gets no votes.
         #   2. It comes back with a term far above that of the healthy leader.
         #   3. The leader sees that term and steps down. Nothing is decided until the next election.
-        # So a member first asks whether the others would vote for it (a pre-vote), which changes no
-        # term. Those that hear a leader say no (Ongaro's thesis, 9.6).
         now = self._clock()
         if self._prevote.has_won(now):
             return True
@@ -482,7 +480,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         """Answer a peer that asks whether we would vote for it in an election."""
         would_vote = self._would_vote(message)
         if would_vote:
-            self._postpone_own_candidacy()
+            self._postpone_own_candidacy()  # Two candidates at once would split the votes.
 
         answer = {
             "type": "pre_vote_answer",

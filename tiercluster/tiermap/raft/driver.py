@@ -203,8 +203,7 @@ class RaftDriver(Generic[S]):
         cluster_of = self._application.cluster_id
         events = []
 
-        # A member that was reopened replays its log, so skip the versions that were reported
-        # before.
+        # A reopened member replays its log, so skip the versions that were reported before.
         earlier_states = member.consensus.earlier_states
         while earlier_states:
             state = earlier_states.popleft()

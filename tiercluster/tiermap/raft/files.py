@@ -109,7 +109,9 @@ def read_file(path: Path, max_bytes: int) -> bytes | None:
 
 
 def with_reserve(directory: Path, write: Callable[[], None]) -> None:
-    """Call ``write``. While the disk is full, shrink the directory's reserve file and retry.
+    """Call ``write``. While the disk is full, free some reserved space and try again.
+
+    The space is held by a dummy file in the directory, which is shrunk in growing steps.
 
     Raises:
         OSError: The write failed for another reason, or the reserve is used up.

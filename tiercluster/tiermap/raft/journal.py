@@ -175,8 +175,8 @@ class Journal(JournalInterface):  # type: ignore[misc]
 
     def _check_end_of_log(self, file_bytes: int) -> None:
         """Raise DamagedError if committed entries are missing, and warn of a half-written tail."""
-        last_index = self.last_index if self._entries else 1
-        if self._vote.commit > last_index:
+        last_index = self.last_index if self._entries else 1  # Every log begins with entry 1.
+        if self._vote.commit > last_index:  # The vote file also records what was committed.
             raise DamagedError(
                 f"{self._path} ends at entry {last_index}, but entry {self._vote.commit} was "
                 f"committed; {REJOIN}"

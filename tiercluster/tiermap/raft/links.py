@@ -162,6 +162,7 @@ class Links(Transport):  # type: ignore[misc]
             if not peer.is_up:
                 self._redial_if_due(peer, now)
 
+        # Send hellos often while any link is down, and otherwise only to keep the links alive.
         if now >= self._next_hello:
             are_all_up = all(peer.is_up for peer in self._peers.values())
             interval_s = self._link_timeout_s / 2 if are_all_up else self._keep_warm_s
@@ -260,6 +261,7 @@ class Links(Transport):  # type: ignore[misc]
         if not isinstance(hello, PeerHello) or hello.to != self._id:
             return False
 
+        # Answer with a hello of our own. Echoing the sender's session shows that we have heard it.
         answer = replace(
             hello,
             cluster=self._cluster,
