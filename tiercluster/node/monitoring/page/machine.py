@@ -106,5 +106,5 @@ def _machine_metrics(answers: Answers, restarts: Mapping[str, int], refused: int
 
 
 def _family_header(name: str, kind: str, text: str) -> tuple[str, str]:
-    """Return the HELP and TYPE lines that prepend_saved the samples of a metric."""
+    """Return the HELP and TYPE lines that precede the samples of a metric."""
     return f"{_HELP_PREFIX}tiercluster_{name} {text}", f"# TYPE tiercluster_{name} {kind}"
