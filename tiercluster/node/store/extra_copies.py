@@ -127,6 +127,15 @@ class ExtraCopies:
             table.remove(held_part)
         self._on_parts_gone([held_part.part.id for held_part in victims])
 
+    def _can_evict_in_next_commit(self, row_id: int) -> bool:
+        """Return whether it is possible and useful to add this row to the next evictions."""
+        ledger = self._store.ledger_index
+        is_manifest = row_id & MANIFEST_BIT  # only a list of files, which frees little space
+        is_unwritten = row_id in ledger.pending_rows
+        if is_manifest or is_unwritten or row_id in ledger.rows_to_evict_first:
+            return False
+        return len(ledger.rows_to_evict_first) < MAX_ROWS_PER_COMMIT
+
     def _choose_extra_rows(self, needed_bytes: int) -> None:
         """Choose extra copies of persistent entries (rows) to evict, to free ``needed_bytes``.
 
@@ -146,13 +155,9 @@ class ExtraCopies:
             slot = self._slots_to_search[0]
             self._slots_to_search.rotate(-1)
 
-            for row_id, worth in ledger.worths.rows_in(slot):
-                is_manifest = row_id & MANIFEST_BIT  # only a list of files, which frees little
-                is_unwritten = row_id in ledger.pending_rows
-                is_exempt = is_manifest or is_unwritten or row_id in ledger.rows_to_evict_first
-                is_commit_full = len(ledger.rows_to_evict_first) >= MAX_ROWS_PER_COMMIT
+            for row_id, worth in ledger.worths.rows_in(slot):  # `worth` has its size and its cost
                 is_space_needed = freed_bytes < bytes_to_free(band_of_worth(worth))
-                if is_exempt or is_commit_full or not is_space_needed:
+                if not (is_space_needed and self._can_evict_in_next_commit(row_id)):
                     skipped_rows += 1
                     continue
 

@@ -117,7 +117,7 @@ class BlockReads(Job):
         return is_within_budget and not self._queue.are_reads_paused
 
     def _read_portion(self, reading: Reading, now: float) -> None:
-        """Request the next portion of a request's entries.
+        """Start reading the next portion of a request's entries.
 
         Entries in memory are unpacked at once. Those on the disk are requested in batches, unless
         the disk is already reading them for another request.
@@ -157,7 +157,7 @@ class BlockReads(Job):
                 batch[location] = disk_serial
                 batch_bytes += size_bytes
 
-            if len(batch) >= MAX_BATCH_ENTRIES or batch_bytes >= BATCH_BYTES:
+            if len(batch) >= MAX_BATCH_ENTRIES or batch_bytes >= BATCH_BYTES:  # the batch is full
                 self._read_from_disk(reading, batch, batch_bytes, now)
                 batch = {}
                 batch_bytes = 0
@@ -166,7 +166,7 @@ class BlockReads(Job):
 
         if batch:
             self._read_from_disk(reading, batch, batch_bytes, now)
-        self._count_finished(reading, 1, now, may_continue=False)
+        self._count_finished(reading, 1, now, may_continue=False)  # the loop itself has ended
 
     def _read_from_disk(self, reading: Reading, batch: _Batch, size_bytes: int, now: float) -> None:
         """Queue a batch of one request's entries for the disk, and let other requests share them.

@@ -232,6 +232,22 @@ class BlockWriter(Job):
             self._store.note_evicted(removed_count, now)
 
 
+def _record_trim(store: EntryStore, answer: ColdWritten, end_serial: int, now: float) -> None:
+    """Forget the old blocks that the disk has deleted, and count their entries as evicted.
+
+    ``end_serial`` is the serial number that followed the newest block when the trim began.
+    """
+    if not store.budget.log_bytes:
+        # This node has already discarded the whole log. Note whether the disk still has blocks.
+        store.log.note_discarded_blocks(are_left=bool(answer.oldest))
+        return
+
+    oldest_kept_serial = answer.oldest or end_serial  # 0 means that no block is left
+    evicted_count = store.log.evict(oldest_kept_serial)
+    store.budget.note_log(answer.size_bytes)
+    store.note_evicted(evicted_count, now)
+
+
 def trim(
     store: EntryStore,
     queue: ColdQueue,
@@ -246,20 +262,11 @@ def trim(
     deleted too. The optional callback ``then`` gets the disk's answer. This works even while the
     disk is out of service.
     """
-    log = store.log
-    budget = store.budget
-    end_serial = log.end
+    end_serial = store.log.end
 
     def finish(answer: ColdResult, now: float) -> None:
-        if isinstance(answer, ColdWritten) and budget.log_bytes:
-            # Forget the blocks that the disk has deleted, and count their entries as evicted.
-            oldest_kept_serial = answer.oldest or end_serial  # 0 means that no block is left
-            evicted_count = log.evict(oldest_kept_serial)
-            budget.note_log(answer.size_bytes)
-            store.note_evicted(evicted_count, now)
-        elif isinstance(answer, ColdWritten):
-            # This node has already discarded the whole log. Note whether the disk still has blocks.
-            log.note_discarded_blocks(are_left=bool(answer.oldest))
+        if isinstance(answer, ColdWritten):
+            _record_trim(store, answer, end_serial, now)
         if then is not None:
             then(answer, now)
 

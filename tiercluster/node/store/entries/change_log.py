@@ -127,13 +127,8 @@ class SlotLog:
         if baseline.version < self.since:
             return None  # the log does not reach back far enough
 
-        # Each departure records the last commit that a node had reported when it left. A disk that
-        # lacks that commit is an older copy, such as a restored backup, and has missed more.
-        for departure in self.departures:
-            if departure.node == node and departure.left_version > baseline.version:
-                if baseline.commit < departure.commit:
-                    return None
-                break
+        if self._is_older_copy(node, baseline):
+            return None
 
         # The log groups the changes by the tier map version at which each group began.
         missed = ChangedKeys()
@@ -141,6 +136,16 @@ class SlotLog:
             if first_map_version > baseline.version:
                 missed.update(changes)
         return missed
+
+    def _is_older_copy(self, node: str, baseline: Baseline) -> bool:
+        """Return whether a node's disk lacks commits that it had when the node left.
+
+        That happens if a backup was restored. The disk has then missed more than this log shows.
+        """
+        for departure in self.departures:
+            if departure.node == node and departure.left_version > baseline.version:
+                return baseline.commit < departure.commit
+        return False
 
     def history(self, slot: int) -> SlotHistory:
         """Copy the log into a message."""

@@ -472,20 +472,23 @@ class ColdQueue(Job):
         if is_out_of_service:
             self.disk.forget()  # its recorded activity no longer matters
 
-        if self.tier_health.is_emergency:
-            # All tiers have failed, so fail the pending reads and writes at once.
-            reads_and_writes = [
-                request_id
-                for request_id, sent in self._in_flight.items()
-                if sent.kind is not _CommandKind.SERVICE
-            ]
-            for request_id in reads_and_writes:
-                self._fail_command(request_id, _OUT_OF_SERVICE, now)
+        if self.tier_health.is_emergency:  # all tiers have failed
+            self._fail_reads_and_writes(now)
 
         self._give_up_commands(now, is_out_of_service)
         if is_out_of_service or not self._should_reads_wait(now):
             self._give_up_reads(self.silent_s(now), now, is_out_of_service)
         self.flush(now)  # send the reads that are still queued
+
+    def _fail_reads_and_writes(self, now: float) -> None:
+        """Fail all reads and writes in flight at once, but not the probes and other commands."""
+        request_ids = [
+            request_id
+            for request_id, sent in self._in_flight.items()
+            if sent.kind is not _CommandKind.SERVICE
+        ]
+        for request_id in request_ids:
+            self._fail_command(request_id, _OUT_OF_SERVICE, now)
 
     def _check_for_hung_disk(self, now: float) -> None:
         """If the disk counts as hung, take the tier out of service and fail all commands."""
@@ -521,7 +524,7 @@ class ColdQueue(Job):
 
             finish = sent.finish
             sent.finish = None  # so that a late answer is ignored
-            # Otherwise the command stays in flight, because its age shows whether the disk is hung.
+            # While the disk is in service, keep the record: its age shows whether the disk hangs.
             if is_out_of_service or has_exceeded_max_wait:
                 self._in_flight.pop(request_id, None)
             if finish is not None:

@@ -886,7 +886,10 @@ class EntryStore(Job):
         self.unchecked.difference_update(slots)
 
     def remove_if_invalid(self, key: bytes, slot: int, now: float) -> bool:
-        """Remove the key's hot entry if it is expired, outdated or deleted; return whether so."""
+        """Remove the key's hot-tier entry if it is expired, outdated or deleted.
+
+        Return whether it was removed.
+        """
         if not self.is_garbage(key, slot, now):
             return False
 

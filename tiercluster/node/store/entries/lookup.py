@@ -285,7 +285,8 @@ class Lookup(Job):
         # 2. A CAS is applied here, which now changes only a replica.
         # 3. The new owner accepts another CAS on the same version.
         owned = self.store.owned
-        if origin.client and not all(owned[slot] for _, slot in query.keys):  # only writes have one
+        client = origin.client  # None for a read
+        if client and not all(owned[slot] for _, slot in query.keys):
             return _NOT_OWNED
 
         # After a write's deadline, the client may have given up and written the key again. A client
@@ -295,10 +296,10 @@ class Lookup(Job):
 
         # A retried write such as INCR is in doubt if the previous owner may have applied it. A node
         # that has only just received the slot cannot tell, so it must not apply the write again.
-        if origin.is_in_doubt and self.replicas.has_changed_recently(
-            [slot for _, slot in query.keys], now
-        ):
-            return _MAY_BE_APPLIED
+        if origin.is_in_doubt:
+            slots = [slot for _, slot in query.keys]
+            if self.replicas.has_changed_recently(slots, now):
+                return _MAY_BE_APPLIED
         return None
 
     def _final_outcome(

@@ -86,7 +86,10 @@ class Retention:
         return self.admission.history.size_bytes if self.admission else 0
 
     def tick(self) -> None:
-        """Turn the admission filter on for a full disk, and off once the disk has room again."""
+        """Turn the admission filter on for a full disk, and off once the disk has room again.
+
+        The filter keeps entries off the disk if their keys were requested only once.
+        """
         log = self._store.log
         budget = self._store.budget
         is_disk_writable = self._store.is_disk_writable
@@ -128,24 +131,17 @@ class Retention:
         hot = self._store.hot
         return 2 * PINNED_LIMIT_DIVISOR * hot.policy.pinned_bytes(pin_queue) < hot.capacity
 
-    def note_hit(self, key: bytes, found: Found) -> bool:
-        """Count a read of an entry outside the hot tier, and return whether to move it there.
+    def _should_promote_on_full_disk(
+        self, key: bytes, found: Found, *, was_read_before: bool
+    ) -> bool:
+        """Return whether to move an entry that was just read to the hot tier, if the disk is full.
 
-        Usually an entry is moved (promoted) on its second read. A full disk demands a third read
-        soon after the second, because each promotion leaves a dead copy behind on the disk.
+        Each such move leaves a dead copy behind, which wastes disk space. So an entry on the disk
+        must be read a third time, soon after its second read.
         """
-        if found.tier_index == REMOTE:  # only a replica had the entry
-            return True
-
-        was_read_before = self._store.mark_as_read(found.address)
-        if self.belongs_in_hot(key, found):  # it is metadata on which other values depend
-            return True
-        if self.admission is None:  # the admission filter exists only while the disk is full
-            return was_read_before
-
-        self.admission.note_read(key, is_miss=False)
+        # The disk evicts its oldest blocks, and a scan ahead of that saves the entries that were
+        # read. If the scan has already passed this entry, only a promotion can still save it.
         _, disk_serial, _ = self._store.locate(found.address)
-        # The scan that rescues entries from the disk's oldest blocks may have passed this one.
         is_about_to_be_evicted = 0 < disk_serial < self._store.log.rescue_scan_serial
         if is_about_to_be_evicted:
             return True
@@ -160,6 +156,23 @@ class Retention:
         entries_that_fit_in_hot = self._store.hot.capacity / (len(found.value) + OVERHEAD_BYTES)
         self._recently_reread.remember(key, entries_that_fit_in_hot)
         return False
+
+    def note_hit(self, key: bytes, found: Found) -> bool:
+        """Count a read of an entry outside the hot tier, and return whether to move it there.
+
+        Usually an entry is moved (promoted) on its second read.
+        """
+        if found.tier_index == REMOTE:  # only a replica had the entry
+            return True
+
+        was_read_before = self._store.mark_as_read(found.address)
+        if self.belongs_in_hot(key, found):  # it is metadata on which other values depend
+            return True
+        if self.admission is None:  # the admission filter exists only while the disk is full
+            return was_read_before
+
+        self.admission.note_read(key, is_miss=False)
+        return self._should_promote_on_full_disk(key, found, was_read_before=was_read_before)
 
 
 class MissHistory:
@@ -240,6 +253,7 @@ class Duel:
         if digest in selective:
             self._touch(selective, digest)
             return
+        # The selective cache takes a new key only on its second miss, or while it has room.
         was_missed_before = self._history.note(digest)
         if was_missed_before or len(selective) < self._max_keys:
             self._touch(selective, digest)

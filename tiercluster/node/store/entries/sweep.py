@@ -66,7 +66,7 @@ class ExpirySweep(Job):
     def tick(self, now: float) -> None:
         """Do the cleanup that is due, in the hot tier and in the index of the lower tiers."""
         self._now = now
-        if now >= self._tidy_at:
+        if now >= self._tidy_at:  # prepare the slots with very many keys for scans
             self._tidy_at = now + TIDY_INTERVAL_S
             tidy_large_slots(self._store.hot_index.positions, self._store.hashes.hash_of, now)
 
@@ -131,36 +131,41 @@ class ExpirySweep(Job):
     def _prune_index_forever(self) -> Iterator[int]:
         """Go through the index endlessly, and remove the entries that are expired or gone.
 
-        The index consists of small sorted arrays, called leaves. After each leaf, the generator
-        yields the cost of that work, so that the caller can pace it.
+        The generator yields the cost of each small step, so that the caller can pace it.
         """
-        index = self._store.packed.index
         last_oldest_serial = 0
         while True:
             # If whole blocks were evicted from the disk or dropped from memory since the last
-            # round, any leaf may point to entries that are gone.
-            log = self._store.log
+            # round, any part of the index may point to entries that are gone.
+            oldest_serial = self._store.log.oldest_serial
             lowest_dropped_block = self._store.packed.take_lowest_dropped_block()
-            has_disk_evicted = log.oldest_serial != last_oldest_serial
-            were_blocks_dropped = lowest_dropped_block != NO_BLOCK or has_disk_evicted
-            last_oldest_serial = log.oldest_serial
-
-            # The index may change at every yield, so the loops run over copies.
-            for slot in list(index.leaves):
-                for leaf in list(index.leaves.get(slot, ())):
-                    expired_before = self._store.expired_before(slot, self._now)
-                    earliest_expiry = leaf.earliest + index.shift_s
-                    has_expired_entry = earliest_expiry <= expired_before
-                    needs_pruning = were_blocks_dropped or has_expired_entry
-                    cost = LEAF_COST
-                    if needs_pruning and leaf in index.leaves.get(slot, ()):
-                        cost += self._prune_leaf(slot, leaf, expired_before, lowest_dropped_block)
-                    yield cost
+            has_disk_evicted = oldest_serial != last_oldest_serial
+            are_blocks_gone = has_disk_evicted or lowest_dropped_block != NO_BLOCK
+            last_oldest_serial = oldest_serial
+            yield from self._prune_index(lowest_dropped_block, checks_all=are_blocks_gone)
 
             # Pause for a second, in steps, so that the caller can do more urgent work in between:
             # the disk's log cannot shrink until the entries of discarded slots are released.
             for _ in range(STEPS_BETWEEN_ROUNDS):
                 yield ENTRIES_PER_S // STEPS_BETWEEN_ROUNDS
+
+    def _prune_index(self, lowest_dropped_block: int, *, checks_all: bool) -> Iterator[int]:
+        """Go through the index once, and yield the cost of pruning each small section (leaf).
+
+        Unless ``checks_all`` is set, only the leaves that have an expired entry are pruned.
+        """
+        index = self._store.packed.index
+        # The index may change at every yield, so the loops run over copies.
+        for slot in list(index.leaves):
+            for leaf in list(index.leaves.get(slot, ())):
+                expired_before = self._store.expired_before(slot, self._now)
+                earliest_expiry = leaf.earliest + index.shift_s
+                needs_pruning = checks_all or earliest_expiry <= expired_before
+
+                cost = LEAF_COST
+                if needs_pruning and leaf in index.leaves.get(slot, ()):
+                    cost += self._prune_leaf(slot, leaf, expired_before, lowest_dropped_block)
+                yield cost
 
     def _prune_leaf(
         self, slot: int, leaf: Leaf, expired_before: float, lowest_dropped_block: int
@@ -389,6 +394,7 @@ class Purge(Job):
         store = self._store
         task = self._tasks[scope]
 
+        # The page has entries from the hot tier, and entries that were read from the lower tiers.
         for slot, entry in listing.hot:
             if store.is_hidden_by_tombstone(entry.key, slot, entry.version):
                 store.remove_if_invalid(entry.key, slot, now)

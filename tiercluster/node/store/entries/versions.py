@@ -107,11 +107,10 @@ class Versions(Job):
             deliver(QUEUE_FULL, now)
 
     def _choose_blocks(self, slots: list[int], first: int, until: int) -> _PagePlan:
-        """Choose the disk blocks to read in order to learn the next page of entries' versions.
+        """Choose the disk blocks to read, in order to learn the versions of a page of entries.
 
-        The page begins at the scan position ``first`` and ends at ``until``, or earlier if it has
-        too many entries or needs too much reading. It never ends between two entries with the same
-        key hash.
+        Entries are ordered by *position*: by slot, and then by key hash. The page begins at
+        ``first`` and ends at ``until``, or earlier if it is full.
         """
         entry_counts: dict[int, int] = {}  # of each chosen block, by its serial in the disk's log
         if not self._is_readable:
@@ -139,7 +138,7 @@ class Versions(Job):
                     or entries_to_read >= PAGE_ENTRIES
                     or bytes_to_read >= BATCH_BYTES
                 )
-                if is_full and key_hash != previous_hash:
+                if is_full and key_hash != previous_hash:  # equal hashes stay on one page
                     end_position = slot_start | key_hash
                     return _PagePlan(end_position, entry_counts, bytes_to_read)
                 entries_on_page += 1

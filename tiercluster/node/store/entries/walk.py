@@ -14,6 +14,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from heapq import merge, nsmallest
 from itertools import chain, compress
 from math import inf
@@ -356,6 +357,8 @@ class Walk:
         incomplete_slots = set(completeness.incomplete)
         loss_number_at_start = completeness.loss_number
 
+        finish = partial(self._deliver_keys, listing, incomplete_slots, then)
+
         def on_read(now: float) -> None:
             """Collect this node's keys, and add the replicas' keys if some may be missing here."""
             own_keys = self._own_keys(listing, now)
@@ -368,25 +371,36 @@ class Walk:
             else:
                 finish((own_keys, listing.end), now)
 
-        def finish(page: _Page | None, now: float) -> None:
-            """Pass the page of keys to the caller, or list it again if it may have missed some."""
-            is_for_peers_backfill = not listing.prefix  # clients always give a prefix
-            if page is not None and is_for_peers_backfill:
-                self._note_skipped_by_backfill(listing.unreadable_slots)
-
-            # If this node has just finished copying its own missing keys, list the page again:
-            # 1. This node lists its own keys, and then receives another key from a replica.
-            # 2. That completes the copy, so a replica that is being drained drops the key.
-            # 3. The replica lists its keys. Now neither list has the key.
-            has_become_complete = incomplete_slots and not completeness.incomplete
-            if page is None or not has_become_complete:
-                then(page, now)
-            elif listing.attempts_left:
-                self.keys(listing, then, now)
-            else:
-                then(None, now)
-
         self.read(listing, on_read, now)
+
+    def _deliver_keys(
+        self,
+        listing: Listing,
+        incomplete_slots: set[int],
+        then: Listed,
+        page: _Page | None,
+        now: float,
+    ) -> None:
+        """Pass a page of keys to the callback ``then``, or list it again if it may lack some keys.
+
+        ``incomplete_slots`` has the slots in which this node was missing keys during the listing.
+        ``page`` is None if the listing has failed.
+        """
+        is_for_peers_backfill = not listing.prefix  # clients always give a prefix
+        if page is not None and is_for_peers_backfill:
+            self._note_skipped_by_backfill(listing.unreadable_slots)
+
+        # If this node has just finished copying its own missing keys, list the page again:
+        # 1. This node lists its own keys, and then receives another key from a replica.
+        # 2. That completes the copy, so a replica that is being drained drops the key.
+        # 3. The replica lists its keys. Now neither list has the key.
+        has_become_complete = incomplete_slots and not self._store.completeness.incomplete
+        if page is None or not has_become_complete:
+            then(page, now)
+        elif listing.attempts_left:
+            self.keys(listing, then, now)
+        else:
+            then(None, now)
 
     def _note_skipped_by_backfill(self, slots: set[int]) -> None:
         """Remember to offer these slots to a peer later, as their entries are in a failed tier."""

@@ -238,9 +238,8 @@ class LedgerTable:
         self.pending_expiries: dict[int, tuple[int, float | None]] = {}  # id -> (commit, expiry)
         self.slots_to_hide: dict[int, int] = {}  # slot to hide -> commit
         self.rows_to_evict_first: dict[int, int] = {}  # row id -> commit
-        self.pending_hit_counts: dict[
-            int, tuple[int, float]
-        ] = {}  # row id -> (worth, eviction priority)
+        # By row id, the row's new worth (which includes its hits) and its eviction priority.
+        self.pending_hit_counts: dict[int, tuple[int, float]] = {}
 
         # The progress of loading the index after a restart.
         self.unloaded_slots = self._rows.unloaded_slots
@@ -498,22 +497,23 @@ class LedgerTable:
             if key in self.unpersisted_keys:
                 self.unpersisted_keys[key] = hits_of_worth(new_worth)
             return
-        if new_worth == old_worth and not is_read:
-            return
+        if new_worth != old_worth or is_read:
+            self._update_worth(key, row_id, new_worth)
 
+    def _update_worth(self, key: bytes, row_id: int, worth: int) -> None:
+        """Give a row that was read its new worth (size, cost and hits), and a new priority."""
         # Update the row in memory, and in the queue of new rows if it is still there.
-        self.worths.change(row_id, new_worth)
-        priority = self._compute_priority(key, self._hashes.hash_of(key), new_worth)
+        self.worths.change(row_id, worth)
+        priority = self._compute_priority(key, self._hashes.hash_of(key), worth)
         put = self.pending_rows.get(row_id)
         if put:
-            self.pending_rows[row_id] = put._replace(worth=new_worth, priority=priority)
+            self.pending_rows[row_id] = put._replace(worth=worth, priority=priority)
 
         # Have the next commit update the row on the disk, unless too many updates are queued.
         may_be_on_disk = (row_id & ROW_MASK) <= self.last_sent_row
-        if may_be_on_disk and (
-            row_id in self.pending_hit_counts or len(self.pending_hit_counts) < MAX_READ_ROWS
-        ):
-            self.pending_hit_counts[row_id] = new_worth, priority
+        pending = self.pending_hit_counts
+        if may_be_on_disk and (row_id in pending or len(pending) < MAX_READ_ROWS):
+            pending[row_id] = worth, priority
 
     def _compute_priority(self, key: bytes, key_hash: int, worth: int) -> float:
         """Return the eviction priority for a row that is written or read now."""
@@ -560,6 +560,7 @@ class LedgerTable:
             self._hot_copies[slot][row_id] = record.key
             return True
 
+        # If the ledger cannot take or serve the entry now, remember its key for a later attempt.
         if row_id is None or not self.is_open:
             self.persist_later(record.key)
             return False
@@ -1073,9 +1074,9 @@ class LedgerTable:
             self._delete_hidden_rows(slot)
 
     def _delete_hidden_rows(self, slot: int) -> None:
-        """Delete a slot's rows that have not proved current, and stop waiting for them to.
+        """End the check of a slot's hidden rows, by deleting those that have not proved current.
 
-        Both changes reach the disk in the same commit.
+        The deletes and the end of the check reach the disk in the same commit.
         """
         del self.suspended_slots[slot]
         self.last_unsuspend_commit = self.next_commit

@@ -550,8 +550,7 @@ class LedgerWriter(Job):
         for held_answer in held_answers:
             is_committed = held_answer.commit <= self._table.durable_commit
             if held_answer.is_for_safety:
-                # The answer reveals a change that a crash could undo, if a restart trusts the
-                # ledger.
+                # A crash could undo what this answer reveals, if a restart trusts the ledger.
                 may_send = is_committed or not rules.is_trusted
                 is_out_of_time = now > held_answer.until and now > held_answer.origin.waits_until
             else:
@@ -864,8 +863,7 @@ class LedgerWriter(Job):
         if not self._sweep_throttle.allows(now):
             return 0
 
-        # The allowance is SWEPT_BYTES under the heaviest load, and grows as the clients' load
-        # falls.
+        # The allowance is SWEPT_BYTES under the heaviest load, and more under a lighter one.
         allowed_bytes = round(SWEPT_BYTES * self.background.share(now) / MIN_SHARE)
         if self._has_rows_to_sweep:
             self._sweep_throttle.spend(estimate_work_s(allowed_bytes), now)
@@ -1046,16 +1044,8 @@ class LedgerWriter(Job):
         expires, key_in_hot = self._table.note_removed_by_disk(row_id, key_hash)
         is_live = expires > now
 
-        # If the hot tier has a copy, keep that while the disk has less space than configured.
         position_in_hot = store.hot_index.positions[slot].get(key_in_hot)
-        if position_in_hot and self._budget.is_short_of_space:
-            self._table.counts["not_persisted"] += 1
-            return False
-        # Also keep a copy that was read recently, and write it to the ledger again.
-        read_counts = store.hot.policy.read_counts
-        if position_in_hot and read_counts[position_in_hot] and not is_extra_copy:
-            read_counts[position_in_hot] = 0
-            self._table.persist_later(key_in_hot)
+        if position_in_hot and self._keep_hot_copy(key_in_hot, position_in_hot, is_extra_copy):
             return False
         if not (is_live or position_in_hot):  # the row was already dead, so nothing is lost
             return False
@@ -1073,6 +1063,23 @@ class LedgerWriter(Job):
         if not (is_manifest or is_extra_copy):
             store.missing.note_evicted(key, worth, expires, now)
         return True
+
+    def _keep_hot_copy(self, key: bytes, position: int, is_extra_copy: bool) -> bool:
+        """Keep an entry in the hot tier although its row was evicted, if there is reason to.
+
+        ``position`` is the entry's place in the hot tier. Return whether it is kept.
+        """
+        if self._budget.is_short_of_space:  # a disk of the configured size might have kept the row
+            self._table.counts["not_persisted"] += 1
+            return True
+
+        # An entry that was read recently gets a second chance, and is written to the ledger again.
+        read_counts = self.store.hot.policy.read_counts
+        if read_counts[position] and not is_extra_copy:
+            read_counts[position] = 0
+            self._table.persist_later(key)
+            return True
+        return False
 
     # --- unpersisted entries ----------------------------------------------------------------------
 

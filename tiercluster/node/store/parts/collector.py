@@ -268,14 +268,8 @@ class Collector:
         # 2. The writer stores the manifest, and ends its upload.
         # 3. We find the upload finished, and remove a live value.
         finished_uploads = yield from self._find_finished_uploads(values)
-        entries = yield from self.inspect(value.key for value in values)
+        manifests = yield from self._fetch_manifests(values)
 
-        # A value is left out if its key's owner gave no definite answer.
-        manifests = {
-            value: _decode_manifest(value, entries[value.key])
-            for value in values
-            if value.key in entries
-        }
         found_manifests = [decoded for decoded in manifests.values() if decoded]
         tag_keys = [key for decoded in found_manifests for key in decoded.tag_tokens]
         tag_entries = yield from self.inspect(tag_keys)
@@ -291,6 +285,20 @@ class Collector:
             else:
                 live_values[value] = decoded.manifest
         return live_values
+
+    def _fetch_manifests(
+        self, values: list[LargeValue]
+    ) -> Steps[dict[LargeValue, _DecodedManifest | None]]:
+        """Ask the keys' owners for each value's manifest (its list of files); None if it has none.
+
+        A value is left out if its key's owner gave no definite answer.
+        """
+        entries = yield from self.inspect(value.key for value in values)
+        return {
+            value: _decode_manifest(value, entries[value.key])
+            for value in values
+            if value.key in entries
+        }
 
     def _find_finished_uploads(self, values: list[LargeValue]) -> Steps[set[LargeValue]]:
         """Return the values whose uploads are over.

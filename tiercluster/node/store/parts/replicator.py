@@ -571,7 +571,7 @@ class Replicator:
             self._set_retry_state(
                 held_part, _RetryState(_SearchStage.INSISTING, retry_state.full_nodes)
             )
-        is_retry = held_part in self._retry_states and not self._is_leaving
+        was_out_of_room = held_part in self._retry_states and not self._is_leaving
 
         self._record_copy_count(held_part, placement, states)
         is_stored_for_absent_node = slot_of_part(held_part.part) in self.copy_rules.extra_slots
@@ -585,9 +585,9 @@ class Replicator:
 
         if is_done:
             self._mark_verified(held_part, was_refused=bool(retry_state.full_nodes))
-        elif not is_retry:
-            # Keep the part in the queue. A retry is not queued, because the other nodes may stay
-            # full, and a drain or repair waits until the queue is empty.
+        elif not was_out_of_room:
+            # Check the part again later. But if the other nodes were out of room, they may stay
+            # so, and a drain or repair would wait forever for the queue to become empty.
             table.unverified[held_part] = None
 
     def _mark_verified(self, held_part: HeldPart, *, was_refused: bool) -> None:

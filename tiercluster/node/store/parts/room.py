@@ -20,7 +20,7 @@ Before all that, a namespace with a quota makes room within its share, from its 
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import takewhile
 from math import inf
@@ -186,8 +186,7 @@ class Room:
         max_file_bytes = budget.max_kept_bytes() - budget.ledger_bytes
         is_urgent = budget.is_short_of_space or self.store.is_frozen_for_shutdown
 
-        # Garbage goes first. Unless the space is needed urgently, give the collector time to find
-        # it.
+        # Garbage goes first. Unless the space is urgent, give the collector time to find more.
         fits_without_dead_values = self._remove_dead_values(max_file_bytes)
         if fits_without_dead_values or not self._table.values:
             self._requests_for_room.pop(None, None)  # stop waiting for the collector
@@ -321,9 +320,7 @@ class Room:
         if eviction_limit == Evicts.IF_WORTH_IT:  # a huge, cheap value must not evict costly ones
             highest_priority = self._highest_evicted_priority(victims, row_rank, excess_bytes, now)
             if not self._is_worth_it(value, needed_bytes, highest_priority):
-                ranking.age(
-                    value.priority
-                )  # the stored values grow older as if it had been evicted
+                ranking.age(value.priority)  # as if the new value had been stored and evicted
                 self._table.counts["large_values_not_admitted"] += 1
                 return PartState.NOT_WORTH_IT
 
@@ -365,6 +362,7 @@ class Room:
         """
         excess_bytes = self._budget.part_bytes - max_bytes
         value_bytes = value.size_bytes + needed_bytes
+        # Other running uploads are normally spared. Add up the space that each writer has reserved.
         other_uploads = [
             upload
             for upload in self._table.unfinished_uploads
@@ -389,20 +387,14 @@ class Room:
 
         # As a last resort, abort the newest uploads of writers that have reserved more.
         larger_writers = holding_more(reserved_by_writer, value.writer, value_bytes)
-        their_uploads = [
-            upload
-            for writer in larger_writers
-            for upload in reversed(other_uploads)
-            if upload.writer == writer
-        ]
+        their_uploads = _newest_uploads_of(larger_writers, other_uploads)
         return _take_enough(their_uploads + victims, excess_bytes), LAST
 
     def _evict_and_announce(self, victims: list[LargeValue], now: float) -> None:
         """Evict these values, and tell the other nodes, which may drop their parts too."""
         ranking = self._budget.ranking
         highest_priority = max([victim.priority for victim in victims], default=0.0)
-        # New values get priorities above those just evicted, so values that are not read fall
-        # behind.
+        # Raise the base of new priorities, so that values which are never read fall behind.
         ranking.age(min(highest_priority, ranking.newest))
 
         for victim in victims:
@@ -623,6 +615,11 @@ class Room:
 def _are_cheap_enough(victims: list[LargeValue], value: LargeValue, eviction_limit: int) -> bool:
     """Return whether all victims are worth little enough for ``value`` to evict them."""
     return all(victim.band <= highest_evicted(value.band, eviction_limit) for victim in victims)
+
+
+def _newest_uploads_of(writers: Iterable[int], uploads: list[LargeValue]) -> list[LargeValue]:
+    """Return the uploads of each of these writers in turn, the newest first."""
+    return [upload for writer in writers for upload in reversed(uploads) if upload.writer == writer]
 
 
 def _size_of(values: list[LargeValue]) -> int:

@@ -330,13 +330,13 @@ class PartService(Job):
         """Tell a client or another node which of these parts this node has."""
         table = self._table
 
-        # Another node sends its hit counts along, so that all copies have the same rank.
+        # Another node sends its hit counts along, so that all nodes evict in the same order.
         for part, hits in zip(parts, args.hits, strict=False):
             value = table.values.get(part.id)
             if value is not None and value.key == part.key:
                 table.note_hits(value, hits)
 
-        if args.ends_lease:  # the requester has finished its upload
+        if args.ends_lease:  # the requester has finished its upload, and no longer reserves it
             for part in parts:
                 if part in table.held_parts:
                     table.end_lease(table.values[part.id])
