@@ -28,7 +28,7 @@ if sys.platform == "win32":
             """
             table = opened_table(self._table_path)
             try:
-                return [answer(path, stamp, table, None) for path, stamp in questions]
+                return [answer(question, table, None) for question in questions]
             finally:
                 if table is not None:
                     os.close(table)

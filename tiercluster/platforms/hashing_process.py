@@ -29,7 +29,8 @@ else:
     import os as system
     from _signal import SIGURG  # type: ignore[import-not-found]  # `signal` is slow to import
 
-Question = tuple[bytes, tuple[int, ...]]  # a path, and its stamp if that is settled, else ()
+# A path, its stamp if that is settled or else (), and whether the hash is wanted.
+Question = tuple[bytes, tuple[int, ...], bool]
 Answer = tuple[int, int, bytes] | int  # device, inode and hash; or an errno
 
 IDLE_S = 10.0  # the process ends after this long without a request
@@ -69,7 +70,7 @@ def main(table_path: str, *, becomes_orphan: bool) -> None:
     try:
         while _is_readable(link, IDLE_S):
             questions = marshal.loads(receive(link))
-            link.sendall(framed([answer(path, stamp, table, link) for path, stamp in questions]))
+            link.sendall(framed([answer(question, table, link) for question in questions]))
     finally:
         link.shutdown(SHUT_RDWR)  # a fork of the program may have a copy of our end
 
@@ -144,26 +145,28 @@ def _entry(stamp: tuple[int, ...], digest: bytes) -> bytes:
     return digest + blake3(repr(stamp).encode() + digest).digest(DIGEST_BYTES)
 
 
-def answer(path: bytes, stamp: tuple[int, ...], table: int | None, link: socket | None) -> Answer:
+def answer(question: Question, table: int | None, link: socket | None) -> Answer:
     """Return a file's device, inode and content hash, or an errno if it cannot be read.
 
     Args:
-        path: The file to hash.
-        stamp: The file's metadata as the program saw it. The table is used only if it still
-            matches.
+        question: The file, with its stamp as the program saw it. The table is used only if the
+            stamp still matches. If no hash is wanted, the file is not read, and the hash is empty.
         table: The descriptor of the shared table of known hashes, if there is one.
         link: The socket to the requesting program, if there is one.
 
     Raises:
         EOFError: ``link`` became readable, so the program has ended or was interrupted.
     """
+    path, stamp, is_hash_wanted = question
     flags = os.O_RDONLY | system.O_NONBLOCK | system.O_NOCTTY
     try:
         with open(system.open(path, flags), "rb", buffering=0) as file:
             status = system.fstat(file.fileno())
             if stamp:
                 _make_mapped_writes_visible(file.fileno(), status)
-            if table is not None and stamp == _stamp(file.fileno()):
+            if not is_hash_wanted:
+                digest = b""
+            elif table is not None and stamp == _stamp(file.fileno()):
                 digest = _hash_with_table(file.fileno(), stamp, table, link)
             else:
                 digest = _compute_hash(file.fileno(), link)

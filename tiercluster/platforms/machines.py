@@ -39,6 +39,19 @@ def is_in_memory(folder: Path) -> bool:
     return False
 
 
+def may_hide_writes(path: Path, status: os.stat_result) -> bool:
+    """Return whether the file system of this file may leave its status unchanged after a write.
+
+    On a tmpfs, a write through a memory map may not set the file's times. FAT and exFAT keep no
+    time of the last change, but only a time of modification, which programs can set back.
+    """
+    if sys.platform == "win32":  # NTFS has finer times than FAT's 10 milliseconds.
+        return status.st_ctime_ns == status.st_mtime_ns and status.st_mtime_ns % 10**7 == 0
+    with suppress(OSError):
+        return file_system_type(path) in ("tmpfs", "vfat", "exfat", "msdos")
+    return False
+
+
 def host_name() -> str:
     """Return the machine's name. On Windows, `platform.node` would run a program or query WMI."""
     return os.environ.get("COMPUTERNAME", "") if sys.platform == "win32" else platform.node()

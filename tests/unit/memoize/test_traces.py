@@ -25,6 +25,7 @@ import zmq.auth
 from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
+from tiercluster.common.file_stamps import TICK_NS
 from tiercluster.common.recent import Recent
 from tiercluster.memoize import caveats
 from tiercluster.memoize.calls import runs
@@ -746,9 +747,10 @@ def test_large_files_that_were_only_maybe_read_are_not_hashed(
 ) -> None:
     monkeypatch.setattr(file_rules, "MAX_HASHED_BYTES", 1)
     app = defined(project, "return polars.read_parquet('data/parts').item()")
+    time.sleep(2 * TICK_NS / 1e9)  # a file that has only just been written is always hashed
     app.f()
     os.utime("data/parts/0.parquet", (1, 1))
-    assert app.f.explain().changed == ("size or time of the file data/parts/0.parquet",)
+    assert app.f.explain().changed == ("size or change time of the file data/parts/0.parquet",)
 
 
 def test_the_arguments_choose_among_the_many_files_of_a_helper(project: Project) -> None:

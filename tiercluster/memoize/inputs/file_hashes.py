@@ -24,12 +24,13 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+from tiercluster.common.clock import unix_time
 from tiercluster.common.file_stamps import Stamp, is_settled, stamp_of
 from tiercluster.common.interpreter import interpreter
 from tiercluster.common.recent import Recent
 from tiercluster.platforms.hashers import Hasher
-from tiercluster.platforms.hashing_process import Answer, Question, look_up, opened_table
-from tiercluster.platforms.machines import is_in_memory
+from tiercluster.platforms.hashing_process import UNSAVED_S, Answer, Question, look_up, opened_table
+from tiercluster.platforms.machines import may_hide_writes
 from tiercluster.platforms.paths import os_path
 from tiercluster.platforms.portable import system
 
@@ -44,7 +45,7 @@ _KERNEL_FOLDERS = ("/proc/", "/sys/")
 _NOT_FOUND_ERRORS = (errno.ENOENT, errno.ENOTDIR)
 
 _digests: Recent[Stamp, bytes] = Recent(MAX_DIGESTS)
-_tmpfs_devices: Recent[int, bool] = Recent(MAX_DEVICES)
+_devices_that_hide_writes: Recent[int, bool] = Recent(MAX_DEVICES)
 _hasher_locks = [threading.RLock() for _ in range(MAX_HASHERS)]  # reentrant, for signal handlers
 _idle_hashers: list[Hasher] = []
 
@@ -68,12 +69,10 @@ def hash_files(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
     if not unknown_files:
         return digests
 
-    # A hash may be remembered only if the file cannot change and keep its stamp. That rules out
-    # files that were modified within the last clock tick, those in /proc (size 0), and tmpfs.
     reliable_stamps = {
         path: stamp_of(status)
         for path, status in unknown_files.items()
-        if status.st_size and is_settled(status) and not _is_in_memory(path, status)
+        if has_reliable_stamp(path, status)
     }
     digests |= _look_up_in_shared_table(reliable_stamps)  # filled by the user's other processes
 
@@ -83,13 +82,43 @@ def hash_files(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
     return digests
 
 
-def _is_in_memory(path: str, status: os.stat_result) -> bool:
-    """Return whether a file is on a tmpfs, where a write through a memory map may leave no mark."""
-    is_tmpfs = _tmpfs_devices.get(status.st_dev)
-    if is_tmpfs is None:
-        is_tmpfs = is_in_memory(Path(path))
-        _tmpfs_devices.put(status.st_dev, is_tmpfs)
-    return is_tmpfs
+def has_reliable_stamp(path: str, status: os.stat_result) -> bool:
+    """Return whether a file cannot change and keep its stamp, apart from writes to a memory map.
+
+    That rules out a file that was modified within the last clock tick, one in /proc (whose size is
+    0), and all files of some file systems.
+    """
+    if not (status.st_size and is_settled(status)):
+        return False
+
+    hides_writes = _devices_that_hide_writes.get(status.st_dev)
+    if hides_writes is None:
+        hides_writes = may_hide_writes(Path(path), status)
+        _devices_that_hide_writes.put(status.st_dev, hides_writes)
+    return not hides_writes
+
+
+def make_mapped_writes_visible(files: Mapping[str, os.stat_result]) -> None:
+    """Make sure that a later write through a memory map changes the stamp of each of these files.
+
+    `hash_files` does the same for the files that it reads.
+
+    Raises:
+        UncheckableInput: The helper process has failed.
+    """
+    questions = [
+        (_path_for_helper(path, status), stamp_of(status), False)
+        for path, status in files.items()
+        if unix_time() - status.st_ctime < UNSAVED_S
+    ]
+    try:
+        if questions:
+            _ask_any_hasher(questions)
+    except (OSError, EOFError) as error:
+        raise UncheckableInput(
+            f"the file {next(iter(files))} cannot be checked: the helper process that hashes files "
+            f"could not be started, or failed ({error})"
+        ) from error
 
 
 def _look_up_in_shared_table(stamps: Mapping[str, Stamp]) -> dict[str, bytes]:
@@ -127,7 +156,7 @@ def _hash_in_helper(
     try:
         # With a stamp, the helper also stores the hash in the table that all processes share.
         questions = [
-            (_path_for_helper(path, status), reliable_stamps.get(path, ()))
+            (_path_for_helper(path, status), reliable_stamps.get(path, ()), True)
             for path, status in files.items()
         ]
         answers = _ask_any_hasher(questions)

@@ -31,7 +31,7 @@ from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.origins import is_in_library
 from tiercluster.platforms.paths import NATIVE_TESTS, SHARED_TEMP, is_remote, os_path, slashed
 
-from . import environment, files, secret_hashes
+from . import environment, file_hashes, files, secret_hashes
 from .file_changes import FileChanges
 from .file_choices import SOURCE_TYPES, FileChoices
 from .files import ABSENT, EMPTY, Listing, path_and_parents
@@ -44,7 +44,7 @@ from .traces import Kind
 from .value_strings import FileSearch, strings_in
 from .watching import Caller, FileRead, ListingResult, Watch
 
-# If the files of one group are larger in total, only their sizes and times are checked.
+# If the files of one group are larger in total, only their stamps are checked.
 MAX_HASHED_BYTES: Final = 2**30
 _NAMELESS_TYPES = (str, int, float, bool, NoneType, ModuleType, FunctionType)  # or already searched
 ALL_FILE_TYPES: Final = ()  # as the ``file_types`` of a folder
@@ -88,6 +88,12 @@ def _is_download(path: str) -> bool:
     if status is None or secret_hashes.is_credentials_file(path):
         return False
     return files.is_download(path, status.st_size)
+
+
+def _is_identified_by_stamp(name: str) -> bool:
+    """Return whether a file's status will show any change of its contents."""
+    status = files.status_of(name)
+    return status is not None and file_hashes.has_reliable_stamp(name, status)
 
 
 class FileRules:
@@ -886,7 +892,7 @@ class FileRules:
         """Add files that native code may have read without Python's knowledge.
 
         Files that belong with them, such as a database's log, are added too. If the files are too
-        large to hash, only their sizes and modification times will be checked.
+        large to hash, only their stamps will be checked.
 
         Args:
             names: The files.
@@ -897,13 +903,17 @@ class FileRules:
 
         statuses = [files.status_of(name) for name in names]
         total_bytes = sum(status.st_size for status in statuses if status)
-        kind = Kind.FILE if total_bytes <= MAX_HASHED_BYTES else Kind.SIZE_AND_TIME
+        is_large = total_bytes > MAX_HASHED_BYTES
+
+        def add(name: str) -> bool:
+            kind = Kind.STAMP if is_large and _is_identified_by_stamp(name) else Kind.FILE
+            return self._add_input_or_output(FileInput(name, kind, group=group))
 
         for name in names:
-            is_new_input = self._add_input_or_output(FileInput(name, kind, group=group))
+            is_new_input = add(name)
             if is_new_input:
                 for companion in files.companion_files(name):
-                    self._add_input_or_output(FileInput(companion, kind, group=group))
+                    add(companion)
 
     def _add_companions(self, file: FileInput) -> None:
         """Add the files that may be read along with this one, such as a database's log."""

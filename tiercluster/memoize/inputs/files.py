@@ -198,9 +198,22 @@ def read_states(paths: Iterable[str]) -> dict[str, bytes]:
 
 
 def hash_size_and_time(path: str) -> bytes:
-    """Hash a file's size and modification time, in place of contents too costly to hash."""
+    """Hash a file's size and modification time, for code that reads those."""
     status = status_of(path)
     return digest_of([status.st_size, status.st_mtime_ns]) if status else ABSENT
+
+
+def hash_stamp(path: str) -> bytes:
+    """Hash the parts of a file's status that change with each write, in place of its contents.
+
+    The device is left out, since a network drive has another number on each machine.
+    """
+    status = status_of(path)
+    if status is None:
+        return ABSENT
+    return digest_of(
+        [status.st_ino, status.st_size, status.st_mtime_ns, changed_at_ns(path, status)]
+    )
 
 
 def read_presence(path: str) -> bytes:

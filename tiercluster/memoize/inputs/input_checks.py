@@ -213,6 +213,8 @@ class InputChecker(NamedTuple):
                 state = file_hashes.get(self.path_of(wanted))
             case Kind.SIZE_AND_TIME:
                 state = files.hash_size_and_time(self.path_of(wanted))
+            case Kind.STAMP:
+                state = files.hash_stamp(self.path_of(wanted))
             case Kind.PRESENCE:
                 state = files.read_presence(self.path_of(wanted))
             case Kind.LINK:
@@ -303,7 +305,7 @@ class InputChecker(NamedTuple):
             name: Its path on this machine, or the name of the variable.
         """
         match recorded.kind:
-            case Kind.FILE | Kind.SIZE_AND_TIME:
+            case Kind.FILE | Kind.SIZE_AND_TIME | Kind.STAMP:
                 watch.record_read(name, Caller.USER)
             case Kind.SECRET_IN_FILE:
                 watch.record_read(name, Caller.LIBRARY)

@@ -29,7 +29,7 @@ from tiercluster.memoize.hidden_inputs import HiddenInput, untracked_option
 from tiercluster.platforms.paths import HOME_VARIABLE, is_remote, os_path, slashed
 from tiercluster.platforms.portable import system
 
-from . import databases, environment, files, secret_hashes
+from . import databases, environment, file_hashes, files, secret_hashes
 from .file_rules import FileInput, FileRules
 from .files import ABSENT, path_and_parents
 from .input_checks import InputChecker
@@ -185,6 +185,9 @@ class Recording:
         to_hash = [absolute(file.name) for file in self._files.values() if file.kind in HASHED]
         states = files.read_states(to_hash)
 
+        stamped = [absolute(file.name) for file in self._files.values() if file.kind is Kind.STAMP]
+        file_hashes.make_mapped_writes_visible({name: system.stat(name) for name in stamped})
+
         for file in self._files.values():
             if file.kind not in HASHED:
                 states[absolute(file.name)] = self._read_state(file)
@@ -193,7 +196,7 @@ class Recording:
     def _check_input_files_unchanged(self) -> None:
         """Raise SerializationError if a file that the run may have read has changed meanwhile."""
         for path, file in self._files.items():
-            depends_on_contents = file.kind in (Kind.FILE, Kind.SIZE_AND_TIME)
+            depends_on_contents = file.kind in (Kind.FILE, Kind.STAMP)
             if depends_on_contents and self._rules.changes.has_changed(path):
                 raise SerializationError(
                     f"the file {file.name} changed while the function was running; if that cannot "

@@ -40,7 +40,8 @@ class Kind(StrEnum):
 
     FILE = "file"
     OUTPUT = "output file"  # the run wrote it
-    SIZE_AND_TIME = "size or time of the file"  # its contents are too costly to hash
+    SIZE_AND_TIME = "size or time of the file"  # the code reads the times of files
+    STAMP = "size or change time of the file"  # its contents are too costly to hash
     PRESENCE = "existence of"  # the run only tested for the file
     LINK = "target of the link"  # the run resolved it
     TREE = "files below"  # their names; see `Folder.hash_names`
@@ -66,6 +67,7 @@ ON_DISK: Final = frozenset(
     (
         *HASHED,
         Kind.SIZE_AND_TIME,
+        Kind.STAMP,
         Kind.PRESENCE,
         Kind.LINK,
         Kind.TREE,

@@ -96,7 +96,14 @@ class InputAllowlist:
             return False
 
         match recorded.kind:
-            case Kind.FILE | Kind.OUTPUT | Kind.SIZE_AND_TIME | Kind.PRESENCE | Kind.LINK:
+            case (
+                Kind.FILE
+                | Kind.OUTPUT
+                | Kind.SIZE_AND_TIME
+                | Kind.STAMP
+                | Kind.PRESENCE
+                | Kind.LINK
+            ):
                 if recorded.pattern:
                     return False  # a single file has no glob pattern
                 return self._allows_file(recorded) and self._take_from_quota(recorded)
@@ -305,7 +312,7 @@ class InputAllowlist:
         """The companions, such as write-ahead logs, of the files recorded with the result."""
         companions: set[str] = set()
         for recorded in self._inputs:
-            if recorded.kind in (Kind.FILE, Kind.SIZE_AND_TIME):
+            if recorded.kind in (Kind.FILE, Kind.SIZE_AND_TIME, Kind.STAMP):
                 path = self._safe_absolute_path(recorded)
                 if path is not None:
                     companions.update(files.companion_files(path))
