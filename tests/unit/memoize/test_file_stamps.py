@@ -12,7 +12,7 @@ import pytest
 from tests.harness.projects import Project
 from tiercluster.common.file_stamps import TICK_NS
 from tiercluster.common.recent import Recent
-from tiercluster.memoize.inputs import file_hashes, file_rules
+from tiercluster.memoize.inputs import file_changes, file_hashes, file_rules, files, watching
 from tiercluster.platforms import machines
 
 from .data_files import defined, home  # noqa: F401 - a fixture
@@ -68,3 +68,36 @@ def test_no_hash_is_remembered_on_fat(monkeypatch: pytest.MonkeyPatch) -> None:
     first_hashes = file_hashes.hash_files(statuses)
     TABLE.write_text("a\n2\n")
     assert file_hashes.hash_files(statuses) != first_hashes
+
+
+def shift_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    """Make the system clock differ from the one that gives files their times."""
+    for module in (files, file_changes, watching):
+        monkeypatch.setattr(module, "unix_time", lambda: time.time() + seconds, raising=False)
+    monkeypatch.setattr(time, "time_ns", lambda: int((time.time() + seconds) * 1e9))
+
+
+@pytest.mark.parametrize(("shift_at_start_s", "shift_at_end_s"), [(-60, -60), (60, 0), (0, -60)])
+def test_an_edit_during_the_run_is_noticed_although_the_clock_is_wrong(
+    project: Project, monkeypatch: pytest.MonkeyPatch, shift_at_start_s: int, shift_at_end_s: int
+) -> None:
+    body = "return polars.read_csv(n).item(), meanwhile()"
+    app = defined(project, body, "untracked=['meanwhile']")
+    name = str(TABLE.absolute())
+
+    # Python sees nothing of a write to a file that is already open, as of one by another program.
+    with TABLE.open("r+b", buffering=0) as editor:
+
+        def edit() -> None:
+            let_clock_tick()
+            editor.write(b"a\n2\n")
+            let_clock_tick()
+            shift_clock(monkeypatch, shift_at_end_s)
+
+        app.meanwhile = edit
+        shift_clock(monkeypatch, shift_at_start_s)
+        assert app.f(name) == (1, None)
+
+    app.meanwhile = lambda: None
+    assert app.f(name) == (2, None)
+    assert app.f.explain(name).reason == "hit"

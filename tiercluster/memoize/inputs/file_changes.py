@@ -6,18 +6,21 @@ Python reports only its own writes. For native code and other processes, this ha
 from __future__ import annotations
 
 import stat
-import time
+from typing import Final
 
+from tiercluster.common.clock import monotonic, unix_time
 from tiercluster.common.file_stamps import stamp_of
 from tiercluster.common.lazy import lazy_property
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.platforms.files import open_for_writing
 from tiercluster.platforms.paths import os_path
 
-from . import files
+from . import file_hashes, files
 from .files import path_and_parents
 from .named_files import CallStrings
 from .watching import Caller, Watch
+
+MIN_CLOCK_STEP_NS: Final = 10**9  # A smaller difference between two clocks may be a slow reading.
 
 # The names of functions and SQL commands that may write files without Python's knowledge.
 _NATIVE_WRITER = lazy_pattern(
@@ -68,9 +71,30 @@ class FileChanges:
         if status is None or status.st_size == 0:
             return False
 
-        # A time in the future comes from a wrong clock, and says nothing about this run.
-        changed_at_ns = files.changed_at_ns(path, status)
-        return self._watch.began_ns < changed_at_ns <= time.time_ns()
+        earliest_ns, latest_ns = self._clock_range()
+        return earliest_ns < files.changed_at_ns(path, status) <= latest_ns
+
+    def _clock_range(self) -> tuple[int, int]:
+        """Return the earliest and the latest time that the system clock has shown during the run."""
+        began_ns = self._watch.began_ns
+        now_ns = int(unix_time() * 1e9)
+        duration_ns = int((monotonic() - self._watch.began_at) * 1e9)
+
+        was_set_back = now_ns < began_ns + duration_ns - MIN_CLOCK_STEP_NS
+        if was_set_back:
+            return now_ns - duration_ns, began_ns + duration_ns
+        return began_ns, now_ns
+
+    def has_unknown_age(self, path: str) -> bool:
+        """Return whether we cannot tell if a file has changed during the run. Ask before hashing.
+
+        A time in the future comes from a wrong clock, such as that of a file server. The file is
+        then known to be unchanged only if Python has opened it, or it has been hashed before.
+        """
+        status = files.status_of(path)
+        if status is None or path in self.read:
+            return False
+        return files.is_from_future(status) and not file_hashes.is_known(status)
 
     @lazy_property
     def added_or_removed(self) -> set[str]:

@@ -82,6 +82,12 @@ def hash_files(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
     return digests
 
 
+def is_known(status: os.stat_result) -> bool:
+    """Return whether one of the user's processes has hashed a file since its last change."""
+    stamp = stamp_of(status)
+    return bool(_digests.get(stamp) or _look_up_in_shared_table({"": stamp}))
+
+
 def has_reliable_stamp(path: str, status: os.stat_result) -> bool:
     """Return whether a file cannot change and keep its stamp, apart from writes to a memory map.
 

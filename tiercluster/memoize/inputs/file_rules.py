@@ -93,7 +93,9 @@ def _is_download(path: str) -> bool:
 def _is_identified_by_stamp(name: str) -> bool:
     """Return whether a file's status will show any change of its contents."""
     status = files.status_of(name)
-    return status is not None and file_hashes.has_reliable_stamp(name, status)
+    if status is None or files.is_from_future(status):  # see `FileChanges.has_unknown_age`
+        return False
+    return file_hashes.has_reliable_stamp(name, status)
 
 
 class FileRules:

@@ -18,6 +18,8 @@ from typing import Final, NamedTuple
 
 from blake3 import blake3
 
+from tiercluster.common.clock import unix_time
+from tiercluster.common.file_stamps import TICK_NS
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import is_in_adopted_package
@@ -222,6 +224,11 @@ def read_presence(path: str) -> bytes:
     if status is None:
         return ABSENT
     return DIRECTORY if stat.S_ISDIR(status.st_mode) else b"file"
+
+
+def is_from_future(status: os.stat_result) -> bool:
+    """Return whether a file was last changed at a time that the system clock has not reached."""
+    return status.st_ctime_ns > unix_time() * 1e9 + TICK_NS
 
 
 def changed_at_ns(path: str, status: os.stat_result) -> int:

@@ -169,7 +169,17 @@ class Recording:
         Raises:
             SerializationError: A file changed during the run, so the result may be outdated.
         """
+        of_unknown_age = [
+            file.name
+            for path, file in self._files.items()
+            if file.kind is Kind.FILE and self._rules.changes.has_unknown_age(path)
+        ]
         self._file_states = self._read_current_states()
+        if of_unknown_age:
+            raise SerializationError(
+                f"the file {of_unknown_age[0]} has a time in the future, so it may have changed "
+                "while the function was running; call the function again, or correct the clock"
+            )
 
         # This check must come last. In the other order:
         # 1. The check finds the file unchanged.

@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
@@ -23,6 +22,7 @@ from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakKeyDictionary, ref
 
+from tiercluster.common.clock import monotonic, unix_time
 from tiercluster.platforms.paths import os_path
 
 from . import files
@@ -116,6 +116,7 @@ class Watch:
         exclusions: The files and variables that are not to be recorded.
         directory: The working directory at the start of the run.
         began_ns: The Unix time at which the run began.
+        began_at: The monotonic time of that moment.
         read: The files whose earlier contents the run read, by path.
         written: The files that the run wrote without reading their earlier contents, by path.
         appended: The paths in ``written`` that were not truncated first.
@@ -168,7 +169,8 @@ class Watch:
     def __init__(self, exclusions: Exclusions) -> None:
         self.exclusions = exclusions
         self.directory = files.working_directory()
-        self.began_ns = time.time_ns()
+        self.began_ns = int(unix_time() * 1e9)
+        self.began_at = monotonic()
 
         self.read: dict[str, FileRead] = {}
         self.written: dict[str, FileWrite] = {}
