@@ -16,9 +16,9 @@ from tiercluster.platforms.paths import os_path
 
 from . import named_files
 from .file_changes import FileChanges
-from .files import Listing, path_and_parents
+from .files import Listing, is_specific_path, path_and_parents
 from .folders import file_type_of
-from .named_files import CallStrings, is_specific_path
+from .named_files import CallStrings
 from .watching import ListingResult, Watch
 
 # The key covers the code that matters, so these are not inputs just because they lie in a folder.

@@ -34,9 +34,9 @@ from tiercluster.platforms.paths import NATIVE_TESTS, SHARED_TEMP, is_remote, os
 from . import environment, file_hashes, files, secret_hashes
 from .file_changes import FileChanges
 from .file_choices import SOURCE_TYPES, FileChoices
-from .files import ABSENT, EMPTY, Listing, path_and_parents
+from .files import ABSENT, EMPTY, Listing, is_specific_path, path_and_parents
 from .folders import NO_SUFFIX, FileShape, Folder, file_type_of
-from .named_files import CallStrings, is_specific_path
+from .named_files import CallStrings
 from .passed_paths import MAX_MISSING_PATHS, PassedPaths
 from .private_names import SecretFilter, has_common_suffix, is_clearly_path
 from .reader_calls import NATIVE_READERS, may_read_computed_name

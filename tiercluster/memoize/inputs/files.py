@@ -25,7 +25,13 @@ from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import is_in_adopted_package
 from tiercluster.platforms.files import is_null_device
 from tiercluster.platforms.hashing_process import DIGEST_BYTES
-from tiercluster.platforms.paths import DEVICE_FOLDERS, SOFTWARE_FOLDERS, os_path, slashed
+from tiercluster.platforms.paths import (
+    DEVICE_FOLDERS,
+    SHARED_TEMP,
+    SOFTWARE_FOLDERS,
+    os_path,
+    slashed,
+)
 from tiercluster.platforms.portable import system
 
 from .depends_on import UncheckableInput
@@ -380,6 +386,23 @@ def user_cache_directories() -> list[str]:
     """Return the directories, such as ``~/.cache``, in which all programs keep their caches."""
     directories = [os_path.expanduser("~/.cache"), os.environ.get("XDG_CACHE_HOME")]
     return [os_path.abspath(directory) for directory in directories if directory]
+
+
+def is_specific_path(path: str) -> bool:
+    """Return False for a general directory such as the project, ``~``, ``~/.cache`` or ``/tmp``.
+
+    Nearly all paths begin with one of those or with one of their parents, so mentioning them does
+    not mean that a function reads everything inside.
+    """
+    general_directories = [os_path.abspath(""), os_path.expanduser("~"), SHARED_TEMP]
+    general_directories += user_cache_directories()
+    if sys.path and sys.path[0]:
+        general_directories.append(sys.path[0])  # the directory of the script
+
+    prefix = os_path.join(os_path.abspath(path), "")
+    if any(f"{directory}/".startswith(prefix) for directory in general_directories):
+        return False
+    return not os_path.exists(f"{prefix}pyproject.toml")
 
 
 def is_kernel_path(path: str) -> bool:

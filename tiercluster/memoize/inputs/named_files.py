@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import glob
 import re
-import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -29,13 +28,14 @@ from tiercluster.memoize.code.path_uses import (
     replacements_in,
 )
 from tiercluster.memoize.code.strings import PARAMETER
-from tiercluster.platforms.paths import SHARED_TEMP, is_remote, os_path, slashed
+from tiercluster.platforms.paths import is_remote, os_path, slashed
 from tiercluster.values.classes import attributes
 
 from .files import (
     Listing,
     contains_system_folder,
     is_searchable,
+    is_specific_path,
     matches_glob,
     user_cache_directories,
 )
@@ -794,23 +794,6 @@ class CallStrings:
         combinations = product(format_strings, sorted(self.argument_strings))
         for format_string, argument in islice(combinations, MAX_SEARCHED):
             yield _blank_out_fields(format_string).replace("{}", argument)
-
-
-def is_specific_path(path: str) -> bool:
-    """Return False for a general directory such as the project, ``~``, ``~/.cache`` or ``/tmp``.
-
-    Nearly all paths begin with one of those or with one of their parents, so mentioning them does
-    not mean that a function reads everything inside.
-    """
-    general_directories = [os_path.abspath(""), os_path.expanduser("~"), SHARED_TEMP]
-    general_directories += user_cache_directories()
-    if sys.path and sys.path[0]:
-        general_directories.append(sys.path[0])  # the directory of the script
-
-    prefix = os_path.join(os_path.abspath(path), "")
-    if any(f"{directory}/".startswith(prefix) for directory in general_directories):
-        return False
-    return not os_path.exists(f"{prefix}pyproject.toml")
 
 
 def _is_plausible_data_glob(listing: Listing) -> bool:

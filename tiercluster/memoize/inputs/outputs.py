@@ -14,7 +14,7 @@ from typing import Final
 from tiercluster.errors import SerializationError
 from tiercluster.platforms.paths import os_path, slashed
 
-from .named_files import is_specific_path
+from .files import is_specific_path
 
 MAX_NAMES: Final = 10_000  # strings of a result that are looked up as paths
 MAX_ENTRIES: Final = 10_000  # entries that are examined below the directories that a result names

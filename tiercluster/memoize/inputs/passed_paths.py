@@ -24,7 +24,8 @@ from typing import Any, Final
 from tiercluster.common.lazy import lazy_property
 from tiercluster.platforms.paths import os_path
 
-from .named_files import CallStrings, is_specific_path
+from .files import is_specific_path
+from .named_files import CallStrings
 from .value_strings import strings_in
 from .watching import Caller, Watch
 from .workers import REMOTE_EXECUTORS

@@ -31,9 +31,9 @@ from tiercluster.platforms.portable import system
 
 from . import databases, environment, file_hashes, files, secret_hashes
 from .file_rules import FileInput, FileRules
-from .files import ABSENT, path_and_parents
+from .files import ABSENT, is_specific_path, path_and_parents
 from .input_checks import InputChecker
-from .named_files import CallStrings, is_specific_path
+from .named_files import CallStrings
 from .reader_calls import NATIVE_READERS
 from .relocation import Relocator
 from .traces import HASHED, STATE_BYTES, Input, InputId, Kind, Root, secret_input
