@@ -450,6 +450,27 @@ def test_tools_and_logs_in_a_named_folder_do_not_count(project: Project) -> None
     assert app.f.explain(1).changed == ("files below data",)
 
 
+@pytest.mark.parametrize("name", ["data/.zarray", "data/.meta/a.json"])
+@pytest.mark.parametrize("body", ["unseen(DATA)", "list(DATA.rglob('*')), polars.__name__"])
+def test_hidden_data_in_a_folder_counts_and_the_hidden_files_of_tools_do_not(
+    project: Project, body: str, name: str
+) -> None:
+    create(name)
+    app = defined(project, body, above=UNSEEN)
+    app.f()
+    create("data/.a1.csv.swp", "data/.gitkeep", "data/.cache/a.json", text="2")
+    assert app.f.explain()
+    create(name, text="other")
+    assert app.f.explain().changed == (f"file {name}",)
+
+
+def test_a_new_hidden_file_changes_a_listing(project: Project) -> None:
+    app = defined(project, "return '.done' in os.listdir('data')")
+    assert not app.f()
+    create("data/.done")
+    assert app.f()
+
+
 def test_no_result_is_stored_if_a_file_leaves_a_folder_meanwhile(project: Project) -> None:
     app = defined(project, "unseen(n), meanwhile()", "untracked=['meanwhile']", above=UNSEEN)
     app.meanwhile = lambda: os.remove("data/a1.csv")
@@ -479,11 +500,11 @@ def test_a_name_that_goes_from_a_file_to_a_native_reader_counts(
 
 def test_a_name_is_sought_in_all_named_directories(project: Project) -> None:
     places = [f"d{n:03}" for n in range(MAX_DIRECTORIES)]
-    create(*(f"{place}/.w.xyz" for place in places))  # hidden, so the folder does not cover it
-    app = defined(project, "return '.w.xyz'")
+    create(*(f"{place}/.w.swp" for place in places))  # an editor's, so the folder does not cover it
+    app = defined(project, "return '.w.swp'")
     app.f(places)
-    create("d000/.w.xyz", f"{places[-1]}/.w.xyz", text="2")
-    assert app.f.explain(places).changed == ("file d000/.w.xyz", f"file {places[-1]}/.w.xyz")
+    create("d000/.w.swp", f"{places[-1]}/.w.swp", text="2")
+    assert app.f.explain(places).changed == ("file d000/.w.swp", f"file {places[-1]}/.w.swp")
 
 
 def test_only_so_many_entries_of_directories_are_remembered(monkeypatch: Patch) -> None:

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from fnmatch import fnmatch
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Final, NamedTuple
 
 from blake3 import blake3
@@ -54,6 +54,11 @@ EXISTENCE_TESTS: Final = frozenset(("exists", "lexists", "isfile", "is_file", "i
 # Directory entries that tools create, and that never hold the user's data.
 _TOOL_ENTRY = re.compile(
     r"__pycache__|\.git|\.DS_Store|\.ipynb_checkpoints|tiercluster-(file-hashes-)?\d+"
+)
+# The hidden entries of version control, editors, file systems and other tools.
+_HIDDEN_TOOL_ENTRY = re.compile(
+    r"\.(git.*|hg|svn|dvc|venv|idea|vscode|snapshots?|zfs|nfs[\da-f]+|fuse_hidden.*|Trash.*"
+    r"|[_#~].*|.*\.sw[a-p]|.*(cache|lock))"
 )
 # Data disks that are mounted below system directories.
 _DATA_MOUNTS = ("/run/media/", "/System/Volumes/")
@@ -269,15 +274,29 @@ class Listing(NamedTuple):
         return cls(os_path.normpath(os_path.join(start, directory)), remainder)
 
     def names(self) -> list[str]:
-        """Return the matching names in order: at most `MAX_FILES`, and no hidden ones."""
+        """Return the matching names in order: at most `MAX_FILES`, and none of a tool's."""
         return sorted(islice(self._iter_names(), MAX_FILES))
 
     def _iter_names(self) -> Iterator[str]:
+        # A search through the hidden directories of a project or a home could take very long.
+        skips_hidden = "**" in self.pattern and not is_specific_path(self.directory)
         with suppress(OSError, ValueError):
-            matches = glob.iglob(self.pattern, root_dir=self.directory, recursive=True)
-            for name in map(slashed, matches):
-                if not any(map(_TOOL_ENTRY.fullmatch, name.split("/"))):
-                    yield name
+            matches = glob.iglob(
+                self.pattern,
+                root_dir=self.directory,
+                recursive=True,
+                include_hidden=not skips_hidden,
+            )
+            yield from filterfalse(self._is_of_tool, map(slashed, matches))
+
+    def _is_of_tool(self, name: str) -> bool:
+        """Return whether a match belongs to a tool, unless the pattern asks for hidden names."""
+        segments = name.split("/")
+        if any(map(_TOOL_ENTRY.fullmatch, segments)):
+            return True
+        if not is_hidden(name) or is_hidden(self.pattern):
+            return False
+        return any(is_tool_entry(self.directory, segment) for segment in segments)
 
     def paths(self) -> list[str]:
         """Return the `names`, each joined to the directory."""
@@ -297,7 +316,7 @@ class Listing(NamedTuple):
         # Unlike `glob`, `os.scandir` does not read the whole directory before it yields an entry.
         with suppress(OSError, ValueError), os.scandir(self.directory) as entries:
             for entry in entries:
-                if matches_glob(entry.name, self.pattern):
+                if fnmatch(entry.name, self.pattern) and not self._is_of_tool(entry.name):
                     yield slashed(entry.path)
 
     def has_matches(self) -> bool:
@@ -328,18 +347,38 @@ class Listing(NamedTuple):
 
 def matches_glob(name: str, pattern: str) -> bool:
     """Return whether `glob` would find a name, and it is not an entry such as ``__pycache__``."""
-    is_hidden = name.startswith(".") and not pattern.startswith(".")
-    return fnmatch(name, pattern) and not is_hidden and not _TOOL_ENTRY.fullmatch(name)
+    is_skipped = is_hidden(name) and not is_hidden(pattern)
+    return fnmatch(name, pattern) and not is_skipped and not _TOOL_ENTRY.fullmatch(name)
+
+
+def is_hidden(relative_path: str) -> bool:
+    """Return whether any segment of a path begins with a period."""
+    return "/." in f"/{relative_path}"
+
+
+def is_tool_entry(directory: str, name: str) -> bool:
+    """Return whether an entry of a directory belongs to a tool, like ``.git`` or a swap file.
+
+    In a project or a home directory, all hidden entries do. In a folder of data, a hidden entry
+    such as Zarr's ``.zarray`` is data too.
+    """
+    if _TOOL_ENTRY.fullmatch(name):
+        return True
+    if not name.startswith("."):
+        return False
+    return bool(_HIDDEN_TOOL_ENTRY.fullmatch(name)) or not is_specific_path(directory)
 
 
 def is_searchable(directory: str) -> bool:
     """Return whether a directory tree is small enough to search, with at most `MAX_FILES` entries.
 
-    Like `glob`, this follows links, and skips hidden directories.
+    This enters the same directories as a recursive `Listing`.
     """
+    skips_hidden = not is_specific_path(directory)
     entry_count = 0
     for _, subdirectories, file_names in os.walk(directory, followlinks=True):
-        subdirectories[:] = [name for name in subdirectories if not name.startswith(".")]
+        if skips_hidden:
+            subdirectories[:] = filterfalse(is_hidden, subdirectories)
         entry_count += len(subdirectories) + len(file_names)
         if entry_count > MAX_FILES:
             return False

@@ -97,8 +97,8 @@ def _read_entries(directory: str) -> _Entries:
     subdirectories = []
     files_by_type: dict[str, list[str]] = {}
     for entry in entries:
-        if not files.matches_glob(entry.name, "*"):
-            continue  # It is hidden, or belongs to a tool.
+        if files.is_tool_entry(directory, entry.name):
+            continue
         with suppress(OSError):  # A symbolic link may point to itself.
             if entry.is_dir():
                 subdirectories.append(entry.name)
@@ -136,7 +136,7 @@ def names_that_may_exist(directory: str, names: Collection[str]) -> Collection[s
 
 
 class Folder:
-    """The files below a directory, without hidden ones, caches and virtual environments.
+    """The files below a directory, without those of tools, caches and virtual environments.
 
     Attributes:
         is_too_large: There are more than `files.MAX_FILES` entries, and not all were found.

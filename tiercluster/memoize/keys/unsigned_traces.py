@@ -249,7 +249,11 @@ class InputAllowlist:
         # A bare "*" would allow every file in the directory, so it allows none.
         is_spelled_out = any(text.endswith(pattern_in_code) for text in self._call_strings)
         if is_spelled_out and pattern_in_code != "*":
-            self._files_in_allowed_listings.update(Listing(path, pattern).paths())
+            listing = Listing(path, pattern)
+            names = listing.names()
+            if not files.is_hidden(pattern):
+                names = [name for name in names if not files.is_hidden(name)]
+            self._files_in_allowed_listings.update(listing.paths_of(names))
         return True
 
     def _pattern_as_in_code(self, recorded_pattern: str, directory: str) -> str:
