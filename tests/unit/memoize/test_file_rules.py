@@ -498,6 +498,33 @@ def test_a_name_that_goes_from_a_file_to_a_native_reader_counts(
     assert function.explain().changed == changed
 
 
+@pytest.mark.parametrize("argument", ["maps/all.vrt", Path("maps/all.vrt")])
+def test_a_file_counts_that_is_named_inside_a_natively_read_file(
+    project: Project, argument: object
+) -> None:
+    create("maps/all.vrt", text="<Source>west.vrt</Source>")
+    create("maps/west.vrt", text="<Source>../tiles/1.tif</Source>")
+    create("tiles/1.tif", "tiles/2.tif")
+    function = defined(project, "polars.__name__, unseen(n)", above=UNSEEN).f
+    function(argument)
+    create("tiles/2.tif", text="other")
+    assert function.explain(argument)
+    create("tiles/1.tif", text="other")
+    assert function.explain(argument).changed == ("file tiles/1.tif",)
+
+
+def test_a_name_counts_at_the_end_of_a_long_file(project: Project) -> None:
+    create("index.txt", text="nothing\n" * 20_000 + "data/a1.csv")
+    body = """
+        name = Path('index.txt').read_text().split()[-1]
+        return polars.read_csv(name).item()
+    """
+    app = defined(project, body)
+    assert (app.f(), app.f(), app.RUNS) == (1, 1, [1])
+    create("data/a1.csv", text="a\n2")
+    assert app.f() == 2
+
+
 def test_a_name_is_sought_in_all_named_directories(project: Project) -> None:
     places = [f"d{n:03}" for n in range(MAX_DIRECTORIES)]
     create(*(f"{place}/.w.swp" for place in places))  # an editor's, so the folder does not cover it

@@ -37,6 +37,7 @@ from .file_choices import SOURCE_TYPES, FileChoices
 from .files import ABSENT, EMPTY, Listing, is_specific_path, path_and_parents
 from .folders import NO_SUFFIX, FileShape, Folder, file_type_of
 from .named_files import CallStrings
+from .names_in_files import REFERRING_SUFFIXES
 from .passed_paths import MAX_MISSING_PATHS, PassedPaths
 from .private_names import SecretFilter, has_common_suffix, is_clearly_path
 from .reader_calls import NATIVE_READERS, may_read_computed_name
@@ -47,6 +48,7 @@ from .watching import Caller, FileRead, ListingResult, Watch
 # If the files of one group are larger in total, only their stamps are checked.
 MAX_HASHED_BYTES: Final = 2**30
 _NAMELESS_TYPES = (str, int, float, bool, NoneType, ModuleType, FunctionType)  # or already searched
+_CONTENTS = (Kind.FILE, Kind.STAMP)  # the kinds of input that stand for a file's contents
 ALL_FILE_TYPES: Final = ()  # as the ``file_types`` of a folder
 
 # The exceptions that code may catch in order to carry on without a missing file.
@@ -158,43 +160,60 @@ class FileRules:
             elif secret_hashes.is_credentials_file(path) and self._may_be_input(path):
                 yield read.name
 
-    def possible_settings_files(self) -> list[str]:
-        """Return the input files that Python has read, and that may name further input files.
-
-        The typical case is a function that reads ``config.yaml`` and passes a path from it to
-        native code.
-        """
+    def text_files(self, without: Collection[str]) -> dict[str, str]:
+        """Return the names of the input files that may name further input files, by path."""
         # The caller will open and close these files, which would release the process's POSIX locks
         # on them. So omit the files that may be locked: databases, and those open for writing.
-        return [
-            path
+        names = {
+            path: read.name
             for path, read in self.changes.read.items()
             if (path in self.files or path in self._files_in_key)
             and not (read.is_database or path in self._watch.rewritten or files.is_code(path))
-        ]
+        }
 
-    def add_indirectly_named(self, words: Iterable[str]) -> None:
-        """Add the files, folders and globs that another file names, if the run may read them."""
+        inputs = {path: file.name for path, file in self.files.items() if file.kind in _CONTENTS}
+        for path, name in (self._files_in_key | inputs).items():
+            is_read_natively = path not in self.changes.read and os_path.isfile(path)
+            if path.endswith(REFERRING_SUFFIXES) and is_read_natively:
+                names[path] = name
+        return {path: name for path, name in names.items() if path not in without}
+
+    def add_indirectly_named(self, words: Iterable[str], *, are_all_read: bool = False) -> None:
+        """Add the files, folders and globs that another file names, if the run may read them.
+
+        Args:
+            words: The possible names.
+            are_all_read: Whether native code has read that other file. Otherwise the run may have
+                chosen among the names.
+        """
+        file_names = []
         for word in words:
             if "*" in word:
                 listing = Listing.from_glob(word, start="")
                 if listing.has_matches() and is_specific_path(next(listing.iter_paths())):
                     self._add_glob([listing])
-            elif os_path.exists(word) and is_specific_path(word) and self._is_overlooked(word):
+            elif self._is_overlooked(word) and (are_all_read or not self._is_passed_over(word)):
                 if os_path.isdir(word):
                     self._add_folder(os_path.normpath(word))
                 else:
-                    self._add_possibly_read_files([os_path.normpath(word)])
+                    file_names.append(os_path.normpath(word))
+        self._add_possibly_read_files(file_names)
 
     def _is_overlooked(self, name: str) -> bool:
         """Return whether a file or folder could be an input, but no rule has considered it."""
+        if not (os_path.exists(name) and is_specific_path(name)):
+            return False
         path = self._path_of(name)
         if not self._may_be_input(path) or self._is_software(path):
             return False
 
-        was_passed_over = file_type_of(name) in self._choices.chosen_in(os_path.dirname(path))
         was_used = self._choices.is_opened(name) or path in self.changes.modified_directories
-        return not (was_passed_over or was_used or self.changes.is_output(path))
+        return not (was_used or self.changes.is_output(path))
+
+    def _is_passed_over(self, name: str) -> bool:
+        """Return whether the run has chosen other files of this file's type from its folder."""
+        folder_path = os_path.dirname(self._path_of(name))
+        return file_type_of(name) in self._choices.chosen_in(folder_path)
 
     @lazy_property
     def _choices(self) -> FileChoices:
@@ -507,7 +526,7 @@ class FileRules:
     def _add_files_in_value(self, value: Any) -> None:
         """Add the files and folders that a table, a long list or a library's object names."""
         # Searching is slow. It is exhaustive only if native code may open a file in any one cell.
-        is_exhaustive = self._may_read_cells_natively
+        is_exhaustive = self.may_read_cells_natively
         locate_anywhere = partial(self._strings.locate, max_directories=None)
         search = FileSearch(
             locate=locate_anywhere if is_exhaustive else self._strings.locate,
@@ -533,7 +552,7 @@ class FileRules:
                 self._add_folder(name)
 
     @lazy_property
-    def _may_read_cells_natively(self) -> bool:
+    def may_read_cells_natively(self) -> bool:
         """Whether native code or a worker may open a file that any single cell of a table names."""
         strings = self._strings
         if NATIVE_READERS.isdisjoint(strings.packages) and not self._watch.has_workers:

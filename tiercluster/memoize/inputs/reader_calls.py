@@ -96,6 +96,15 @@ def may_read_computed_name(codes: Iterable[CodeType], parameters: Collection[str
     return False
 
 
+def has_native_reader(library_members: Iterable[str]) -> bool:
+    """Return whether any of the names, such as ``cv2.imread``, reads files in native code."""
+    return any(
+        name.partition(".")[0] in NATIVE_READERS
+        and _POSSIBLE_READER().fullmatch(name.rpartition(".")[2])
+        for name in library_members
+    )
+
+
 def is_only_read_in_query(query: str, name: str) -> bool:
     """Return whether a string has a file's name only in SQL such as ``FROM 'in.csv'``."""
     reads = re.findall(_READ_IN_SQL.format(name=re.escape(name)), query)

@@ -10,17 +10,15 @@ import os
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from io import IOBase
 from types import CodeType
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from tiercluster.common.lazy import lazy_property
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.digests import digest_of
-from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.libraries import is_installed_module
 from tiercluster.memoize.code.projects import user_home_prefixes
 from tiercluster.memoize.code.variable_uses import Use
@@ -34,21 +32,18 @@ from .file_rules import FileInput, FileRules
 from .files import ABSENT, is_specific_path, path_and_parents
 from .input_checks import InputChecker
 from .named_files import CallStrings
-from .reader_calls import NATIVE_READERS
+from .names_in_files import MAX_FRUITLESS_FILES, SETTINGS_SUFFIXES, find_paths_named_in
+from .reader_calls import NATIVE_READERS, has_native_reader
 from .relocation import Relocator
 from .traces import HASHED, STATE_BYTES, Input, InputId, Kind, Root, secret_input
-from .value_strings import MAX_SEARCHED, plain_strings_in, strings_in
+from .value_strings import plain_strings_in, strings_in
 from .watching import Caller, VariableRead, Watch
-
-MAX_SETTINGS_FILES: Final = 32  # that are searched for the names of other files
-MAX_SETTINGS_BYTES: Final = 2**16
 
 _FILE_READER = re.compile(r"(read|scan)_(csv|parquet|ipc|(nd)?json|avro|table|file)|imread")
 # With these, code gives a reader data that is in memory, or a temporary file.
 _BUFFER_NAMES = frozenset(
     ("BytesIO", "StringIO", "encode", "content", "read", "getvalue", "tempfile")
 )
-_SETTINGS_SUFFIXES = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg")
 _LARGE_FOLDER_REMEDY = "In depends_on=, list one file that changes whenever the others do"
 # With these, code reads the times of a file, which can change without its contents.
 _TIME_READERS = frozenset(("getmtime", "getctime", "st_mtime", "st_ctime", "st_mtime_ns"))
@@ -119,7 +114,7 @@ class Recording:
         try:
             # Find the files, including those that only a settings file or a database view names.
             self._rules.apply(result)
-            self._rules.add_indirectly_named(self._find_names_in_settings())
+            self._add_files_named_in_files()
             if "duckdb" in self._strings.libraries:
                 self._rules.add_indirectly_named(databases.names_in_views(self._database_names()))
 
@@ -637,28 +632,47 @@ class Recording:
         names += self._files_in_key
         return [name for name in names if self._path_of(name) not in self._watch.read]
 
-    def _find_names_in_settings(self) -> list[str]:
-        """Return the paths and globs in the run's settings files, if native code may read them.
-
-        For example, the function reads ``config.yaml``, and passes a path from there to Polars. The
-        path is in none of the call's own strings.
-        """
+    def _add_files_named_in_files(self) -> None:
+        """Add the files that the run's text files name, if native code may have read them."""
         libraries = {name.partition(".")[0] for name in self._strings.libraries}
         uses_native_reader = not NATIVE_READERS.isdisjoint(libraries)
         if not (uses_native_reader or self._watch.has_workers or self._watch.command_words):
-            return []
+            return
 
-        # A name may start from the working directory, or from the directory of the settings file.
-        names = set[str]()
-        for path in self._rules.possible_settings_files()[:MAX_SETTINGS_FILES]:
-            read = self._watch.read[path]
-            directory = os_path.dirname(read.name)
-            is_users_settings = path.endswith(_SETTINGS_SUFFIXES) and (
-                read.caller is Caller.USER or self._strings.mentions_file(path)
-            )
-            for word in _paths_mentioned_in(path, with_bare_folders=is_users_settings):
-                names.update((word, os_path.join(directory, word)))
-        return sorted(names)
+        # Searching is slow. It is exhaustive only if any single word may reach a native reader.
+        is_exhaustive = self._rules.may_read_cells_natively and has_native_reader(
+            self._strings.libraries
+        )
+
+        # A file that is found may name further files, so repeat this until no new one turns up.
+        searched = set[str]()
+        fruitless_count = 0
+        while unsearched := self._rules.text_files(without=searched):
+            for path, name in unsearched.items():
+                searched.add(path)
+                if not self._add_files_named_in(path, name, is_exhaustive=is_exhaustive):
+                    fruitless_count += 1
+                if fruitless_count >= MAX_FRUITLESS_FILES and not is_exhaustive:
+                    return
+
+    def _add_files_named_in(self, path: str, name: str, *, is_exhaustive: bool) -> bool:
+        """Add the files that one text file names, and return whether it names any."""
+        read = self._watch.read.get(path)
+        is_opened_by_user = read is not None and read.caller is Caller.USER
+        is_users_settings = path.endswith(SETTINGS_SUFFIXES) and (
+            is_opened_by_user or self._strings.mentions_file(path)
+        )
+        names = find_paths_named_in(
+            path,
+            os_path.dirname(name),
+            with_bare_folders=is_users_settings,
+            is_exhaustive=is_exhaustive,
+        )
+        if len(names) > files.MAX_FILES:
+            self._watch.is_incomplete = True
+
+        self._rules.add_indirectly_named(names, are_all_read=read is None)
+        return bool(names)
 
 
 def _attributes_always_used_by(code: CodeType) -> Iterator[str]:
@@ -681,31 +695,6 @@ def _contains_name_of_home(result: Any) -> bool:
         return False
     whole_word = re.compile(rf"(?<![^\W_]){re.escape(name)}(?![^\W_])")
     return any(whole_word.search(text) for text in strings_in(result))
-
-
-def _paths_mentioned_in(path: str, *, with_bare_folders: bool) -> list[str]:
-    """Return the words of a small text file that look like paths or globs.
-
-    Args:
-        path: The file.
-        with_bare_folders: Also return each plain word, such as "data", that names a folder. Code
-            may join that with other settings into a path.
-    """
-    with suppress(OSError, ValueError):
-        if system.stat(path).st_size > MAX_SETTINGS_BYTES:
-            return []
-        with open(path, encoding="utf-8") as file:
-            # A word that begins with ``/*`` or ``**`` is a comment or Markdown, not a glob.
-            words = re.findall(r"(?<![\w./*-])(?!/\*|\*\*)[\w./*-]+", file.read())
-
-        local_names = [name for name in file_names_in(words) if not is_remote(name)]
-        if with_bare_folders:
-            plain_words = dict.fromkeys(
-                word for word in words if word.replace("-", "_").isidentifier()
-            )
-            local_names = [*filter(os_path.isdir, plain_words), *local_names]
-        return local_names[:MAX_SEARCHED]
-    return []
 
 
 def _aliases_of(file: FileInput) -> set[str]:
