@@ -34,6 +34,7 @@ After the run:
     reader_calls   tells which files the code can only have read
     private_names  decides which names of missing files may be stored
     environment    decides which environment variables matter
+    library_variables  does the same for the variables of libraries
     doubles        lists the mocks and patches that tests have put in place
     outputs        finds the written files that a pickled result names
     result_paths   finds the paths in a result that are private to this checkout

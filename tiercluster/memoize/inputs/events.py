@@ -37,6 +37,7 @@ from .callers import (
 )
 from .earlier_runs import CONNECTIONS, SERVICE_VARIABLES
 from .files import Listing
+from .library_variables import may_affect_result
 from .reader_calls import READER
 from .watching import (
     Caller,
@@ -552,7 +553,8 @@ def _record_variable(
 
     # A library may keep an API client with this setting. Later calls then depend on the variable
     # without reading it.
-    if caller is Caller.LIBRARY and (environment.selects_service(name) or is_secret(name, value)):
+    is_client_setting = environment.selects_service(name) or is_secret(name, value)
+    if caller is Caller.LIBRARY and (is_client_setting or may_affect_result(name)):
         SERVICE_VARIABLES.remember(frame, name, for_library=True)
     return recorded_caller
 

@@ -27,7 +27,7 @@ from tiercluster.memoize.hidden_inputs import HiddenInput, untracked_option
 from tiercluster.platforms.paths import HOME_VARIABLE, is_remote, os_path, slashed
 from tiercluster.platforms.portable import system
 
-from . import databases, environment, file_hashes, files, secret_hashes
+from . import databases, environment, file_hashes, files, library_variables, secret_hashes
 from .file_rules import FileInput, FileRules
 from .files import ABSENT, is_specific_path, path_and_parents
 from .input_checks import InputChecker
@@ -509,11 +509,13 @@ class Recording:
     def _variables(self) -> dict[str, str | None]:
         """The values of the environment variables that the result depends on.
 
-        Libraries read dozens of variables that differ in each shell. So their reads matter only if
-        the variable selects a service, such as an API's URL, or if the user's code mentions it.
+        Libraries read dozens of variables that differ in each shell, and change no result. Those
+        matter only if the user's code mentions them.
         """
         reads = dict(self._watch.variables)
-        values = {name: read.value for name, read in reads.items() if _always_matters(name, read)}
+        values = {
+            name: read.value for name, read in reads.items() if self._always_matters(name, read)
+        }
 
         # Searching the code for names takes time. It can only find something if a read was left
         # out above, or if the code accesses the environment itself.
@@ -523,6 +525,19 @@ class Recording:
 
         is_excluded = self._watch.exclusions.excludes_variable
         return {name: value for name, value in values.items() if not is_excluded(name)}
+
+    def _always_matters(self, name: str, read: VariableRead) -> bool:
+        """Return whether a variable that was read is an input even if the code never mentions it."""
+        if name in environment.READ_BY_TEMPFILE:
+            return False
+        if read.caller is Caller.USER or environment.selects_service(name):
+            return True
+
+        # The key does not cover the libraries that only the run has revealed.
+        revealed_packages = {module.partition(".")[0] for module in self._watch.libraries}
+        packages_in_key = set(self._strings.packages) - revealed_packages
+        is_in_key = library_variables.is_in_key(name, packages_in_key)
+        return library_variables.may_affect_result(name) and not is_in_key
 
     def _code_uses_environment(self) -> bool:
         return not environment.ENVIRONMENT_ACCESSORS.isdisjoint(self._strings.identifiers)
@@ -680,12 +695,6 @@ def _attributes_always_used_by(code: CodeType) -> Iterator[str]:
     for action, always_runs in analyze(code).events:
         if always_runs and isinstance(action, Use) and action.attribute_path:
             yield action.attribute_path[-1]
-
-
-def _always_matters(name: str, read: VariableRead) -> bool:
-    """Return whether a variable that was read is an input even if the code never mentions it."""
-    is_relevant = read.caller is Caller.USER or environment.selects_service(name)
-    return is_relevant and name not in environment.READ_BY_TEMPFILE
 
 
 def _contains_name_of_home(result: Any) -> bool:

@@ -199,8 +199,8 @@ class Watch:
         self.skippable_callers: dict[str, Caller | None] = {}
         self.original_values: dict[str, str | None] = {}
         self.has_iterated_environment = False
-        self._iterating_caller = Caller.LIBRARY
-        self._uncopied_variables: set[str] = set()
+        # The variables that each thread's latest iteration has not read yet, with its caller.
+        self._uncopied_variables: dict[int, set[tuple[str, Caller]]] = {}
 
         self.command_words: set[str] = set()
         self.programs: dict[str, Caller] = {}
@@ -351,8 +351,7 @@ class Watch:
     def record_environment_iteration(self, names: Iterable[str], caller: Caller) -> None:
         """Record an iteration over the environment, which has the variables ``names``."""
         self.has_iterated_environment = True
-        self._uncopied_variables = set(names)
-        self._iterating_caller = caller
+        self._uncopied_variables[threading.get_ident()] = {(name, caller) for name in names}
 
     def record_environment_item(self, name: str, value: str | None, caller: Caller) -> None:
         """Record a read of ``os.environ[name]``, unless it is part of copying the environment.
@@ -360,9 +359,9 @@ class Watch:
         A copy iterates over the names and then reads each variable once. Recording those reads
         would make the result depend on the whole environment.
         """
-        is_part_of_copy = name in self._uncopied_variables and caller is self._iterating_caller
-        if is_part_of_copy:
-            self._uncopied_variables.discard(name)
+        uncopied = self._uncopied_variables.get(threading.get_ident(), set())
+        if (name, caller) in uncopied:
+            uncopied.discard((name, caller))
         else:
             self.record_variable(name, value, caller)
 

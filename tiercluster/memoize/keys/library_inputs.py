@@ -20,6 +20,7 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.libraries import is_library
 from tiercluster.memoize.hashing.columns import PRIMITIVES
+from tiercluster.memoize.inputs.library_variables import KeyVariables
 from tiercluster.memoize.reach import global_settings
 from tiercluster.memoize.reach.docstrings import docstring_of, may_read_docstrings
 from tiercluster.memoize.reach.extension_modules import hash_extension_modules
@@ -66,6 +67,7 @@ class _Plan:
         third_party = {package for package in packages if is_library(package)}
         self._packages = third_party | (packages & sys.stdlib_module_names)
         self.setting_groups = global_settings.groups_for(third_party, self._names)
+        self.variables = KeyVariables(third_party) if third_party else None
         self.extension_digests = {
             symbol: digest
             for symbol, digest in hash_extension_modules(modules).items()
@@ -147,6 +149,11 @@ class LibraryInputs:
 
         if plan.extension_digests:
             digests |= plan.extension_digests
+
+        if plan.variables is not None:
+            for name, digest in plan.variables.read().items():
+                if not self._settings.tracking.is_untracked(name, f"env:{name}"):
+                    digests[Symbol(SymbolKind.OTHER, f"environment variable {name}")] = digest
 
         changed_settings = global_settings.read_changed(plan.setting_groups)
         if changed_settings:

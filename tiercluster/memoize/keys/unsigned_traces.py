@@ -20,6 +20,7 @@ from functools import cached_property
 from typing import Final, assert_never
 
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
+from tiercluster.memoize.code.libraries import is_library, may_use
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, files
 from tiercluster.memoize.inputs.files import Listing
@@ -170,11 +171,23 @@ class InputAllowlist:
                 name.upper() in mentioned
                 or environment.READ_BY_PYTHON.fullmatch(name)
                 or self._is_api_client_setting(name)
+                or self._is_unset_library_setting(name)
             )
             # A secret is never allowed, since the writer could test guesses against it.
             if may_be_read and not is_secret(name, os.getenv(name)):
                 allowed.add(name)
         return allowed
+
+    def _is_unset_library_setting(self, name: str) -> bool:
+        """Return whether a variable is unset, and named after a library that the call may use.
+
+        For example, pandas may use PyArrow, which reads ``PYARROW_IGNORE_TIMEZONE``.
+        """
+        library = name.partition("_")[0].lower()
+        if name in os.environ or not library.isalnum():
+            return False
+        used_libraries = filter(is_library, self._mentioned.packages)
+        return any(used == library or may_use(used, library) for used in used_libraries)
 
     def _is_api_client_setting(self, name: str) -> bool:
         """Return whether an environment variable is an API client's setting that may be checked.
