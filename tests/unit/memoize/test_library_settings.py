@@ -105,3 +105,17 @@ def test_copies_of_the_environment_in_two_threads_do_not_make_all_of_it_an_input
     app.f()
     monkeypatch.setenv("SHLVL", "2")
     assert app.f.explain()
+
+
+@pytest.mark.parametrize("function", ["unit", "read_once"])
+def test_a_settings_file_of_a_library_is_an_input(start: Any, function: str) -> None:
+    settings = Path(".config/meters/config.toml")
+    settings.parent.mkdir(parents=True)
+
+    for unit in ("foot", None, "yard", "mile"):
+        settings.unlink(missing_ok=True)
+        if unit is not None:
+            settings.write_text(unit)
+        app = start("from_file()", function)
+        assert (app.f(1), app.f(2)) == (unit, unit)
+        assert app.f.explain(2)

@@ -83,6 +83,8 @@ def add_bounded(items: frozenset[T], new_item: T) -> frozenset[T]:
 
 # The environment variables from which libraries have read an endpoint, a model or a token.
 SERVICE_VARIABLES: Final = InputsByCaller[str]()
+# The settings files that libraries have read or looked for.
+SETTINGS_FILES: Final = InputsByCaller[str]()
 # The functions that have connected to a server. Their later requests may reuse the connection.
 CONNECTIONS: Final = InputsByCaller[bool]()
 

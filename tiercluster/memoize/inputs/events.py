@@ -35,7 +35,7 @@ from .callers import (
     outermost_standard_function,
     outermost_standard_package,
 )
-from .earlier_runs import CONNECTIONS, SERVICE_VARIABLES
+from .earlier_runs import CONNECTIONS, SERVICE_VARIABLES, SETTINGS_FILES
 from .files import Listing
 from .library_variables import may_affect_result
 from .reader_calls import READER
@@ -136,12 +136,19 @@ def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
             watch.record_write(name, caller, is_append=True)
         else:  # mode "r", "r+" or "a+"
             watch.record_read(name, caller)
+            _remember_if_settings(frame, name, caller)
             # Note which of the user's functions are running, in case one keeps the data.
             watch.record_readers(name, caller, _user_code_on_stack(frame))
             if watch.read_listener is not None:  # It tracks what plugins read as they load.
                 watch.read_listener.on_file_read(frame, os_path.abspath(name))
             if flags & os.O_RDWR:
                 watch.record_write(name, caller, is_append=bool(flags & os.O_APPEND))
+
+
+def _remember_if_settings(frame: FrameType, name: str, caller: Caller) -> None:
+    """Remember a library's settings file for later runs, since the library may read it only once."""
+    if caller is Caller.LIBRARY and files.is_settings_file(slashed(name)):
+        SETTINGS_FILES.remember(frame, slashed(name), for_library=True)
 
 
 @handles("sqlite3.connect")
@@ -296,6 +303,7 @@ def _record_missing_path(frame: FrameType, name: str, dir_fd: int | None) -> Non
     if name and caller is not None:
         for watch in watches_of_file(name):
             watch.record_missing(name, caller)
+            _remember_if_settings(frame, name, caller)
 
 
 def _path_of_descriptor(descriptor: int) -> str | None:

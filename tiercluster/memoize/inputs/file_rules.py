@@ -235,11 +235,12 @@ class FileRules:
             if not (self._may_be_input(path) and self._is_input_data(path, read)):
                 continue
 
-            if self._is_requested_by_user(read.name, read.caller) or self._is_in_project(path):
+            is_requested = self._is_requested_by_user(read.name, read.caller)
+            if is_requested or self._is_in_project(path) or self._is_settings_file(read.name):
                 file = FileInput(read.name)
             else:
-                # This is a library's download or setting. A colleague's machine may lack it, which
-                # should not cause a miss.
+                # This is a library's download. A colleague's machine may lack it, which should not
+                # cause a miss.
                 file = FileInput(read.name, other_valid_states=(ABSENT,))
 
             self.files[path] = file
@@ -282,7 +283,7 @@ class FileRules:
             return False
         if self._is_requested_by_user(read.name, read.caller) or not self._is_software(path):
             return True
-        return _is_download(path)
+        return _is_download(path) or self._is_settings_file(read.name)
 
     def _add_probed_files(self) -> None:
         """Add the paths that the run tested or looked for, without opening them."""
@@ -349,7 +350,7 @@ class FileRules:
         Libraries also look for their own files, and test whether a private text is a path. So a
         lookup matters only if the call names the file, or if it may be a setting such as ``.env``.
         """
-        if self._watch.absolute(name) in self._missing_named_files:
+        if self._watch.absolute(name) in self._missing_named_files or self._is_settings_file(name):
             return True
 
         # The name will be stored in the cache, so it has to be a file name and not a private text.
@@ -973,6 +974,9 @@ class FileRules:
         if path.startswith(f"{self._watch.directory}/"):
             return True
         return bool(self._project) and path.startswith(self._project)
+
+    def _is_settings_file(self, name: str) -> bool:
+        return files.is_settings_file(self._watch.absolute(name))
 
     def _is_software(self, path: str) -> bool:
         return files.is_system_path(path) or files.is_library_path(path, self._watch.directory)

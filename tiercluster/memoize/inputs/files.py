@@ -73,6 +73,9 @@ _TOOL_CACHE = re.compile(
     r"/\.?(matplotlib|fontconfig|fonts|numba|triton|torch_extensions|pip|uv|ipython|tiercluster[^/]*"
     r"|site-packages|locks)/|\.(lock|log|nbi|nbc)$"
 )
+_SETTINGS_FILE = re.compile(r".*(\.(json|ya?ml|toml|ini|cfg|conf)|rc|config|settings)")
+# Files that look like settings, but hold a login, a tool's own state, or the machine's network.
+_STATE_FILE = re.compile(r"cache|token|credential|netrc|session|history|telemetry|/ssl/|resolv")
 # The latest commits of SQLite and DuckDB are only in these files.
 _WRITE_AHEAD_LOGS = ("-wal", ".wal")
 # Formats that have no companion files.
@@ -473,6 +476,15 @@ def is_download(path: str, size_bytes: int) -> bool:
         return False
     is_in_cache = path.startswith(tuple(f"{directory}/" for directory in user_cache_directories()))
     return is_in_cache or size_bytes >= MIN_DOWNLOAD_BYTES
+
+
+def is_settings_file(path: str) -> bool:
+    """Return whether an absolute path is a place for a library's settings, like ``~/.aws/config``."""
+    for prefix in (os_path.expanduser("~/."), "/etc/"):
+        if path.startswith(prefix) and _SETTINGS_FILE.fullmatch(path):
+            is_state = _STATE_FILE.search(path.removeprefix(prefix)) or _TOOL_CACHE.search(path)
+            return not (is_state or is_code(path))
+    return False
 
 
 def is_library_path(path: str, working_directory: str) -> bool:

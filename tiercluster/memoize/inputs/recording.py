@@ -28,6 +28,7 @@ from tiercluster.platforms.paths import HOME_VARIABLE, is_remote, os_path, slash
 from tiercluster.platforms.portable import system
 
 from . import databases, environment, file_hashes, files, library_variables, secret_hashes
+from .earlier_runs import SETTINGS_FILES
 from .file_rules import FileInput, FileRules
 from .files import ABSENT, is_specific_path, path_and_parents
 from .input_checks import InputChecker
@@ -87,6 +88,9 @@ class Recording:
         self._strings = strings
         self._checker = checker
         self._files_in_key = files_in_key
+
+        for name in SETTINGS_FILES.recall(functions=(), libraries=strings.packages):
+            watch.record_earlier_read(name, Caller.LIBRARY)
 
         # Every file in the project is taken for the user's data. That would be wrong if the project
         # is the home directory, which also holds what libraries have downloaded.
