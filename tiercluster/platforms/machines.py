@@ -55,3 +55,10 @@ def may_hide_writes(path: Path, status: os.stat_result) -> bool:
 def host_name() -> str:
     """Return the machine's name. On Windows, `platform.node` would run a program or query WMI."""
     return os.environ.get("COMPUTERNAME", "") if sys.platform == "win32" else platform.node()
+
+
+def system_and_processor() -> str:
+    """Return the kind of operating system and of processor, such as "darwin arm64"."""
+    if sys.platform == "win32":
+        return f"win32 {os.environ.get('PROCESSOR_ARCHITECTURE', '')}"
+    return f"{sys.platform} {platform.machine()}"

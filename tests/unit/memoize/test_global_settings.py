@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import decimal
+import platform
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -20,7 +21,7 @@ from tiercluster import Client
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 
 PROGRAM = """
-    import datetime, decimal, time, numpy as np, pandas as pd, polars as pl
+    import datetime, decimal, platform, socket, sys, time, numpy as np, pandas as pd, polars as pl
     from matplotlib.lines import Line2D
     from sklearn.preprocessing import StandardScaler
     from caches import RUNS, cache
@@ -186,3 +187,23 @@ def test_default_settings_add_nothing_to_a_key(project: Project) -> None:
     app = load(project, body)
     keys = FunctionKeys(app.f.__wrapped__, key=None, tags=(), version=None)
     assert list(keys.scheme.call((), {}).inputs) == ["argument x"]
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    ("fact", "body", "changed"),
+    [
+        ("machine", "return sys.platform", ("setting platform",)),
+        ("machine", "return platform.system()", ("setting platform",)),
+        ("machine", "return socket.gethostname()", ()),
+        ("node", "return socket.gethostname()", ("setting hostname",)),
+        ("node", "return sys.platform", ()),
+    ],
+)
+def test_another_machine_misses_only_if_the_code_asks_what_differs(
+    project: Project, monkeypatch: pytest.MonkeyPatch, fact: str, body: str, changed: Any
+) -> None:
+    app = load(project, body)
+    app.f()
+    monkeypatch.setattr(platform, fact, lambda: "other")
+    assert app.f.explain().changed == changed

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from tiercluster.memoize.code.libraries import may_use
 from tiercluster.memoize.hashing.models import torch_mode
+from tiercluster.platforms import machines
 from tiercluster.platforms.paths import os_path
 
 Settings = Mapping[str, Any]  # by the name that ``untracked`` takes
@@ -43,6 +44,8 @@ _LOCAL_TIME_NAMES = frozenset(
     )
 )
 _LOCALE_NAMES = frozenset(("locale", "strftime", "strptime", "calendar"))
+_PLATFORM_NAMES = frozenset(("platform", "uname"))
+_HOST_NAMES = frozenset(("gethostname", "getfqdn", "platform.node", "platform.uname", "uname"))
 # Many libraries can plot, but Matplotlib's settings matter only to code that has them do so.
 _PLOT_NAMES = frozenset(
     (
@@ -54,7 +57,13 @@ _PLOT_NAMES = frozenset(
 _CURRENT_FIGURE_NAMES = frozenset(("savefig", "gcf", "gca"))
 _NEW_FIGURE_NAMES = frozenset(("figure", "Figure", "subplots", "subplot_mosaic"))
 RELEVANT_NAMES: Final = _TEXT_NAMES.union(
-    _LOCAL_TIME_NAMES, _LOCALE_NAMES, _PLOT_NAMES, _CURRENT_FIGURE_NAMES, _NEW_FIGURE_NAMES
+    _LOCAL_TIME_NAMES,
+    _LOCALE_NAMES,
+    _PLATFORM_NAMES,
+    _HOST_NAMES,
+    _PLOT_NAMES,
+    _CURRENT_FIGURE_NAMES,
+    _NEW_FIGURE_NAMES,
 )
 CURRENT_FIGURE: Final = "matplotlib.figure"  # a run may change this setting, by drawing
 
@@ -195,6 +204,15 @@ def _read_locale(module: Any) -> Settings:
     categories = ("LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
     values = {name: module.setlocale(getattr(module, name)) for name in categories}
     return _differences("locale.", values, dict.fromkeys(categories, "C"))
+
+
+def _read_platform(_: Any) -> Settings:
+    name = machines.system_and_processor()
+    return {} if name == "linux x86_64" else {"platform": name}
+
+
+def _read_host_name(_: Any) -> Settings:
+    return {"hostname": machines.host_name()}
 
 
 # --- libraries ------------------------------------------------------------------------------------
@@ -397,6 +415,8 @@ _GROUPS = (
     SettingGroup("decimal", _read_decimal),  # any library may return a `Decimal`
     SettingGroup("time", _read_time_zone, names=_LOCAL_TIME_NAMES),
     SettingGroup("_locale", _read_locale, names=_LOCALE_NAMES),
+    SettingGroup("sys", _read_platform, names=_PLATFORM_NAMES),
+    SettingGroup("sys", _read_host_name, names=_HOST_NAMES),
     SettingGroup("numpy", _read_numpy_errors, "numpy"),
     SettingGroup("numpy", _read_numpy_printing, "numpy", _TEXT_NAMES),
     SettingGroup("pandas._config.config", partial(_read_pandas, for_display=False), "pandas"),
