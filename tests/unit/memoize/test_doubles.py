@@ -78,6 +78,30 @@ def test_a_mock_is_called_although_the_program_or_another_test_has_a_result(cach
     assert cached.explain()
 
 
+@pytest.mark.usefixtures("noticed")
+def test_a_mock_is_called_again_once_it_has_another_answer(cache: Client) -> None:
+    cached = cache.cached(ask)
+    with mock.patch("binascii.hexlify") as hexlify:
+        answer = bytearray(b"FIRST")
+        hexlify.return_value.upper.return_value = answer
+        assert (cached(), cached(), hexlify.call_count) == (b"FIRST", b"FIRST", 1)
+
+        answer[:] = b"SECOND"
+        assert cached() == b"SECOND"
+        hexlify.side_effect = [b"THIRD"]
+        assert (cached(), cached()) == (b"THIRD", b"THIRD")
+
+
+@pytest.mark.usefixtures("noticed")
+def test_a_mock_with_a_spec_is_called_again_once_it_has_another_answer(cache: Client) -> None:
+    cached = cache.cached(lambda: base64.b16decode(b"61"))
+    with mock.patch("base64._bytes_from_decode_data", autospec=True) as to_bytes:
+        to_bytes.return_value = b"62"
+        assert (cached(), cached(), to_bytes.call_count) == (b"b", b"b", 1)
+        to_bytes.return_value = b"63"
+        assert cached() == b"c"
+
+
 @pytest.mark.parametrize("double", [fake, mock.MagicMock(return_value=b"FAKE")])
 @pytest.mark.usefixtures("lenient")  # with a MagicMock, the call runs uncached
 def test_a_double_that_the_code_names_is_in_the_key(cache: Client, double: Any) -> None:

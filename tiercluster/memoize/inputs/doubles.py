@@ -12,16 +12,26 @@ import gc
 import secrets
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from inspect import getattr_static
 from typing import Any, Final, NamedTuple
 from weakref import ref
 
 from tiercluster.common.recent import Recent
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import globals_in
-from tiercluster.values.classes import class_named, package_of
+from tiercluster.memoize.hashing.fingerprints import Hasher
+from tiercluster.memoize.hashing.labels import Labels
+from tiercluster.values.classes import attributes, class_named, package_of
 
 ANY: Final = "a test"  # stands for the doubles that cannot be listed, such as plain assignments
-MAX_REPLACEMENTS: Final = 1024  # that keep their tokens; an older one gets a new token
+MAX_REPLACEMENTS: Final = 16_384  # that keep their tokens; an older one gets a new token
+
+_ANSWERS = ("_mock_return_value", "_mock_side_effect", "_mock_wraps", "side_effect")
+_CALL_RECORDS = (
+    *("called", "call_count", "call_args", "call_args_list", "method_calls", "mock_calls"),
+    *("await_count", "await_args", "await_args_list"),
+)
 
 
 class _SearchResult(NamedTuple):
@@ -60,11 +70,61 @@ def identify_replacements() -> list[tuple[str, str]]:
     replacements = []
     for owner, attribute in _patched_attributes():
         value = getattr_static(owner, attribute, None)
-        # The value is kept with its token, so that no other object can get the same id.
-        kept_value, token = _tokens.get(id(value)) or (value, secrets.token_hex())
-        _tokens.put(id(value), (kept_value, token))
-        replacements.append((attribute, token))
+        settings = _describe_settings(value, visited=set())
+        replacements.append((attribute, _token_for(value) + digest_of(settings).hex()))
     return sorted(replacements)
+
+
+def _token_for(value: object) -> str:
+    # The value is kept with its token, so that no other object can get the same id.
+    kept_value, token = _tokens.get(id(value)) or (value, secrets.token_hex())
+    _tokens.put(id(value), (kept_value, token))
+    return token
+
+
+def _describe_settings(mock: object, visited: set[int]) -> list[Any]:
+    """Describe for hashing what a test has told a mock to answer, at any depth.
+
+    A mock creates a child for each attribute that is used. Such a child is left out unless it has
+    settings of its own, so that using a mock does not change the description.
+    """
+    if not _is_mock(mock) or id(mock) in visited:
+        return []
+    visited.add(id(mock))
+
+    state = attributes(mock)
+    members = {name: value for name, value in state.items() if _is_setting(name, value)}
+    settings = []
+    for name, value in sorted((state["_mock_children"] | members).items()):
+        if _is_mock(value):
+            description: Any = _describe_settings(value, visited)
+        else:
+            description = _describe_answer(value)
+        if description:
+            settings.append([name, description])
+    return settings
+
+
+def _is_setting(name: str, value: object) -> bool:
+    """Return whether an attribute of a mock holds something that a test has set."""
+    if name in _ANSWERS:
+        is_unset = value is None or type(value).__name__ == "_SentinelObject"  # `mock.DEFAULT`
+        return not is_unset
+    return not name.startswith("_") and name not in _CALL_RECORDS
+
+
+def _describe_answer(value: object) -> list[Any]:
+    """Describe a value by its identity and, if it can be hashed, by its contents."""
+    description: list[Any] = [_token_for(value)]
+    if not isinstance(value, Iterator):  # A list of side effects moves on with each call.
+        with suppress(TypeError):
+            description.append(Hasher(Labels(), hash_by={}).digest(value))
+    return description
+
+
+def _is_mock(value: object) -> bool:
+    """Return whether a value is a mock, or the function that ``autospec`` puts in front of one."""
+    return type(attributes(value).get("_mock_children")) is dict
 
 
 def _patched_attributes() -> Iterator[tuple[object, str]]:
