@@ -16,6 +16,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import cloudpickle
@@ -650,3 +651,41 @@ def test_no_trial_copy_empties_a_file_that_the_result_writes(cache: Client, tmp_
 
     write(str(tmp_path / "log"))
     assert (tmp_path / "log").read_text() == "precious"
+
+
+class Word:
+    def __init__(self, text: object) -> None:
+        self.text = text
+        self._hash = hash(text)
+
+    def __hash__(self) -> int:
+        return self._hash
+
+
+def test_a_saved_hash_is_refused_unless_it_is_the_same_in_every_process(
+    cache: Client, caplog: Log
+) -> None:
+    assert Counted(cache.namespaced(uuid.uuid4().hex), lambda: Word(7)).hit().text == 7
+
+    function = Counted(cache, lambda: Word("tea"))
+    function.call()
+    assert not function.call.explain()
+    assert "Word._hash holds a hash()" in caplog.text
+
+
+def test_a_future_of_dask_is_refused(cache: Client, caplog: Log, monkeypatch: Patch) -> None:
+    library = ModuleType("distributed")
+    future_class = vars(library)["Future"] = type("Future", (), {"__module__": "distributed"})
+    monkeypatch.setitem(sys.modules, "distributed", library)
+
+    function = Counted(cache, lambda: Box(future_class()))
+    function.call()
+    assert not function.call.explain()
+    assert "it holds a Future" in caplog.text
+
+
+def test_an_exception_keeps_its_cause(cache: Client) -> None:
+    error = ValueError("no price")
+    error.__cause__ = KeyError("tea")
+    copy = Counted(cache, lambda: error).hit()
+    assert (repr(copy), repr(copy.__cause__)) == (repr(error), "KeyError('tea')")

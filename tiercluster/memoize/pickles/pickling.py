@@ -41,6 +41,7 @@ from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.states import is_stdlib_class, reducer_of
+from tiercluster.memoize.inputs.workers import REMOTE_EXECUTORS
 from tiercluster.memoize.reach.variable_hasher import UnguardedHasher
 from tiercluster.values import library_shapes, shape_registry
 from tiercluster.values.allowed import code_objects_of
@@ -77,6 +78,7 @@ _NEW_ARGS_METHODS = ("__getnewargs__", "__getnewargs_ex__")
 _BUILT_INS = (str, bytes, int, float, complex, tuple, list, dict, OrderedDict, defaultdict, deque)
 # Pickle calls these to restore the contents of a built-in type.
 _RESTORING_METHODS = ("__new__", "__setitem__", "append", "extend")
+_REMOTE_HANDLES = ("Future", "ObjectRef", "ActorHandle", "Actor")
 # Dataclasses, pydantic models and named tuples list their fields here.
 _FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "_fields")
 
@@ -293,9 +295,10 @@ class _LossCheckingPickler(_Pickler):
             return  # the user has registered how to serialize this class
 
         _refuse_if_owns_resource(cls)
+        _refuse_if_remote_handle(cls)
 
         is_pure_python = native_base(cls) is object and cls is not object
-        if is_pure_python and not _pickling_overrides(cls):
+        if is_pure_python and not (_pickling_overrides(cls) or _may_save_its_hash(cls)):
             self._plain_classes.add(cls)
 
     def _reduce_instance(self, item: Any) -> Any:
@@ -353,7 +356,9 @@ class _LossCheckingPickler(_Pickler):
         if _converts_its_contents(cls):  # such as a `dict` subclass with its own ``__setitem__``
             return _reduce_as_built_in(item)
         if _pickling_overrides(cls):  # such as ``__getstate__``, which may drop attributes
-            return self._reduce_with_overrides(item)
+            return _with_cause(item, self._reduce_with_overrides(item))
+        if _may_save_its_hash(cls):
+            _refuse_saved_hash(item)
         return _USE_DEFAULT
 
     def check_result(self, value: Any, objects: Sequence[Any]) -> None:
@@ -575,6 +580,54 @@ def _refuse_if_owns_resource(cls: type) -> None:
     would_copy_descriptor = uses_default_pickling and "fileno" in definitions(cls)
     if cls is weakref.finalize or would_copy_descriptor:
         raise WouldBeLost("it holds an open file or another resource, which cannot be stored")
+
+
+def _refuse_if_remote_handle(cls: type) -> None:
+    """Raise `WouldBeLost` for a future or the like, which is valid only while its job exists."""
+    if cls.__name__ in _REMOTE_HANDLES and package_of(cls) in REMOTE_EXECUTORS:
+        raise WouldBeLost(f"it holds a {cls.__name__}, which will expire; return its value instead")
+
+
+@lru_cache(MAX_CLASSES)
+def _may_save_its_hash(cls: type) -> bool:
+    """Return whether a user's class calls `hash`, and names something like ``_hash`` there."""
+    if not is_user_code(cls) or cls.__hash__ in (None, object.__hash__):
+        return False
+
+    for member in definitions(cls).values():
+        for code in code_objects_of(member):
+            words = {code.co_name, *code.co_names, *map(str, code.co_consts)} - {"hash", "__hash__"}
+            if "hash" in code.co_names and any("hash" in word for word in words):
+                return True
+    return False
+
+
+def _refuse_saved_hash(item: Any) -> None:
+    """Raise `WouldBeLost` if an object keeps its own `hash`, which differs between processes."""
+    attrs = attributes(item)
+    if all(type(value) in (int, float, bool) for value in attrs.values()):
+        return  # numbers have the same hashes everywhere
+
+    for name, value in attrs.items():
+        if "hash" in name and type(value) is int and value == hash(item):
+            raise WouldBeLost(
+                f"{type(item).__qualname__}.{name} holds a hash() that is valid only in this "
+                "process; compute it in __hash__ instead"
+            )
+
+
+def _with_cause(item: Any, reduction: Any) -> Any:
+    """Add an exception's ``__cause__``, which pickle would drop, to its ``__reduce__`` tuple."""
+    cls: Any = type(item)
+    if not issubclass(cls, BaseException) or item.__cause__ is None:
+        return reduction
+
+    # The usual ``__setstate__`` of exceptions assigns each item of the state as an attribute.
+    constructor, arguments, *state = reduction
+    has_plain_state = state in ([], [None]) or (len(state) == 1 and type(state[0]) is dict)
+    if cls.__setstate__ is not BaseException.__setstate__ or not has_plain_state:
+        raise WouldBeLost(_LEFT_OUT.format(cls.__qualname__, "__cause__"))
+    return constructor, arguments, {**_state_dict_of(reduction), "__cause__": item.__cause__}
 
 
 def _attributes_to_preserve(item: Any) -> dict[str, Any]:
