@@ -35,6 +35,7 @@ from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.inputs import outputs
 from tiercluster.memoize.inputs.traces import Input, Kind, Root, Trace
+from tiercluster.memoize.pickles import result_codec
 from tiercluster.operations.operations import GetOp
 from tiercluster.values import signed
 from tiercluster.values.classes import attributes
@@ -436,15 +437,24 @@ def test_a_result_is_good_while_the_files_that_it_has_written_are_intact(
     assert Path("out/today/rows.csv").read_text() == "a\n1\n"
 
 
-@pytest.mark.parametrize(("limit", "is_stored"), [("MAX_NAMES", True), ("MAX_ENTRIES", False)])
-def test_the_search_for_files_has_limits(
-    cache: Client, monkeypatch: Patch, tmp_path: Path, limit: str, is_stored: bool
+def test_a_result_is_not_stored_if_it_names_a_folder_with_too_many_files(
+    cache: Client, monkeypatch: Patch, tmp_path: Path, caplog: Log
 ) -> None:
-    monkeypatch.setattr(outputs, limit, 0)
-    function = Counted(cache, lambda: Box(Path(write(f"{tmp_path}/rows.csv", 1)).parent))
+    monkeypatch.setattr(outputs, "MAX_ENTRIES", 0)
+    monkeypatch.setattr(result_codec, "CLOCK_LAG_S", -60)  # so that no output is among the first
+    write(f"{tmp_path}/rows.csv", 1)
+    function = Counted(cache, lambda: Box(tmp_path))
     function.call()
+    assert not function.call.explain()
+    assert "too many to check" in caplog.text
+
+
+def test_an_output_counts_after_many_other_names(cache: Client, tmp_path: Path) -> None:
+    names = [f"{number}.csv" for number in range(10_001)]
+    function = Counted(cache, lambda: Box([*names, write(f"{tmp_path}/rows.csv", 1)]))
+    function.hit()
     write(f"{tmp_path}/rows.csv", 77)
-    assert bool(function.call.explain()) == is_stored
+    assert not function.call.explain()
 
 
 APP = """

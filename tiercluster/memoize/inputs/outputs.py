@@ -14,10 +14,9 @@ from typing import Final
 from tiercluster.errors import SerializationError
 from tiercluster.platforms.paths import os_path, slashed
 
-from .files import is_specific_path
+from .files import MAX_FILES, contains_system_folder, is_specific_path, is_system_path
 
-MAX_NAMES: Final = 10_000  # strings of a result that are looked up as paths
-MAX_ENTRIES: Final = 10_000  # entries that are examined below the directories that a result names
+MAX_ENTRIES: Final = MAX_FILES  # below the directories that a result names
 
 
 def named_outputs(names: Iterable[str], is_written: Callable[[str], bool]) -> list[str]:
@@ -29,22 +28,26 @@ def named_outputs(names: Iterable[str], is_written: Callable[[str], bool]) -> li
         is_written: Returns whether the function wrote a path.
 
     Raises:
-        SerializationError: There are such paths, and too many candidates to find them all.
+        SerializationError: The directories have too many entries to examine.
     """
-    first_names = list(islice(names, MAX_NAMES + 1))
-    mentioned = dict.fromkeys(map(_strip_wildcards, first_names))
+    mentioned = dict.fromkeys(map(_strip_wildcards, names))
     existing = [path for path in mentioned if os_path.exists(path) and is_specific_path(path)]
 
-    directories = [path for path in existing if os_path.isdir(path)]
+    directories = [path for path in existing if os_path.isdir(path) and not _is_software(path)]
     nested = list(islice(_walk_directories(directories), MAX_ENTRIES + 1))
+    if len(nested) > MAX_ENTRIES:
+        raise SerializationError(
+            f"it names folders such as {directories[0]}, which have more than {MAX_ENTRIES:,} "
+            "files, too many to check"
+        )
 
     candidates = dict.fromkeys([*existing, *nested])
-    outputs = [path for path in candidates if is_written(path)]
-    if outputs and (len(first_names) > MAX_NAMES or len(nested) > MAX_ENTRIES):
-        raise SerializationError(
-            f"it names the output file {outputs[0]}, and too many other paths to check them all"
-        )
-    return outputs
+    return [path for path in candidates if is_written(path)]
+
+
+def _is_software(directory: str) -> bool:
+    prefix = os_path.join(os_path.abspath(directory), "")
+    return is_system_path(prefix) or contains_system_folder(prefix)
 
 
 def _strip_wildcards(name: str) -> str:
