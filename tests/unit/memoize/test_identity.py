@@ -78,3 +78,20 @@ def test_one_immutable_argument_twice_differs_from_two(project: Project) -> None
 def test_identity_is_ignored_if_the_code_does_not_ask_for_it(project: Project, test: str) -> None:
     app: Any = project.load(PROGRAM, value="Point(1)", test=test)
     assert app.f.key_for(app.GIVEN, app.GIVEN) == app.f.key_for(app.Point(1), app.Point(1))
+
+
+def test_an_item_of_a_batch_differs_from_its_copy(project: Project) -> None:
+    app = project.load("""
+        from caches import RUNS, cache
+
+        DEFAULT = {"n": 1}
+
+        @cache.batched
+        def are_default(items):
+            RUNS.extend(items)
+            return [item is DEFAULT for item in items]
+    """)
+    assert app.are_default([{"n": 1}]) == [False]
+    assert app.are_default([app.DEFAULT, {"n": 1}]) == [True, False]
+    assert app.are_default([{"n": 1}, app.DEFAULT]) == [False, True]
+    assert len(app.RUNS) == 2

@@ -147,7 +147,7 @@ class DefaultKeys:
             if call.paths or code.location_use.names_any_folder:
                 digests |= self._hash_locations(call, code.location_use)
         if call.hashed_arguments[0]:  # the arguments other than numbers and strings
-            digests |= self._hash_identities(call)
+            digests |= self._hash_identities(call, [each.value for each in call.arguments])
 
         if call.uses_tensors:  # PyTorch's `no_grad` and `autocast` affect the result
             digests[_TORCH_MODE] = digest_of(torch_mode())
@@ -213,13 +213,12 @@ class DefaultKeys:
         call.reachable_code = all_code
         return digests
 
-    def _hash_identities(self, call: Call) -> dict[Symbol, bytes]:
+    def _hash_identities(self, call: Call, values: Sequence[Any]) -> dict[Symbol, bytes]:
         """Hash which objects the arguments share with variables, if the code can tell."""
         uses = [code.identity_use for code in call.reachable_code]
         if not any(use.may_matter for use in uses):
             return {}
 
-        values = [argument.value for argument in call.arguments]
         shared = find_shared_objects(values, uses, self.settings.tracking.hash_by)
         return {_IDENTITIES: digest_of(shared)} if shared else {}
 
@@ -374,6 +373,9 @@ class DefaultKeys:
         primitive_hasher = argument_hasher.new_hasher()
         forget_call = self.calls.discard
 
+        items = list(items)
+        identities = self._hash_item_identities(shared, [item for _, item in items], name)
+
         for call, item in items:
             is_primitive = type(item) in primitive_types
             hasher = primitive_hasher if is_primitive else argument_hasher.new_hasher()
@@ -398,16 +400,34 @@ class DefaultKeys:
                 ]  # to detect if the function mutates it
                 call.modules = shared.modules | hasher.modules
 
-            # If the item holds code, file paths or tensors, its key has to cover those too.
-            if hasher.definitions or hasher.paths or hasher.has_tensors:
+            # If the item holds code, paths or tensors, or is also in a variable, its key says so.
+            if hasher.definitions or hasher.paths or hasher.has_tensors or id(item) in identities:
                 call.is_watched = shared.is_watched
-                call.inputs = {item_symbol: fingerprint.digest}
+                call.inputs = {item_symbol: fingerprint.digest, **identities.get(id(item), {})}
                 self._add_item_contents(call, hasher, code_cache, mode)
                 call.inputs = {**shared.inputs, **call.inputs}
             else:
                 call.inputs = {**shared.inputs, item_symbol: fingerprint.digest}
 
             self.calls.add(ref(call, forget_call))  # list it as a call in progress
+
+    def _hash_item_identities(
+        self, shared: Call, items: Sequence[Any], parameter: str
+    ) -> dict[int, dict[Symbol, bytes]]:
+        """Apply `_hash_identities` to each item of a batch, and return any hashes by item id."""
+        others = [argument.value for argument in shared.arguments if argument.name != parameter]
+        distinct_items = {id(item): item for item in items if type(item) not in PRIMITIVES}
+
+        # Most batches share no object with a variable, which one search for all items shows.
+        if not self._hash_identities(shared, [*distinct_items.values(), *others]):
+            return {}
+
+        digests_by_id = {}
+        for item_id, item in distinct_items.items():
+            digests = self._hash_identities(shared, [item, *others])
+            if digests:
+                digests_by_id[item_id] = digests
+        return digests_by_id
 
     def calls_of_plain_items(
         self, shared: Call, name: str, items: Sequence[Any], arguments_of: Callable[[int], Any]
