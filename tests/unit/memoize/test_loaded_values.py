@@ -64,3 +64,15 @@ def test_a_helper_that_only_calculates_may_be_filled_outside_cached_calls(projec
     for n in range(300):
         app.load(n)
     assert (app.f(), app.f(), app.RUNS) == (6, 6, [1])
+
+
+def test_a_change_of_a_loaded_value_is_noticed_although_a_part_cannot_be_hashed(
+    project: Project, caplog: pytest.LogCaptureFixture
+) -> None:
+    value = "{'rate': 1, 'rows': (row for row in ())}"
+    app = project.load(PROGRAM, value=value, body="return load()['rate']")
+    assert (app.f(), app.f(), app.RUNS) == (1, 1, [1])
+
+    app.load()["rate"] = 2
+    assert app.f() == 2
+    assert "loaded:load" in caplog.text

@@ -18,18 +18,20 @@ import re
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import pairwise
-from types import FunctionType, MethodType
+from types import FunctionType, MethodType, SimpleNamespace
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.hashing.changes import Fingerprint, is_random_generator
 from tiercluster.memoize.hashing.fingerprints import HashBy, Hasher
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.memoize.hashing.states import is_compared_by_identity, is_stdlib_class
-from tiercluster.values.classes import module_of
+from tiercluster.values.classes import attributes, module_of
 
 from .files import ABSENT
 from .value_strings import plain_strings_in
@@ -58,6 +60,11 @@ class _Entry:
     is_mutable: bool
     digest: bytes | None = None
     digest_without_caches: bytes | None = None
+
+    @property
+    def is_unhashable(self) -> bool:
+        """Whether the hashes cover only parts of the value: enough to notice a change, at best."""
+        return self.digest is not None and self.digest.startswith(UNHASHABLE)
 
 
 class MemoValues:
@@ -143,7 +150,7 @@ class MemoValues:
         """Return the hash of each value that is not reproducible, by that of its arguments."""
         entries = self._entries.values()
         return {
-            entry.arguments: entry.digest or ABSENT
+            entry.arguments: UNHASHABLE if entry.is_unhashable else entry.digest or ABSENT
             for entry in entries
             if not entry.is_reproducible
         }
@@ -151,7 +158,9 @@ class MemoValues:
     def valid_states(self) -> Iterator[tuple[str, Sequence[bytes]]]:
         """Yield the states in which each entry must be for a result that has used it."""
         for entry in self._entries.values():
-            if entry.digest is not None:
+            if entry.is_unhashable and entry.is_reproducible:
+                yield entry.arguments, (ABSENT,)
+            elif entry.digest is not None:
                 others = [ABSENT] if entry.is_reproducible else []
                 yield entry.arguments, (entry.digest, *others)
 
@@ -168,8 +177,50 @@ class MemoValues:
         try:
             fingerprint = Hasher(Labels(), self._hash_by).fingerprint(value)
         except TypeError:
-            return Fingerprint(UNHASHABLE, UNHASHABLE)
+            all_parts = self._describe_parts(value, visited=set(), with_private=True)
+            public_parts = self._describe_parts(value, visited=set(), with_private=False)
+            return Fingerprint(UNHASHABLE + digest_of(all_parts), digest_of(public_parts))
         return fingerprint._replace(digest=UNHASHABLE) if fingerprint.hashing_error else fingerprint
+
+    def _describe_parts(self, value: Any, visited: set[int], *, with_private: bool) -> list[Any]:
+        """Hash what can be hashed in a container or a user's object that cannot as a whole.
+
+        Without ``with_private``, this skips the attributes in which an object may keep its caches.
+        """
+        if id(value) in visited:
+            return []
+        visited.add(id(value))
+
+        descriptions: list[Any] = []
+        for part in _parts_of(value, with_private=with_private):
+            try:
+                fingerprint = Hasher(Labels(), self._hash_by).fingerprint(part)
+            except TypeError:
+                descriptions.append(self._describe_parts(part, visited, with_private=with_private))
+            else:
+                descriptions.append(fingerprint.digest_without_caches)
+        return descriptions
+
+
+def _parts_of(value: Any, *, with_private: bool) -> list[Any]:
+    """Return the items of a container, or the attributes of one of the user's objects."""
+    cls = type(value)
+    if issubclass(cls, dict):
+        return [*dict.keys(value), *dict.values(value)]
+    if cls in (list, tuple):
+        return list(value)
+    if cls is not SimpleNamespace and not is_user_code(cls):
+        return []
+    return [
+        attribute
+        for name, attribute in attributes(value).items()
+        if with_private or not _may_be_cache(cls, name)
+    ]
+
+
+def _may_be_cache(cls: type, attribute: str) -> bool:
+    is_cached_property = isinstance(getattr(cls, attribute, None), cached_property)
+    return is_cached_property or attribute.startswith("_") or "cache" in attribute
 
 
 # The functions that cached functions refer to.
