@@ -153,16 +153,20 @@ def test_a_wrapper_that_was_imported_during_a_miss_stands_for_the_original(
     )
 
 
-def test_a_named_file_counts_if_a_native_test_has_missed_it(
-    project: Project, monkeypatch: pytest.MonkeyPatch
+def test_a_result_is_not_stored_if_a_native_test_may_have_missed_a_file(
+    project: Project, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """On Windows, ``from os.path import exists`` gives a function that no wrapper sees."""
     monkeypatch.setitem(NATIVE_TESTS, os.access, "exists")
-    for number, path in enumerate(("n", "os.path.join('data', '1.csv')", "'data/2.csv'")):
-        app = defined(project, f"return exists({path}, 0)", above="exists = os.access")
-        assert not app.f("data/0.csv" if path == "n" else 1)
-        Path(f"data/{number}.csv").touch()
-        assert app.f("data/0.csv" if path == "n" else 1)
+    app = defined(project, "return exists(n[::-1], 0)", above="exists = os.access")
+    assert not app.f("enod")
+    Path("done").touch()
+    assert app.f("enod")
+    assert "Write os.path.exists(...) instead" in caplog.text
+
+    app = defined(project, "return os.access(n[::-1], 0)")
+    assert app.f("enod")
+    assert app.f.explain("enod")
 
 
 # --- the patches of others ------------------------------------------------------------------------

@@ -29,7 +29,7 @@ from tiercluster.common.lazy import lazy_property
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.origins import is_in_library
-from tiercluster.platforms.paths import NATIVE_TESTS, SHARED_TEMP, is_remote, os_path, slashed
+from tiercluster.platforms.paths import SHARED_TEMP, is_remote, os_path, slashed
 
 from . import environment, file_hashes, files, secret_hashes
 from .file_changes import FileChanges
@@ -378,10 +378,6 @@ class FileRules:
         tests_existence = any(test in identifiers for test in files.EXISTENCE_TESTS)
         if tests_existence or self._catches_read_errors:
             yield from self._missing_files_named_in_code()
-
-        # On some platforms `os.path.exists` is native code, so it may have tested any name unseen.
-        if any(test in identifiers for test in NATIVE_TESTS.values()):
-            yield from self._missing_named_files.values()
 
         if self._catches_read_errors:
             yield from self._arguments_that_may_have_failed()

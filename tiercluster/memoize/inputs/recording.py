@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from io import IOBase
-from types import CodeType
+from types import BuiltinFunctionType, CodeType
 from typing import Any, NamedTuple
 
 from tiercluster.common.lazy import lazy_property
@@ -24,7 +24,7 @@ from tiercluster.memoize.code.projects import user_home_prefixes
 from tiercluster.memoize.code.variable_uses import Use
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hidden_inputs import HiddenInput, untracked_option
-from tiercluster.platforms.paths import HOME_VARIABLE, is_remote, os_path, slashed
+from tiercluster.platforms.paths import HOME_VARIABLE, NATIVE_TESTS, is_remote, os_path, slashed
 from tiercluster.platforms.portable import system
 
 from . import databases, environment, file_hashes, files, library_variables, secret_hashes
@@ -126,7 +126,7 @@ class Recording:
                 self._read_file_states()
 
             self.hidden_inputs += [*self._find_hidden_inputs(), *self._find_unnamed_reads()]
-            self.hidden_inputs += self._find_network_paths()
+            self.hidden_inputs += [*self._find_network_paths(), *self._find_native_tests()]
             return self._inputs_by_item(result, items)
         except (OSError, ValueError) as error:  # The working directory may have been deleted.
             raise SerializationError(f"its files cannot be checked ({error})") from error
@@ -623,6 +623,20 @@ class Recording:
                     f"its argument {parameter} has a network path, which cannot be checked",
                     "Pass a Path or use a drive letter, unless the file never changes",
                     name=f"network:{parameter}",
+                )
+
+    def _find_native_tests(self) -> Iterator[HiddenInput]:
+        """Yield a hidden input for each test for files that bypasses our wrappers.
+
+        On Windows, ``from os.path import exists`` gives a native function, which raises no event.
+        """
+        for value in self._strings.variable_values:
+            if type(value) is BuiltinFunctionType and value in NATIVE_TESTS:
+                name = NATIVE_TESTS[value]
+                yield HiddenInput(
+                    f"it calls {name}, and tiercluster cannot see which files that looks for",
+                    f"Write os.path.{name}(...) instead, or list those files in depends_on=",
+                    name=f"reader:{name}",
                 )
 
     def _has_possible_source(self) -> bool:
