@@ -146,7 +146,7 @@ def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
 
 
 def _remember_if_settings(frame: FrameType, name: str, caller: Caller) -> None:
-    """Remember a library's settings file for later runs, since the library may read it only once."""
+    """Remember a library's settings file for later runs, since it may be read only once."""
     if caller is Caller.LIBRARY and files.is_settings_file(slashed(name)):
         SETTINGS_FILES.remember(frame, slashed(name), for_library=True)
 

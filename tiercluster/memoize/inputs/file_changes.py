@@ -75,7 +75,7 @@ class FileChanges:
         return earliest_ns < files.changed_at_ns(path, status) <= latest_ns
 
     def _clock_range(self) -> tuple[int, int]:
-        """Return the earliest and the latest time that the system clock has shown during the run."""
+        """Return the earliest and the latest time that the clock has shown during the run."""
         began_ns = self._watch.began_ns
         now_ns = int(unix_time() * 1e9)
         duration_ns = int((monotonic() - self._watch.began_at) * 1e9)

@@ -479,7 +479,7 @@ def is_download(path: str, size_bytes: int) -> bool:
 
 
 def is_settings_file(path: str) -> bool:
-    """Return whether an absolute path is a place for a library's settings, like ``~/.aws/config``."""
+    """Return whether an absolute path may hold a library's settings, like ``~/.aws/config``."""
     for prefix in (os_path.expanduser("~/."), "/etc/"):
         if path.startswith(prefix) and _SETTINGS_FILE.fullmatch(path):
             is_state = _STATE_FILE.search(path.removeprefix(prefix)) or _TOOL_CACHE.search(path)

@@ -58,7 +58,7 @@ _OTHER_FIRST_WORDS = {
 
 
 def may_affect_result(name: str) -> bool:
-    """Return whether a library's variable may be a setting that changes what the library returns."""
+    """Return whether a library's variable may change what the library returns."""
     upper_name = name.upper()
     if upper_name in ("LANG", "LANGUAGE"):  # These belong to a session, but select translations.
         return True

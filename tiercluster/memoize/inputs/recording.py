@@ -531,7 +531,7 @@ class Recording:
         return {name: value for name, value in values.items() if not is_excluded(name)}
 
     def _always_matters(self, name: str, read: VariableRead) -> bool:
-        """Return whether a variable that was read is an input even if the code never mentions it."""
+        """Return whether a read makes a variable an input even if the code never mentions it."""
         if name in environment.READ_BY_TEMPFILE:
             return False
         if read.caller is Caller.USER or environment.selects_service(name):
