@@ -10,13 +10,12 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.inputs import outputs
 
 
-def test_too_many_files_are_refused_only_if_some_are_outputs(
+def test_too_many_files_are_refused_since_any_may_be_an_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outputs, "MAX_ENTRIES", 2)
     for name in "abc":
         (tmp_path / name).touch()
 
-    assert outputs.named_outputs([str(tmp_path)], is_written=lambda path: False) == []
-    with pytest.raises(SerializationError, match="too many other paths"):
-        outputs.named_outputs([str(tmp_path)], is_written=lambda path: True)
+    with pytest.raises(SerializationError, match="too many to check"):
+        outputs.named_outputs([str(tmp_path)], is_written=lambda path: False)

@@ -9,7 +9,7 @@ the objects that were patched in, so that a test gets no result from before its 
 from __future__ import annotations
 
 import gc
-import secrets
+import os
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -77,7 +77,7 @@ def identify_replacements() -> list[tuple[str, str]]:
 
 def _token_for(value: object) -> str:
     # The value is kept with its token, so that no other object can get the same id.
-    kept_value, token = _tokens.get(id(value)) or (value, secrets.token_hex())
+    kept_value, token = _tokens.get(id(value)) or (value, os.urandom(16).hex())
     _tokens.put(id(value), (kept_value, token))
     return token
 

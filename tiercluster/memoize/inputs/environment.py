@@ -36,7 +36,7 @@ _SESSION_VARIABLES = frozenset(
 # The standard library reads these for the user's code.
 READ_BY_PYTHON: Final = re.compile(
     r"HOME|PATH|TZ|LANG(UAGE)?|LC_\w+|COLUMNS|LINES|SSLKEYLOGFILE|REQUEST_METHOD|_?PYTHON\w+"
-    r"|USERPROFILE|PATHEXT|ComSpec"
+    r"|SOURCE_DATE_EPOCH|USERPROFILE|PATHEXT|ComSpec"
 )
 # `tempfile` reads these for the user's code, and a scheduler sets them anew for each job.
 READ_BY_TEMPFILE: Final = ("TMPDIR", "TEMP", "TMP")

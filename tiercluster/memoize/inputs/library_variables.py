@@ -27,17 +27,18 @@ _OPERATIONAL_WORDS = frozenset(
         *("LOG", "LOGS", "LOGGING", "LOGLEVEL", "DEBUG", "VERBOSE", "VERBOSITY", "QUIET", "TRACE"),
         *("TRACING", "TRACEBACK", "TELEMETRY", "MONITORING", "WARNING", "WARNINGS", "PROGRESS"),
         *("TERM", "TERMINAL", "TTY", "COLOR", "COLORTERM", "DISPLAY"),
-        *("CACHE", "HOME", "TMP", "TEMP", "MPLCONFIGDIR", "OFFLINE", "VERSION"),
+        *("CACHE", "HOME", "TMP", "TEMP", "MPLCONFIGDIR", "OFFLINE"),
         *("PROXY", "SSL", "TLS", "CA", "CERT", "SSLKEYLOGFILE", "NETRC", "KEY", "PORT"),
-        *("TIMEOUT", "RETRY", "RETRIES", "REQUEST"),
+        *("TIMEOUT", "RETRY", "RETRIES", "REQUEST", "TCP"),
         *("THREADS", "CPU", "PARALLELISM", "WORKER", "WORKERS", "ALLOC", "VISIBLE", "RANK"),
         *("PID", "JOB", "RUN", "TASK", "SESSION"),
     )
 )
-# Shells, editors, schedulers and monitoring tools set these anew for each session or worker.
+# Shells, editors, container images, schedulers and monitoring tools set these for each session.
 _OPERATIONAL_PREFIX = lazy_pattern(
     r"_|PYTHON|(XDG|CONDA|VIRTUAL|PYTEST|JUPYTER|JPY|VSCODE|PYCHARM|DATABRICKS_RUNTIME|SLURM|RAY"
     r"|DASK|(PY)?SPARK|LOKY|JOBLIB|OMP|KMP|OTEL|SENTRY|LANGSMITH|TQDM)_"
+    r"|[A-Z\d]+(_BUILD)?_VERSION$"
 )
 # Libraries set these themselves, for options that `global_settings` covers or that change nothing.
 _SET_BY_LIBRARY = lazy_pattern(r"POLARS_(FMT_\w+|TABLE_\w+|ALLOW_EXTENSION)")
@@ -47,6 +48,7 @@ _OTHER_FIRST_WORDS = {
     "torch": ("PYTORCH",),
     "tensorflow": ("TF", "XLA"),
     "jax": ("XLA",),
+    "matplotlib": ("MPL",),
     "cv2": ("OPENCV",),
     "pyarrow": ("ARROW",),
     "h5py": ("HDF5",),

@@ -589,7 +589,7 @@ def _refuse_if_remote_handle(cls: type) -> None:
 
 
 @lru_cache(MAX_CLASSES)
-def _may_save_its_hash(cls: type) -> bool:
+def _may_save_its_hash(cls: Any) -> bool:
     """Return whether a user's class calls `hash`, and names something like ``_hash`` there."""
     if not is_user_code(cls) or cls.__hash__ in (None, object.__hash__):
         return False
