@@ -35,6 +35,7 @@ from tiercluster.memoize.reach.reach import Reach, fingerprint
 from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 
+from . import lazy_modules
 from .call import Call
 from .code_hashes import CodeHasher
 from .errors import NoKey, listed
@@ -156,6 +157,9 @@ class LibraryInputs:
                     digests[Symbol(SymbolKind.OTHER, f"environment variable {name}")] = digest
 
         changed_settings = global_settings.read_changed(plan.setting_groups)
+        for code in call.reachable_code:
+            if code.origin.large_packages:
+                changed_settings |= lazy_modules.read_changed(code.origin.large_packages)
         if changed_settings:
             digests |= self._hash_settings(changed_settings)
 
@@ -199,6 +203,8 @@ class LibraryInputs:
             if symbol.kind is SymbolKind.SETTING
         }
         settings = global_settings.read_changed(plan.setting_groups)
+        for code in call.reachable_code:
+            settings |= lazy_modules.read_changed(code.origin.large_packages)
         settings.pop(global_settings.CURRENT_FIGURE, None)
         after = self._hash_settings(settings)
         before.pop(Symbol(SymbolKind.SETTING, global_settings.CURRENT_FIGURE), None)
