@@ -139,25 +139,31 @@ class SettingGroup(NamedTuple):
 
 
 def groups_for(libraries: Collection[str], names: AbstractSet[str]) -> list[SettingGroup]:
-    """Return the settings that may affect code which uses these libraries, and has these names."""
-    groups = []
-    all_names = {*names, *libraries}
-    for group in _GROUPS:
-        # Some settings matter only to code with certain names, as the locale does to "strftime".
-        if group.names is not None and group.names.isdisjoint(all_names):
-            continue
-        if not group.unless_names.isdisjoint(names):
-            continue
+    """Return the groups of settings that may affect some code, such as NumPy's print options.
 
-        # A library's settings matter if the code uses it directly, or through another library.
-        package = group.module.partition(".")[0]
-        if (
-            group.library is None
-            or package in libraries
-            or any(may_use(library, group.library) for library in libraries)
-        ):
+    Args:
+        libraries: The libraries that the code uses.
+        names: The names of the globals and attributes that occur in the code.
+    """
+    groups = []
+    names_and_libraries = {*names, *libraries}
+    for group in _GROUPS:
+        # For example, the locale matters only to code that has a name such as "strftime".
+        has_required_name = group.names is None or not group.names.isdisjoint(names_and_libraries)
+        # For example, pyplot's current figure does not matter to code that calls "subplots".
+        has_exempting_name = not group.unless_names.isdisjoint(names)
+
+        if has_required_name and not has_exempting_name and _may_use_library_of(group, libraries):
             groups.append(group)
     return groups
+
+
+def _may_use_library_of(group: SettingGroup, libraries: Collection[str]) -> bool:
+    """Return whether the group's library is among these libraries, or one of them may use it."""
+    if group.library is None:
+        return True  # these are Python's own settings
+    package = group.module.partition(".")[0]
+    return package in libraries or any(may_use(library, group.library) for library in libraries)
 
 
 def read_changed(groups: Collection[SettingGroup]) -> dict[str, Any]:
@@ -279,9 +285,13 @@ def _read_matplotlib_colors(matplotlib: Any) -> Settings:
     registry = vars(matplotlib.colormaps)
     added_names = registry.get("_cmaps", {}).keys() - set(registry.get("_builtin_cmaps", ()))
     for name in added_names:
-        if name.removesuffix("_r") not in _SEABORN_COLORMAPS:
-            colormap = matplotlib.colormaps[name]
-            settings[f"matplotlib.colormaps.{name}"] = colormap(range(-1, colormap.N + 1)).tobytes()
+        if name.removesuffix("_r") in _SEABORN_COLORMAPS:  # "_r" marks a reversed colormap
+            continue  # merely importing seaborn registers these
+
+        # Read all N colors, and the two special ones for values below and above the range.
+        colormap = matplotlib.colormaps[name]
+        all_colors = colormap(range(-1, colormap.N + 1))
+        settings[f"matplotlib.colormaps.{name}"] = all_colors.tobytes()
 
     colors = matplotlib.colors.get_named_colors_mapping()
     defaults = _default_named_colors(matplotlib.colors)
@@ -348,10 +358,10 @@ def _attribute_group(library: str, module: str, path: str, *, default: object) -
 
 
 class _PandasOptions(NamedTuple):
-    """Options of pandas in parallel lists. The value of each is ``holders[i][keys[i]]``."""
+    """Options of pandas in parallel lists. The value of each is ``value_dicts[i][keys[i]]``."""
 
     names: list[str]
-    holders: list[dict[str, Any]]
+    value_dicts: list[dict[str, Any]]
     keys: list[str]
     defaults: list[Any]
 
@@ -359,17 +369,17 @@ class _PandasOptions(NamedTuple):
 def _read_pandas(config: Any, *, for_display: bool) -> Settings:
     """Return the options of pandas that differ from their defaults.
 
-    With ``for_display``, these are the options that format tables, and otherwise all the rest. An
-    option that controls a warning matters only if it turns that warning into an error.
+    ``for_display`` selects either the options that format tables, or all the rest.
     """
     option_count = len(vars(config)["_registered_options"])
     options = _find_pandas_options(config, option_count, for_display=for_display)
 
-    # Hot path: `get_option` takes microseconds for each of the dozens of options.
-    values = list(map(getitem, options.holders, options.keys))
+    # Hot path: pandas's `get_option` is slow, so read the values straight from its dicts.
+    values = list(map(getitem, options.value_dicts, options.keys))
     if values == options.defaults:
         return {}
 
+    # An option that controls a warning matters only if it turns that warning into an error.
     return {
         f"pandas.{name}": value
         for name, value, default in zip(options.names, values, options.defaults, strict=True)
@@ -379,12 +389,14 @@ def _read_pandas(config: Any, *, for_display: bool) -> Settings:
 
 @lru_cache(2)
 def _find_pandas_options(config: Any, option_count: int, *, for_display: bool) -> _PandasOptions:
-    """Return the name and default of each option of pandas, and the dict that holds its value.
+    """Return the name and default of each option of pandas, and where its value is stored.
 
-    ``for_display`` selects either the options that format tables, or all the rest. The result is
-    cached, and ``option_count`` serves only to renew it when an option is registered.
+    Args:
+        config: The module in which pandas keeps its options.
+        option_count: Not used here. This function is cached, and a new count forces a new search.
+        for_display: Selects either the options that format tables, or all the rest.
     """
-    options = _PandasOptions(names=[], holders=[], keys=[], defaults=[])
+    options = _PandasOptions(names=[], value_dicts=[], keys=[], defaults=[])
     for name, option in list(vars(config)["_registered_options"].items()):
         is_for_display = name.startswith(_PANDAS_DISPLAY_GROUPS)
         if is_for_display != for_display:
@@ -392,12 +404,12 @@ def _find_pandas_options(config: Any, option_count: int, *, for_display: bool) -
 
         # The value of "display.max_rows" is in ``_global_config["display"]["max_rows"]``.
         *groups, key = name.split(".")
-        holder = vars(config)["_global_config"]
+        value_dict = vars(config)["_global_config"]
         for group in groups:
-            holder = holder[group]
+            value_dict = value_dict[group]
 
         options.names.append(name)
-        options.holders.append(holder)
+        options.value_dicts.append(value_dict)
         options.keys.append(key)
         options.defaults.append(option.defval)
     return options
