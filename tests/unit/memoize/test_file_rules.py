@@ -517,9 +517,9 @@ def test_a_name_counts_at_the_end_of_a_long_file(project: Project) -> None:
     create("index.txt", text="nothing\n" * 20_000 + "data/a1.csv")
     body = """
         name = Path('index.txt').read_text().split()[-1]
-        return polars.read_csv(name).item()
+        return duckdb.read_csv(name).fetchall()[0][0]
     """
-    app = defined(project, body)
+    app = defined(project, body, above="import duckdb")
     assert (app.f(), app.f(), app.RUNS) == (1, 1, [1])
     create("data/a1.csv", text="a\n2")
     assert app.f() == 2

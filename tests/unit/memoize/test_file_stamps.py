@@ -81,8 +81,8 @@ def shift_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
 def test_an_edit_during_the_run_is_noticed_although_the_clock_is_wrong(
     project: Project, monkeypatch: pytest.MonkeyPatch, shift_at_start_s: int, shift_at_end_s: int
 ) -> None:
-    body = "return polars.read_csv(n).item(), meanwhile()"
-    app = defined(project, body, "untracked=['meanwhile']")
+    body = "return duckdb.read_csv(n).fetchall()[0][0], meanwhile()"
+    app = defined(project, body, "untracked=['meanwhile']", above="import duckdb")
     name = str(TABLE.absolute())
 
     # Python sees nothing of a write to a file that is already open, as of one by another program.

@@ -35,7 +35,7 @@ from tiercluster.memoize.reach.reach import Reach, fingerprint
 from tiercluster.memoize.reach.tracking import Tracking
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 
-from . import lazy_modules
+from . import on_demand_modules
 from .call import Call
 from .code_hashes import CodeHasher
 from .errors import NoKey, listed
@@ -159,7 +159,7 @@ class LibraryInputs:
         changed_settings = global_settings.read_changed(plan.setting_groups)
         for code in call.reachable_code:
             if code.origin.large_packages:
-                changed_settings |= lazy_modules.read_changed(code.origin.large_packages)
+                changed_settings |= on_demand_modules.read_changed(code.origin.large_packages)
         if changed_settings:
             digests |= self._hash_settings(changed_settings)
 
@@ -204,7 +204,7 @@ class LibraryInputs:
         }
         settings = global_settings.read_changed(plan.setting_groups)
         for code in call.reachable_code:
-            settings |= lazy_modules.read_changed(code.origin.large_packages)
+            settings |= on_demand_modules.read_changed(code.origin.large_packages)
         settings.pop(global_settings.CURRENT_FIGURE, None)
         after = self._hash_settings(settings)
         before.pop(Symbol(SymbolKind.SETTING, global_settings.CURRENT_FIGURE), None)

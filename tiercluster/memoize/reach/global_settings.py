@@ -56,14 +56,15 @@ _PLOT_NAMES = frozenset(
 # Code that has one of the first names and none of the second draws into pyplot's current figure.
 _CURRENT_FIGURE_NAMES = frozenset(("savefig", "gcf", "gca"))
 _NEW_FIGURE_NAMES = frozenset(("figure", "Figure", "subplots", "subplot_mosaic"))
-RELEVANT_NAMES: Final = _TEXT_NAMES.union(
-    _LOCAL_TIME_NAMES,
-    _LOCALE_NAMES,
-    _PLATFORM_NAMES,
-    _HOST_NAMES,
-    _PLOT_NAMES,
-    _CURRENT_FIGURE_NAMES,
-    _NEW_FIGURE_NAMES,
+RELEVANT_NAMES: Final = (
+    _TEXT_NAMES
+    | _LOCAL_TIME_NAMES
+    | _LOCALE_NAMES
+    | _PLATFORM_NAMES
+    | _HOST_NAMES
+    | _PLOT_NAMES
+    | _CURRENT_FIGURE_NAMES
+    | _NEW_FIGURE_NAMES
 )
 CURRENT_FIGURE: Final = "matplotlib.figure"  # a run may change this setting, by drawing
 

@@ -1,6 +1,6 @@
 """Finds the settings of a large package that are in the modules which only its functions import.
 
-Such a *lazy* module is loaded only by some calls, so hashing its variables would make a key depend
+Only some calls load such an *on-demand* module, so hashing its variables would make a key depend
 on the order of the calls. But its source shows the defaults, which also hold while it is not
 loaded. So as for a library's settings, a key gets only what differs from those:
 
@@ -37,7 +37,7 @@ _VARIABLE_READ = re.compile(rb"""(?m)^\w+[^\n(]*=.*?(?:environ|getenv)(?:\.get)?
 
 
 class _Setting(NamedTuple):
-    """A global of a loaded lazy module, with the value that its source gives it."""
+    """A global of a loaded on-demand module, with the value that its source gives it."""
 
     qualified_name: str
     namespace: dict[str, Any]
@@ -46,7 +46,7 @@ class _Setting(NamedTuple):
 
 
 def read_changed(packages: Iterable[str]) -> dict[str, Any]:
-    """Return the settings in the lazy modules of large packages that differ from their defaults."""
+    """Return the settings in the on-demand modules of large packages that are not the defaults."""
     changed = {}
     for package in packages:
         sources = sources_of(package)
@@ -73,9 +73,9 @@ def _differs(value: Any, default: Any) -> bool:
 
 @lru_cache(MAX_MODULES)
 def _settings_of(sources: PackageSources, state: str) -> list[_Setting]:
-    """List the settings of a package's loaded lazy modules, anew if ``state`` shows an import."""
+    """List the settings of the loaded on-demand modules, anew if ``state`` shows an import."""
     settings = []
-    for module in sorted(sources.lazy_modules & sys.modules.keys()):
+    for module in sorted(sources.on_demand_modules & sys.modules.keys()):
         namespace = globals_in(sys.modules.get(module))
         source = read_or_empty(file_of(namespace) or "").decode(errors="replace")
         for name, default in _defaults_in(source):
@@ -95,10 +95,10 @@ def _defaults_in(source: str) -> Iterator[tuple[str, Any]]:
 
 @lru_cache(MAX_MODULES)
 def _variables_read_on_import(package: str, source_digest: bytes) -> list[str]:
-    """List the environment variables from which a package's lazy modules compute their globals."""
+    """List the environment variables from which on-demand modules compute their globals."""
     names = set[str]()
     for location in locations_of(package):
-        for module in sources_of(package).lazy_modules:
+        for module in sources_of(package).on_demand_modules:
             path = Path(location, *module.split(".")[1:])
             source = read_or_empty(f"{path}.py") or read_or_empty(f"{path}/__init__.py")
             if b"environ" in source or b"getenv" in source:  # much quicker than the pattern

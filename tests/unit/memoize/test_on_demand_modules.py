@@ -10,18 +10,18 @@ from tiercluster.memoize.reach import packages
 FILES = {
     "big/__init__.py": """
         def run():
-            from . import engine
+            from . import $module as engine
             return engine.run()
 
         def shift(gear):
-            from . import engine
+            from . import $module as engine
             engine.GEAR = gear
 
         def tune(boost):
-            from . import engine
+            from . import $module as engine
             engine._options["boost"] = boost
     """,
-    "big/engine.py": """
+    "big/gearbox.py": """
         import os
 
         GEAR = 0  # neutral
@@ -56,19 +56,19 @@ def small_budget(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("setter", ["shift", "tune"])
 def test_a_setting_counts_once_it_differs_from_the_source(project: Project, setter: str) -> None:
-    app = project.load(PROGRAM, FILES)
+    app = project.load(PROGRAM, FILES, module="gearbox")
     assert (app.f(), app.f(), app.RUNS) == (0, 0, [0])
     getattr(app.big, setter)(2)
     assert app.f() == 2
 
-    app = project.load(PROGRAM, FILES)
+    app = project.load(PROGRAM, FILES, module="gearbox")
     assert (app.f(), app.RUNS) == (0, [])
 
 
 def test_a_variable_that_is_read_on_import_counts_for_later_calls(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    app = project.load(PROGRAM, FILES)
+    app = project.load(PROGRAM, FILES, module="gearbox")
     assert (app.f(1), app.f(2)) == (0, 0)
     monkeypatch.setenv("BIG_FUEL", "3")
-    assert project.load(PROGRAM, FILES).f(2) == 3
+    assert project.load(PROGRAM, FILES, module="gearbox").f(2) == 3
