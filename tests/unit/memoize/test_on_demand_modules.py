@@ -8,7 +8,8 @@ from tests.harness.projects import Project
 from tiercluster.memoize.reach import packages
 
 FILES = {
-    "big/__init__.py": """
+    "big/__init__.py": "from .core import *",
+    "big/core.py": """
         def run():
             from . import $module as engine
             return engine.run()
