@@ -1,20 +1,20 @@
 """Reserves (*claims*) a key before its value is computed, so that no invalidation is undone.
 
 To *claim* a key is to note the version of its entry, so that the result can be stored by
-compare-and-set. A missing key first gets a *placeholder*.
+compare-and-set. A missing key first gets a *claim entry*.
 
-A placeholder reads as a miss, and holds a random *token*. Without a claim, an invalidation could
+A claim entry reads as a miss, and holds a random *token*. Without a claim, an invalidation could
 be undone:
 
 1. A caller misses, and its function reads the old price.
 2. Another caller changes the price and invalidates the key, which holds nothing yet.
 3. The first caller stores the old price, for a whole TTL.
 
-With a claim, step 2 deletes the placeholder and step 3 fails, as it does if that entry is lost in
-any other way. Callers that miss at the same time share one placeholder. Claims are the leases of
+With a claim, step 2 deletes the claim entry and step 3 fails, as it does if that entry is lost in
+any other way. Callers that miss at the same time share one claim entry. Claims are the leases of
 R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1.
 
-    UNCLAIMED --fetch, take--> REQUESTED --our placeholder was stored--> OWNED
+    UNCLAIMED --fetch, take--> REQUESTED --our claim entry was stored--> OWNED
                                    |-----`take` finds an entry---------> SHARED
                                    '-----anything else-----------------> UNCLAIMED
 
@@ -24,7 +24,7 @@ R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1.
 Claims are taken, stored and withdrawn in bulk: those of a batch together, and that of a single call
 as a list of one. The read by which a single call misses usually makes its claim (`Claim.fetch`),
 and quick batches take theirs several batches ahead (`EarlyClaims`).
-Nodes pin a placeholder against eviction, and also the entry that makes its ADD fail.
+Nodes pin a claim entry against eviction, and also the entry that makes its ADD fail.
 """
 
 from __future__ import annotations
@@ -71,26 +71,26 @@ class State(Enum):
     """The state of a claim; see the diagram in the module's docstring."""
 
     UNCLAIMED = auto()
-    REQUESTED = auto()  # our placeholder may have been stored
-    OWNED = auto()  # the key holds our placeholder, so we must remove it
-    SHARED = auto()  # it holds another caller's placeholder, or an earlier result
+    REQUESTED = auto()  # our claim entry may have been stored
+    OWNED = auto()  # the key holds our claim entry, so we must remove it
+    SHARED = auto()  # it holds another caller's claim entry, or an earlier result
     STORED = auto()  # our result has replaced the claimed entry
     REJECTED = auto()  # our result was refused, because the key had changed
 
 
 _TAKEN = (State.OWNED, State.SHARED)
-_MAY_HAVE_PLACEHOLDER = (State.REQUESTED, State.OWNED)
+_MAY_HAVE_CLAIM_ENTRY = (State.REQUESTED, State.OWNED)
 
 
 class Claim:
     """One caller's claim of a key. Only this module changes its attributes.
 
     Attributes:
-        token: Tells our placeholder from those of other callers.
+        token: Tells our claim entry from those of other callers.
         version: The version of the claimed entry.
         store_id: The identity of the store that has given that version.
         has_failed: Whether the read of `fetch` has failed.
-        is_contended: Whether the shared entry is the placeholder of another caller.
+        is_contended: Whether the shared entry is the claim entry of another caller.
     """
 
     state = State.UNCLAIMED
@@ -109,7 +109,7 @@ class Claim:
 
     @property
     def is_owned(self) -> bool:
-        """Whether the key holds our own placeholder."""
+        """Whether the key holds our own claim entry."""
         return self.state is State.OWNED
 
     @property
@@ -120,28 +120,28 @@ class Claim:
     def fetch(self, read: GetOp) -> Procedure[dict[int, Metadata]]:
         """Read the key. On a miss, claim it in the same request, which saves a round trip.
 
-        If the call has no result at all, the store puts a placeholder under the key, and returns
-        its version. Our result will later replace that placeholder by compare-and-set.
+        If the call has no result at all, the store puts a claim entry under the key, and returns
+        its version. Our result will later replace that claim entry by compare-and-set.
         """
-        read.claim = self.token  # a random number that marks the placeholder as ours
+        read.claim = self.token  # a random number that marks the claim as ours
         self.state = State.REQUESTED
         try:
             return (yield from self._api.fetch(read))
         except (GeneratorExit, TierclusterError):
-            # We cannot reach the store to remove the placeholder, so it is left to expire.
+            # We cannot reach the store to remove the claim entry, so it is left to expire.
             self.has_failed = True
             raise
         except BaseException:
-            # The caller was interrupted, as by Ctrl-C, so remove the placeholder. The user may
+            # The caller was interrupted, as by Ctrl-C, so remove the claim entry. The user may
             # have done that because the cluster hangs, so try only briefly.
             yield from with_deadline(monotonic() + INTERRUPTED_S, withdraw([self]))
             raise
         finally:
-            # The key is ours only if the store has added the placeholder.
+            # The key is ours only if the store has added the claim entry.
             self.state = State.UNCLAIMED
-            placeholder_version = read.claimed
-            if placeholder_version:
-                _record_claimed_versions([self], read, [placeholder_version])  # sets OWNED
+            claimed_version = read.claimed
+            if claimed_version:
+                _record_claimed_versions([self], read, [claimed_version])  # sets OWNED
 
     def move_to(self, key: Key, *, is_exclusive: bool) -> Procedure[bool]:
         """Claim another key instead of the current one, and return whether that succeeded.
@@ -198,7 +198,7 @@ def _keys_of(claims: Sequence[Claim]) -> list[bytes]:
 def take(api: Api, claims: Sequence[Claim], *, is_exclusive: bool = False) -> Procedure[None]:
     """Claim the keys, so that any later invalidation makes `store` fail.
 
-    A claim is not taken if the store fails, has no room for a placeholder, or the key keeps
+    A claim is not taken if the store fails, has no room for it, or the key keeps
     changing between two requests.
 
     Args:
@@ -230,8 +230,8 @@ def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) ->
         if not pending:
             return
 
-        # 1. An empty key has no version, so add a placeholder. This fails if an entry exists.
-        yield from _write_placeholders(Mode.ADD, pending)
+        # 1. An empty key has no version, so add a claim entry. This fails if an entry exists.
+        yield from _write_claim_entries(Mode.ADD, pending)
         with_existing_entry = _in_state(State.REQUESTED, pending)
         if not with_existing_entry:
             return
@@ -285,7 +285,7 @@ def take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
 
 
 def _take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
-    """Move each claim to an unused key of its call, and reserve that key with a placeholder.
+    """Move each claim to an unused key of its call, and reserve that key with a claim entry.
 
     A call has a few alternative keys ("variants"), so that it can keep several results. A claim
     stays UNCLAIMED if all keys of its call are in use.
@@ -295,7 +295,7 @@ def _take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
         yield from _choose_free_variants(api, remaining)  # sets REQUESTED if a key is free
         with_free_key = _in_state(State.REQUESTED, remaining)
         if with_free_key:
-            yield from _write_placeholders(Mode.ADD, with_free_key)  # sets OWNED if it succeeds
+            yield from _write_claim_entries(Mode.ADD, with_free_key)  # sets OWNED if it succeeds
 
         # Try again for the claims whose chosen key another caller has taken first.
         remaining = _in_state(State.REQUESTED, remaining)
@@ -331,15 +331,15 @@ def find_intact(claims: Sequence[Claim]) -> Procedure[set[Claim]]:
 
 
 def _build_claim_write(mode: Mode, claims: Sequence[Claim], ttl_s: float) -> OnceStoreOp:
-    placeholders = [encode_claim(claim.token) for claim in claims]
-    write = OnceStoreOp(mode, _keys_of(claims), placeholders, _FLAGS * len(claims), ttl_s)
+    claim_entries = [encode_claim(claim.token) for claim in claims]
+    write = OnceStoreOp(mode, _keys_of(claims), claim_entries, _FLAGS * len(claims), ttl_s)
     write.each_expected = [claim.version for claim in claims]
     write.is_fill = True
     return write
 
 
-def _write_placeholders(mode: Mode, claims: Sequence[Claim]) -> Procedure[None]:
-    """Write a placeholder under each key, by add or compare-and-set (``mode``).
+def _write_claim_entries(mode: Mode, claims: Sequence[Claim]) -> Procedure[None]:
+    """Write a claim entry under each key, by add or compare-and-set (``mode``).
 
     A claim whose conditional write is refused stays in the state REQUESTED.
     """
@@ -353,7 +353,7 @@ def _write_placeholders(mode: Mode, claims: Sequence[Claim]) -> Procedure[None]:
 def _record_claimed_versions(
     claims: Sequence[Claim], operation: Operation, versions: Sequence[int]
 ) -> None:
-    """Update claims from their placeholders' versions: 0 if refused, UNSTORED for lack of room."""
+    """Update claims from their stored versions: 0 if refused, UNSTORED for lack of room."""
     owned = State.OWNED  # Hot path: looking up a member of an enum is slow.
     for claim, version in zip(claims, versions, strict=True):
         claim.store_id = operation.store_id
@@ -367,7 +367,7 @@ def _record_claimed_versions(
 def _claim_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
     """Claim keys that already have an entry, by remembering the version of that entry.
 
-    The entry is either an earlier result, or the placeholder of another caller that is computing.
+    The entry is either an earlier result, or the claim entry of another caller that is computing.
     Our result will replace it by compare-and-set on that version.
     """
     peek = PeekOp(_keys_of(claims), with_heads=True)  # reads the headers, but not the values
@@ -388,7 +388,7 @@ def _claim_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None
         claim.state = State.SHARED
 
     # What is left of an evicted large result may expire before our compare-and-set, which would
-    # then fail. So such an entry is replaced with a placeholder.
+    # then fail. So such an entry is replaced with a claim entry.
     if evicted_large_results:
         yield from _claim_unusable_entries(evicted_large_results)
 
@@ -411,7 +411,7 @@ def _claim_unusable_entries(claims: Sequence[Claim]) -> Procedure[None]:
     """Claim keys that hold an entry which we cannot use, such as one with an invalidated tag.
 
     Our result will replace that entry by compare-and-set, which fails if the entry has expired by
-    then. So an entry that expires soon is replaced now, with a placeholder that lasts long enough.
+    then. So an entry that expires soon is replaced now, with a claim entry that lasts long enough.
     Any other entry is left alone, because other clients may still be able to use it.
     """
     read = GetOp(_keys_of(claims), meta=True)
@@ -424,20 +424,20 @@ def _claim_unusable_entries(claims: Sequence[Claim]) -> Procedure[None]:
             continue
 
         claim.version = entry.version
-        is_placeholder = is_claim(entry.data, entry.flags)  # of another caller that is computing
-        if _lasts_long_enough(entry.ttl, is_placeholder=is_placeholder):
+        is_claim_entry = is_claim(entry.data, entry.flags)  # of another caller that is computing
+        if _lasts_long_enough(entry.ttl, is_claim_entry=is_claim_entry):
             claim.state = State.SHARED  # knowing the entry's version is all that we need
         else:
             expiring_soon.append(claim)
 
     if expiring_soon:
-        yield from _write_placeholders(Mode.CAS, expiring_soon)
+        yield from _write_claim_entries(Mode.CAS, expiring_soon)
 
 
-def _lasts_long_enough(ttl_s: float | None, *, is_placeholder: bool) -> bool:
+def _lasts_long_enough(ttl_s: float | None, *, is_claim_entry: bool) -> bool:
     """Return whether an entry with this remaining TTL lasts long enough to serve as a claim."""
-    if is_placeholder:
-        # Another caller is computing, and began before us. Replacing its placeholder would stop it
+    if is_claim_entry:
+        # Another caller is computing, and began before us. Replacing its claim entry would stop it
         # from storing its result, so less time is enough here.
         return _outlasts_computation(ttl_s)
     return ttl_s is None or ttl_s >= CLAIM_S
@@ -621,19 +621,19 @@ def withdraw_on_error(claims: Sequence[Claim], procedure: Procedure[T]) -> Proce
 
 
 def withdraw(claims: Sequence[Claim]) -> Procedure[None]:
-    """Remove our placeholders that no result has replaced; otherwise they would stay for CLAIM_S.
+    """Remove our claim entries that no result has replaced, or they would stay for CLAIM_S.
 
     The store's errors are ignored, so that they cannot hide the function's result or exception.
     """
-    ours = [claim for claim in claims if claim.state in _MAY_HAVE_PLACEHOLDER]
+    ours = [claim for claim in claims if claim.state in _MAY_HAVE_CLAIM_ENTRY]
     for chunk in in_chunks(ours):
         with suppress(TierclusterError):  # the claims will expire
-            yield from with_one_timeout(_remove_placeholders(chunk))
+            yield from with_one_timeout(_remove_claim_entries(chunk))
         _set_state(State.UNCLAIMED, chunk)
 
 
-def _find_own_placeholders(claims: Sequence[Claim]) -> Procedure[None]:
-    """After an interrupted request, mark the claims as OWNED whose placeholders it did store."""
+def _find_own_claim_entries(claims: Sequence[Claim]) -> Procedure[None]:
+    """After an interrupted request, mark the claims as OWNED whose entries it did store."""
     peek = PeekOp(_keys_of(claims), with_heads=True)
     yield peek
     for claim, header, version in zip(claims, peek.heads, peek.versions, strict=True):
@@ -642,13 +642,13 @@ def _find_own_placeholders(claims: Sequence[Claim]) -> Procedure[None]:
             claim.state = State.OWNED
 
 
-def _remove_placeholders(claims: Sequence[Claim]) -> Procedure[None]:
-    """Remove our placeholders, unless a result has replaced them."""
+def _remove_claim_entries(claims: Sequence[Claim]) -> Procedure[None]:
+    """Remove our claim entries, unless a result has replaced them."""
     interrupted = _in_state(State.REQUESTED, claims)
     if interrupted:
-        yield from _find_own_placeholders(interrupted)
+        yield from _find_own_claim_entries(interrupted)
 
-    # Overwrite the placeholders with a TTL of 0 instead of deleting them. A bulk delete cannot
+    # Overwrite the claim entries with a TTL of 0 instead of deleting them. A bulk delete cannot
     # check each key's version, so it might remove a result. Also, a delete makes a node with a
     # failing disk discard all the persistent entries on that disk.
     owned = _in_state(State.OWNED, claims)

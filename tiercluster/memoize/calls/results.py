@@ -308,8 +308,8 @@ class CacheFill:
     def _take_claims(self) -> Procedure[list[int]]:
         """Claim the calls' keys, and return the indexes of the calls for which that worked.
 
-        A claim puts a placeholder under an empty key, and the result later replaces it. If another
-        caller has put its placeholder there first, both callers are computing the same call.
+        A claim stores an entry under an empty key, and the result later replaces it. If another
+        caller has put its claim entry there first, both callers are computing the same call.
         """
         holds_lock = self._lock_state.is_exclusive
         yield from claims.take(self._api, self._claims, is_exclusive=holds_lock)
@@ -321,7 +321,7 @@ class CacheFill:
             claim = self._claims[index]
             is_only_ours = holds_lock or claim.is_owned
             if is_only_ours:
-                # If the placeholder were evicted during the run, we could not store the result.
+                # If the claim entry were evicted during the run, we could not store the result.
                 self._lock_state.keys_to_keep_alive.append(claim.encoded_key)
             elif claim.is_contended and can_use_second_key:
                 # The other caller may read different files, so our result may need its own key.

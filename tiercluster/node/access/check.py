@@ -309,7 +309,7 @@ def bind(sender: Credential, request: Request) -> Request:
 def without_denied_claims(sender: Credential, request: Request) -> Request:
     """Remove from a GET request the claims on keys that its sender may not write.
 
-    A claim says "if this key is missing, I will compute it". The node then stores a placeholder, so
+    A claim says "if this key is missing, I will compute it". The node then stores the claim, so
     a claim needs the right to write. The GET still reads all of its keys.
     """
     fields = request.fields

@@ -8,8 +8,7 @@ The package `store` defines blocks, addresses and the tiers. In addition:
 - A *walk* goes through the entries of some slots, one *page* at a time.
 - A prefix delete leaves a *tombstone*, which hides its entries until a walk has removed them.
 - A full log evicts its oldest blocks. The *rescue scan* runs ahead of that, and rewrites the
-  entries that should stay. The log is *crowded* if so much of it is alive that live entries must
-  go.
+  entries that should stay. If too much of the log is alive, live entries must go.
 - An entry is *demoted* to a lower tier, and *promoted* to the hot tier. The hot tier *pins* small
   entries on which other data depends, which protects them from eviction.
 """

@@ -4,7 +4,7 @@ An entry's *address* is its block's number times MAX_ENTRIES, plus its position 
 block's *masks* have one bit for each entry, and say which are alive and which have been read.
 
     hot --> warm: packed into blocks --> cold: the same blocks --> the oldest are evicted
-        \\--> disk-bound: blocks that warm does not take, until the disk has them
+        \\--> queued for the disk: blocks that warm does not take, until they are written
 
 Writing or deleting a key removes its index entry, so an older value can never be found again, even
 though a block still holds it. Each block knows which of its entries are alive. An entry keeps its

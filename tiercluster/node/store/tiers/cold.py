@@ -32,7 +32,7 @@ from .warm import LARGEST_SHARE
 
 # The oldest 1 / EVICTION_ZONE_DIVISOR of a full disk is due for eviction.
 EVICTION_ZONE_DIVISOR = 32
-LOG_FACTOR = 1.3  # the room in which a log is not crowded, as a multiple of its live bytes
+LOG_FACTOR = 1.3  # the room in which a log evicts no live entry, as a multiple of their bytes
 HEADROOM_DIVISOR = 16  # 1 / HEADROOM_DIVISOR of the file system is left free
 MAX_HEADROOM_BYTES = 64 * 2**20
 # The log and the ledger each keep 1 / MIN_RESERVE_DIVISOR of the tier, however large a value is.
@@ -390,8 +390,8 @@ class DiskBudget:
         """Return whether an incoming copy would use up the space that is reserved for new writes.
 
         This applies only to a valuable value that is safe on another disk (``evicts`` is CHEAP).
-        Newcomers are protected from eviction, so without that reserve even cheap ones would push
-        out valuable values.
+        Recent values are protected from eviction, so without that reserve even cheap ones would
+        push out valuable values.
         """
         if evicts != Evicts.CHEAP or not is_valuable(band):
             return False
