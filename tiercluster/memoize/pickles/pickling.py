@@ -114,38 +114,32 @@ class _PossibleLoss(NamedTuple):
 def dump(value: Any, *, check_for_losses: bool) -> Dump:
     """Pickle a value. Exceptions from the value's own classes propagate.
 
-    Args:
-        value: The result to pickle.
-        check_for_losses: Whether to check for losses. Otherwise each class decides what is kept.
-
-    Raises:
-        WouldBeLost: The check has found that the value would not come back the same.
+    A class with its own pickling methods may silently drop attributes, so that a hit would return
+    something different from a run. With ``check_for_losses``, that raises `WouldBeLost`.
     """
     file = PickleFile()
     buffers: list[list[Buffer]] = []  # the pickler adds each large array, in a list of its own
     pickler = _LossCheckingPickler(file, buffers) if check_for_losses else _Pickler(file, buffers)
-    file.watch(pickler)
+    file.watch(pickler)  # stops the pickler before memory runs out
     pickler.dump(value)
 
-    # A class with its own pickling methods may fail to restore an attribute. So append a second
-    # pickle that lists those attributes, for `load` to verify.
+    # Append a second pickle to the stream, with the attributes that `load` must find restored.
     pickler.dump(pickler.expected_attributes.copy())
 
-    objects = [item for _, item in pickler.memo.copy().values()]  # all that has been pickled
-    pickler.check_result(value, objects)
+    pickled_objects = [item for _, item in pickler.memo.copy().values()]
+    pickler.check_result(value, pickled_objects)
 
     result = Dump(
         stream=file.getvalue(),
         arrays=[array for [array] in buffers],
         packages=pickler.packages - {"tiercluster"},  # later releases can still load our pickles
-        texts=_texts_among(objects, may_have_paths="pathlib" in pickler.packages),
-        objects=objects,
+        texts=_texts_among(pickled_objects, may_have_paths="pathlib" in pickler.packages),
+        objects=pickled_objects,
     )
 
     if pickler.possible_losses:
-        # Some classes have left attributes out, so load a test copy to see if they are rebuilt.
-        # To find the copies of those objects, append a third pickle that lists them. It is not part
-        # of ``result``.
+        # Some objects have left attributes out, but may rebuild them. Load a test copy to see. For
+        # this test only, append a third pickle that lists those objects, so that we can find them.
         pickler.dump([loss.item for loss in pickler.possible_losses])
         _verify_by_loading(file.getvalue(), result.arrays, pickler.possible_losses)
     return result
@@ -167,6 +161,8 @@ def _verify_by_loading(
 
     buffers = (bytearray(array) for array in arrays)  # copies, so that the originals stay intact
     unpickler = pickle.Unpickler(io.BytesIO(stream), buffers=buffers)  # noqa: S301
+
+    # The stream holds three pickles, one after the other. Only the last is of interest here.
     unpickler.load()  # the result
     unpickler.load()  # the attributes that `load` verifies
     copies = unpickler.load()  # the objects of ``possible_losses``
@@ -283,10 +279,14 @@ class _LossCheckingPickler(_Pickler):
         self._restored_by_library: dict[int, Any] = {}
 
     def _inspect_class(self, cls: type) -> None:
-        """Work out how to pickle a class's instances. Raise `WouldBeLost` if that is unsafe."""
+        """Decide how to pickle a class's instances, when the first of them turns up.
+
+        Raise `WouldBeLost` if they cannot be pickled safely.
+        """
         super()._inspect_class(cls)
         self._sentinels.add_class(cls)
 
+        # A class such as ``units.Quantity`` is created by a global object, and stored by that path.
         generated_name = self._sentinels.find_generated_class(cls)
         if generated_name is not None:
             self._generated_classes[cls] = generated_name
@@ -297,6 +297,7 @@ class _LossCheckingPickler(_Pickler):
         _refuse_if_owns_resource(cls)
         _refuse_if_remote_handle(cls)
 
+        # Pickle keeps all attributes of an ordinary class, so its instances need no further checks.
         is_pure_python = native_base(cls) is object and cls is not object
         if is_pure_python and not (_pickling_overrides(cls) or _may_save_its_hash(cls)):
             self._plain_classes.add(cls)
@@ -316,8 +317,10 @@ class _LossCheckingPickler(_Pickler):
 
         if cls in self._plain_classes:  # pickle keeps all of their attributes
             return _USE_DEFAULT
+
+        # A copy of any other bare ``object()`` equals nothing, so `check_result` may refuse it.
         if cls is object:
-            self._anonymous_object_ids.add(id(item))  # `check_result` may refuse it
+            self._anonymous_object_ids.add(id(item))
 
         # The user may have registered functions that take this type apart and rebuild it.
         registration = shape_registry.registered_shape(cls)
@@ -356,7 +359,7 @@ class _LossCheckingPickler(_Pickler):
         if _converts_its_contents(cls):  # such as a `dict` subclass with its own ``__setitem__``
             return _reduce_as_built_in(item)
         if _pickling_overrides(cls):  # such as ``__getstate__``, which may drop attributes
-            return _with_cause(item, self._reduce_with_overrides(item))
+            return _with_cause(item, self._reduce_with_own_methods(item))
         if _may_save_its_hash(cls):
             _refuse_saved_hash(item)
         return _USE_DEFAULT
@@ -382,8 +385,11 @@ class _LossCheckingPickler(_Pickler):
                 "the object as a global, as in `MISSING = object()`, so that it is stored by name"
             )
 
-    def _reduce_with_overrides(self, item: Any) -> Any:
-        """Call an object's own pickling methods, and arrange for checks of what they leave out."""
+    def _reduce_with_own_methods(self, item: Any) -> Any:
+        """Pickle an object whose class defines methods such as ``__reduce__`` or ``__getstate__``.
+
+        Those methods may drop attributes, so this also notes what has to be checked afterwards.
+        """
         cls: Any = type(item)
         reducer = reducer_of(cls)
         reduction: Any = reducer(item) if reducer else item.__reduce_ex__(PROTOCOL)
@@ -399,7 +405,7 @@ class _LossCheckingPickler(_Pickler):
         # A library has written the methods. We trust it with its own state, but it may drop the
         # attributes that the user has added.
         omitted = _omitted_attributes(attributes(item), reduction)
-        self._audit_library_reduction(item, reduction, omitted)
+        self._find_user_attributes_left_out(item, reduction, omitted)
         self._exempt_library_state(cls, reduction)
         if omitted:  # the class's own constructor may be needed to rebuild those attributes
             return reduction
@@ -414,13 +420,13 @@ class _LossCheckingPickler(_Pickler):
         self.expected_attributes.append((item, included))  # checked whenever it is loaded
         self._record_possible_loss(item, attrs, omitted)  # checked once, before it is stored
 
-    def _audit_library_reduction(
+    def _find_user_attributes_left_out(
         self, item: Any, reduction: _Reduction, omitted: Sequence[str]
     ) -> None:
-        """Find the attributes that the user has added to an object, and that its pickle omits.
+        """Find the attributes that the user has added to a library's object, and that get dropped.
 
-        A library's ``__reduce__`` knows nothing of such attributes. They are recorded, so that we
-        can check later whether loading restores them anyway.
+        After ``model.note = "first try"``, the library's ``__reduce__`` knows nothing of ``note``.
+        Such attributes are noted, and `dump` later loads a test copy to see if they come back.
 
         Args:
             item: The object.
@@ -430,7 +436,8 @@ class _LossCheckingPickler(_Pickler):
         attrs = attributes(item)
         state = _state_dict_of(reduction)
 
-        # A value such as 1 or None may be in the tuple by coincidence, so look for its name too.
+        # A value such as 1 or None may be in the tuple by coincidence, and so be missing from
+        # ``omitted``. Count such an attribute as saved only if its name is in the pickled state.
         scalars_not_in_state = [
             name for name in attrs if type(attrs[name]) in SCALAR_TYPES and name not in state
         ]
@@ -484,11 +491,11 @@ def _pickling_overrides(cls: type) -> Mapping[str, Any]:
 
 
 def _bypass_subclass_constructor(cls: Any, reduction: _Reduction) -> _Reduction:
-    """Rewrite a ``__reduce__`` tuple so that loading uses the constructor of a standard base class.
+    """Change a ``__reduce__`` tuple, so that loading skips the constructor of a subclass.
 
-    Python's own classes, such as `Exception`, call a subclass with the arguments that their own
-    constructor takes. A subclass that formats its message would do so twice, and most others would
-    fail to load. Any other tuple is returned as it is.
+    Take an exception whose ``__init__(self, code)`` passes ``f"error {code}"`` to its base class.
+    Pickle would call that constructor with the finished message, and produce "error error 42". So
+    the constructor of the standard base class is used instead. Other tuples are returned unchanged.
     """
     constructor, arguments, *remainder = reduction
     if constructor is not cls:
@@ -505,7 +512,11 @@ def _bypass_subclass_constructor(cls: Any, reduction: _Reduction) -> _Reduction:
 
 
 def _standard_base_that_pickles(cls: type) -> Any | None:
-    """Return the standard library's class whose ``__reduce__`` a subclass uses, or None."""
+    """Return the base class from the standard library that handles the pickling of ``cls``.
+
+    For a subclass of ValueError, that is ValueError. Return None if the class is pickled in the
+    default way, or by a method from outside the standard library.
+    """
     overrides = _pickling_overrides(cls)
     if "copyreg" in overrides:  # a registered function takes the place of ``__reduce__``
         return None
@@ -547,20 +558,24 @@ def _converts_its_contents(cls: type) -> bool:
 def _reduce_as_built_in(item: Any) -> _Reduction:
     """Return a ``__reduce__`` tuple that restores an object by its built-in base class's methods.
 
-    The subclass's own methods are bypassed, because they could convert the contents a second time.
+    Take a `dict` subclass whose ``__setitem__`` doubles each value. Pickle would restore the items
+    through that method, and so double them again. The subclass's methods must be avoided.
     """
     cls: type = type(item)
-    # The state, the list items and the dict items are optional, so fill in None for them.
+
+    # A ``__reduce__`` tuple has two to five items. Fill in None for the missing ones.
     padded_reduction: Any = (*item.__reduce_ex__(PROTOCOL), None, None, None)
     _constructor, arguments, _state, list_items, dict_items = padded_reduction[:5]
-    if arguments[:1] == (cls,):  # `copyreg.__newobj__` takes the class first
+    if arguments[:1] == (cls,):  # `copyreg.__newobj__` takes the class first; drop it
         arguments = arguments[1:]
 
-    # Pickle would add list and dict items with the subclass's methods. So give it none (the two
-    # Nones), and put them into the state, which loading hands to the last function in the tuple.
-    state = (list(list_items or ()), list(dict_items or ()), attributes(item))
+    # Loading will call ``_made_as_base(*constructor_arguments)``, and then ``_fill(obj, state)``.
+    # The items travel in that state, so that pickle has none to add by itself.
     constructor_arguments = (cls, native_base(cls), *arguments)
-    return _made_as_base, constructor_arguments, state, None, None, _fill
+    state = (list(list_items or ()), list(dict_items or ()), attributes(item))
+    no_list_items = None
+    no_dict_items = None
+    return _made_as_base, constructor_arguments, state, no_list_items, no_dict_items, _fill
 
 
 # --- what a class leaves out ----------------------------------------------------------------------
@@ -590,7 +605,11 @@ def _refuse_if_remote_handle(cls: type) -> None:
 
 @lru_cache(MAX_CLASSES)
 def _may_save_its_hash(cls: Any) -> bool:
-    """Return whether a user's class calls `hash`, and names something like ``_hash`` there."""
+    """Return whether a user's class may keep its hash in an attribute: ``self._hash = hash(x)``.
+
+    Such a hash would be wrong in another process. This is only a guess from the class's code: one
+    of its methods calls `hash`, and uses another name that contains the word "hash".
+    """
     if not is_user_code(cls) or cls.__hash__ in (None, object.__hash__):
         return False
 
@@ -631,9 +650,14 @@ def _with_cause(item: Any, reduction: Any) -> Any:
 
 
 def _attributes_to_preserve(item: Any) -> dict[str, Any]:
-    """Return the attributes that the user's own pickling methods must preserve: all but caches."""
+    """Return the attributes that must survive pickling: all except those that only cache a value.
+
+    A class's own ``__getstate__`` may drop such caches, since they can be computed again.
+    """
     cls: Any = type(item)
-    # An object that is hashed by value is immutable, so its private attributes are derived data.
+
+    # An object with its own ``__hash__`` is meant to be immutable. So we assume that its private
+    # attributes, unless they are declared fields, are derived from the others.
     is_hashed_by_value = cls.__hash__ not in (None, object.__hash__)
 
     preserved = {}
@@ -692,7 +716,10 @@ def _is_added_by_user(cls: type, name: str, value: Any) -> bool:
 
 @lru_cache(MAX_CLASSES)
 def _is_user_attribute_name(cls: type, name: str) -> bool:
-    """Return whether an attribute's name comes from the user, and not from a library."""
+    """Guess whether the user has added an attribute, on an object whose class is from a library.
+
+    An example is ``model.note = "first try"``. The library's pickle may silently drop that.
+    """
     user_classes = [base for base in cls.__mro__ if is_user_code(base)]
     library_classes = [base for base in cls.__mro__ if base not in user_classes]
 
@@ -743,12 +770,16 @@ def _field_names(cls: type) -> list[str]:
 
 
 def _reduce_class(cls: type) -> Any:
-    """Return a ``__reduce__`` tuple that finds a class by name, or `_USE_DEFAULT`.
+    """Return a ``__reduce__`` tuple for a class, or `_USE_DEFAULT` to leave the class to pickle.
 
-    For a script's class, pickle would look in ``__main__``, which in a worker is another program.
-    It would also refuse a class that a reload has replaced, and overlook a change of its fields.
+    Pickle stores a class by name, but its lookup is not good enough for the user's classes:
+
+    - It looks for a script's class in ``__main__``, which in a worker is another program.
+    - It refuses a class that a reload has replaced.
+    - It does not notice if the fields of a dataclass have changed since the result was stored.
     """
-    # Pydantic creates a class for ``Page[Item]``, which need not be in any module.
+    # Pydantic creates a class for ``Page[Item]``, which has no name to look up. Evaluate that
+    # expression again when loading.
     generic = vars(cls).get("__pydantic_generic_metadata__")
     if generic and generic["origin"]:
         return getitem, (generic["origin"], generic["args"])
@@ -758,7 +789,7 @@ def _reduce_class(cls: type) -> Any:
             return _USE_DEFAULT  # pickle finds a library's class by itself
         has_no_fields = not _field_names(cls)
         if has_no_fields and class_named(full_name(cls)) is None:
-            return _USE_DEFAULT  # we cannot find it either, and it has no fields to check
+            return _USE_DEFAULT  # our own lookup would not find it, and has no fields to compare
 
     # Loading will call `_class`, which looks the class up and compares its fields.
     return _class, (name_of(cls), _field_names(cls))

@@ -155,10 +155,11 @@ class ResultCodec(ValueCodec):
 
     def _draft_cbor_or_pickle(self, value: Any, encoded_key: bytes) -> Draft:
         """Encode a result as CBOR if that can hold it, and otherwise as a pickle."""
-        can_pickle = self._secret is not None
+        can_pickle = self._secret is not None  # a pickle must be signed
 
-        late_imports = _LateImports()
-        late_imports.start_recording_classes()
+        # Note which classes the encoder meets, for the check at the end.
+        new_modules = _ModulesImportedByCall()
+        new_modules.start_recording_classes()
         try:
             data, flags = self._encode_exactly(value)
         except CannotWrite as error:
@@ -168,9 +169,10 @@ class ResultCodec(ValueCodec):
                 raise  # a pickle would have the same problem, so do not suggest one
             raise _error_suggesting_pickle(error) from error
 
-        # Decoding CBOR imports nothing. So if the result has a class from a library that only this
-        # call has imported, a new process can read it only as a pickle.
-        if can_pickle and late_imports.has_recorded_class():
+        # The function may have imported a library in its body, and returned an object from it. On a
+        # hit in a new process, that library is not loaded. Decoding CBOR never imports anything,
+        # but unpickling does, so prefer a pickle in that case.
+        if can_pickle and new_modules.define_an_encoded_class():
             with suppress(SerializationError):
                 return self._draft_pickle(value, encoded_key)
         return _unsigned_draft(data, flags)
@@ -204,7 +206,8 @@ class ResultCodec(ValueCodec):
 
         pickled = Pickled(dump.stream, dump.arrays)
 
-        # The signature also covers the list of the result's inputs (trace), which is known later.
+        # The signature also covers the list of the result's inputs (its trace). The caller must
+        # first add our ``inputs`` to that list, so it gets a function that signs the pickle later.
         def sign(trace: bytes) -> tuple[bytes | Large, int]:
             buffers = signed.sign(pickled, secret, Binding(encoded_key, trace))
             return self._assemble_entry(buffers, SIGNED)
@@ -263,7 +266,7 @@ def _error_suggesting_pickle(cbor_error: CannotWrite) -> CannotWrite:
     return CannotWrite(f"{reason}; to store it as a signed pickle, {_SET_SECRET}")
 
 
-class _LateImports:
+class _ModulesImportedByCall:
     """The modules that have been imported since the running cached call began."""
 
     def __init__(self) -> None:
@@ -275,7 +278,7 @@ class _LateImports:
         if self._scope is not None and self._module_count > self._scope.modules_before:
             self._scope.stored_classes.clear()
 
-    def has_recorded_class(self) -> bool:
+    def define_an_encoded_class(self) -> bool:
         """Return whether the encoder has stored a library's class from one of these modules."""
         scope = self._scope
         if scope is None or self._module_count <= scope.modules_before or not scope.stored_classes:
@@ -310,19 +313,21 @@ def _version_inputs(dump: pickling.Dump) -> list[Input]:
 
 
 def _output_file_inputs(dump: pickling.Dump) -> Iterator[Input]:
-    """Yield the files that a pickle mentions and that have changed during the call.
+    """Yield the files that the call has written and that its pickled result refers to.
 
-    The result is only valid together with these files, so a change to them must cause a miss.
+    A function may write a temporary file, and return an object that reads it later. The cached
+    object is useless once that file has changed, so each hit must check the file like an input.
     """
     scope = current_scope.get()
     call_started_at = scope.began_at if scope else time.time()
     earliest_file_time = call_started_at - CLOCK_LAG_S  # file times come from a coarser clock
-    has_changed = partial(_has_changed_since, earliest_file_time)
+    has_changed_during_call = partial(_has_changed_since, earliest_file_time)
 
     texts = _strings_in(dump.texts)
     local_names = (text for text in texts if may_name_file(text) and not is_remote(text))
-    for path in named_outputs(local_names, has_changed):
-        # A file is checked by its size and time, because hashing it here would block an event loop.
+    for path in named_outputs(local_names, has_changed_during_call):
+        # Hashing a file here would block an event loop, so use its size and time instead. For a
+        # directory, `Kind.FILE` hashes nothing, and only checks that it is still a directory.
         kind = Kind.FILE if os_path.isdir(path) else Kind.SIZE_AND_TIME
         yield DEFAULT_CHECKER.with_current_state(Input(kind, Root.NONE, os.fsencode(path)))
 
@@ -339,7 +344,8 @@ def _strings_in(texts: Iterable[str | bytes]) -> Iterator[str]:
         decoded = b"\0".join(head_and_tail).decode(errors="replace")
         for candidate in _PATH_CHARACTERS().findall(decoded):
             yield candidate
-            yield candidate[1:]  # the first character may be the byte that holds the length
+            # Binary formats often put a length byte before a string, which may look like a letter.
+            yield candidate[1:]
 
 
 def _has_changed_since(timestamp: float, path: str) -> bool:
