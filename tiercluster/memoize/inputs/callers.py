@@ -64,8 +64,8 @@ def _is_in_standard_library(source_file: str) -> bool:
 def find_caller(frame: FrameType | None, *, ignore_libraries: bool = False) -> Caller | None:
     """Walk up the stack to find out whether the user's code or a library caused an access.
 
-    The nearest frame outside the standard library decides which of the two it was. The walk then
-    goes on, because the files that a library reads while it is being imported are ignored.
+    The nearest frame that belongs to either one decides. The frames above it are still examined,
+    because a library's access does not count if the library is being imported.
 
     Returns:
         None if the access is not an input, because tiercluster or the import system caused it.
@@ -79,7 +79,7 @@ def find_caller(frame: FrameType | None, *, ignore_libraries: bool = False) -> C
             caller = Caller.USER if is_user_frame(frame) else Caller.LIBRARY
             if ignore_libraries and caller is Caller.LIBRARY:
                 return None
-        elif role is CodeRole.TIERCLUSTER:
+        elif role is CodeRole.TIERCLUSTER:  # We have left the cached function.
             return caller  # This is still None if tiercluster itself has made the access.
         elif role is CodeRole.EVENT_LOOP:
             break  # The frames further up are unrelated to the current task.

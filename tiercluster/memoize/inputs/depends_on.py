@@ -28,7 +28,7 @@ class UncheckableInput(Unavailable):
     """A URL or a file cannot be checked for changes."""
 
 
-class _Probe(NamedTuple):
+class _ValueGetter(NamedTuple):
     """A function that returns the current value of a dependency.
 
     Attributes:
@@ -65,7 +65,7 @@ class DependsOn:
         self.code: list[Any] = []
         self._paths: list[str] = []
         self._urls: list[str] = []
-        self._probes: list[_Probe] = []
+        self._getters: list[_ValueGetter] = []
         for dependency in dependencies:
             if isinstance(dependency, str):
                 self._add_string(dependency)
@@ -80,14 +80,14 @@ class DependsOn:
                     f"depends_on takes strings, paths and plain functions, not {dependency!r}"
                 )
 
-        self.arguments = {name for probe in self._probes for name in probe.parameters}
+        self.arguments = {name for getter in self._getters for name in getter.parameters}
 
     def _add_string(self, text: str) -> None:
         """Add a dependency that is written as ``env:NAME``, ``package:NAME``, a URL or a path."""
         match text.partition(":"):
             case "env", ":", name:
                 symbol = Symbol(SymbolKind.ENVIRONMENT_VARIABLE, name)
-                self._probes.append(_Probe(symbol, partial(os.getenv, name)))
+                self._getters.append(_ValueGetter(symbol, partial(os.getenv, name)))
             case "package", ":", name:
                 version = distribution_version(name)
                 if not version:
@@ -118,38 +118,43 @@ class DependsOn:
             self._add_package_version(package, str(library_version(package)))
 
     def _add_package_version(self, package: str, version: str) -> None:
-        self._probes.append(_Probe(Symbol(SymbolKind.PACKAGE_VERSION, package), lambda: version))
+        self._getters.append(
+            _ValueGetter(Symbol(SymbolKind.PACKAGE_VERSION, package), lambda: version)
+        )
 
     def _add_function(self, function: Callable[..., Any], available: Collection[str]) -> None:
-        """Make the key depend on a function's result, on its code, or on both.
+        """Make the cache key depend on a function in ``depends_on``: on its result, code, or both.
+
+        With ``depends_on=[lambda table: last_update(table)]``, the lambda is called for each key.
+        It gets the cached function's argument of the same name, ``table``.
 
         Args:
-            function: A function that the user has listed in ``depends_on``.
-            available: The cached function's parameters. If these include all that ``function``
-                requires, it is called for each key, with the arguments of the same names.
+            function: The function that the user has listed.
+            available: The names of the cached function's parameters.
         """
         name = getattr(function, "__name__", type(function).__name__)
         is_lambda = name == "<lambda>"
         all_parameters = signature_of(function, follow_wrapped=True).parameters.values()
         parameters = [parameter for parameter in all_parameters if parameter.kind not in VARIADIC]
 
-        unavailable = [
+        # The function can be called only if we have an argument for each required parameter.
+        missing = [
             parameter.name
             for parameter in parameters
             if parameter.default is parameter.empty and parameter.name not in available
         ]
-        if not unavailable:
+        if not missing:
             passed = [parameter.name for parameter in parameters if parameter.name in available]
             symbol = Symbol(SymbolKind.FUNCTION_RESULT, f"{name}()")
-            self._probes.append(_Probe(symbol, function, passed))
+            self._getters.append(_ValueGetter(symbol, function, passed))
         elif is_lambda:  # A lambda is written only to be called, so this must be a mistake.
             raise ValueError(
-                f"a lambda in depends_on= takes {unavailable[0]!r}, which is not an argument of "
+                f"a lambda in depends_on= takes {missing[0]!r}, which is not an argument of "
                 "the cached function"
             )
 
-        # The cached function may itself call this function, with other arguments. A single result
-        # would not show every change that matters then, so the code goes into the key as well.
+        # The cached function may also call this function itself, with other arguments. One result
+        # would then not show every edit that matters, so the code is hashed as well.
         if parameters and not is_lambda:
             self.code.append(function)
 
@@ -160,12 +165,12 @@ class DependsOn:
             arguments: The call's arguments by name. With None, functions that need them are
                 skipped.
         """
-        for probe in self._probes:
-            if not probe.parameters:
-                yield probe.symbol, call_user_code(probe.function)
+        for getter in self._getters:
+            if not getter.parameters:
+                yield getter.symbol, call_user_code(getter.function)
             elif arguments is not None:
-                kwargs = {name: arguments[name] for name in probe.parameters}
-                yield probe.symbol, call_user_code(probe.function, **kwargs)
+                kwargs = {name: arguments[name] for name in getter.parameters}
+                yield getter.symbol, call_user_code(getter.function, **kwargs)
 
     def paths(self) -> Iterator[str]:
         """Yield the files and directories, with globs expanded. An unmatched glob is kept."""

@@ -54,7 +54,7 @@ class FileChanges:
         return self.real_paths[self._watch.absolute(name)]
 
     def has_changed(self, path: str) -> bool:
-        """Return whether a file has changed in the course of the run."""
+        """Return whether a file has changed while the cached function was running."""
         status = files.status_of(path)
 
         # If Python opened the file, compare its size and times with those at that moment.
@@ -64,6 +64,7 @@ class FileChanges:
             stamp_now = stamp_of(status) if status else None
             return stamp_before != stamp_now
 
+        # We may have listed its folder before the run, or have seen it when a library got its name.
         if path in self.added_or_removed or self._has_changed_since_read(path):
             return True
 
@@ -110,10 +111,11 @@ class FileChanges:
         return bool(created) and not created.isdisjoint(path_and_parents(path))
 
     def is_output(self, path: str) -> bool:
-        """Return whether the run wrote a file, or probably did so through native code.
+        """Return whether the cached function wrote a file, or probably did so through native code.
 
-        Native writes cannot be observed. So a file that has changed during the run is taken for its
-        output, unless something shows that the run reads that file.
+        We cannot see the writes of native code, such as Polars' ``write_parquet``. So a file that
+        has changed during the run counts as an output, unless something shows that the function
+        reads it.
         """
         if path in self.written or self.is_in_new_directory(path):
             return True
@@ -121,10 +123,12 @@ class FileChanges:
         may_have_written = (
             self.may_write_natively or os_path.dirname(path) in self._library_output_directories
         )
-        if not may_have_written or path in self.read or not self.has_changed(path):
+        if not may_have_written:
+            return False
+        if path in self.read or not self.has_changed(path):
             return False
 
-        # The file has changed. If it went to a function such as `read_csv`, somebody else did that.
+        # If the file was given to a function such as `read_csv`, then somebody else has changed it.
         if self._has_changed_since_read(path):
             return False
         return not self._strings.is_only_given_to_readers(path)
@@ -172,9 +176,10 @@ class FileChanges:
         return {parent for path in new_paths for parent in path_and_parents(os_path.dirname(path))}
 
     def is_log(self, path: str) -> bool:
-        """Return whether the run appended to a file, or the process has it open for writing.
+        """Return whether a file is a log, and so is neither an input nor an output.
 
-        Only the first call is seen to open a log; later calls write to the open file.
+        A log is a file that the function appends to. Only the first call is seen to open it, so a
+        file that the process already has open for writing counts too.
         """
         if path in self.written:
             return path in self._watch.appended

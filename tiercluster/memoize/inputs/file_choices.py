@@ -66,34 +66,37 @@ class FileChoices:
         """Return the files that the run chose in or below a folder, by type, opened ones first."""
         return self._choices_by_folder.get(folder_path, {})
 
-    def chosen_matches(self, template: Listing) -> list[str]:
-        """Return those matches of an f-string such as ``f"photos/{n}.jpg"`` that the run chose.
+    def used_matches_of(self, fstring_glob: Listing) -> list[str]:
+        """Return the files that the function has used, among those that an f-string could name.
 
-        The list is empty if there is no sign that the run used only some of the matching files.
+        For ``f"photos/{n}.jpg"``, the glob is ``photos/*.jpg``. If the function has opened
+        ``photos/7.jpg``, it does not depend on the other photos. The list is empty if nothing shows
+        which files it has used.
         """
-        # The best evidence is that the run has opened, written or passed on some of the matches.
+        # The best evidence is that it has opened or written a match, or passed one to a library.
         used_files = [*self._opened_choices, *self._written_names]
         used_files += [name for name in self._passed_paths if self._is_existing_choice(name)]
-        used_matches = self._without_hard_coded(template.matches_among(used_files))
+        used_matches = self._without_hard_coded(fstring_glob.matches_among(used_files))
         if used_matches:
             return used_matches
 
-        # Being named by the call is weaker evidence. It is trusted only if there are so many
+        # Weaker evidence is that an argument mentions a match. Trust that only if there are so many
         # matches that depending on all of them would be costly.
-        named_paths = [*self._named, *self._strings.named_directories]
-        named_matches = self._without_hard_coded(template.matches_among(named_paths))
-        if named_matches and _has_more_matches_than(named_files.MAX_GUESSED, template):
-            return named_matches
+        mentioned_paths = [*self._named, *self._strings.named_directories]
+        mentioned_matches = self._without_hard_coded(fstring_glob.matches_among(mentioned_paths))
+        if mentioned_matches and _has_more_matches_than(named_files.MAX_GUESSED, fstring_glob):
+            return mentioned_matches
         return []
 
     def _is_existing_choice(self, name: str) -> bool:
         return os_path.exists(name) and not self._is_only_previewed(name)
 
     def drop_unchosen(self, listing: Listing, names: Sequence[str]) -> list[str]:
-        """Drop the listed files that the run passed over in favour of others of the same type.
+        """Return the files of a directory listing, without those that the function has passed over.
 
-        If it lists ``a.jpg``, ``b.jpg`` and ``c.csv``, and opens only ``a.jpg``, then ``b.jpg`` is
-        dropped. ``c.csv`` is kept, because native code may have read it without our knowledge.
+        Suppose that it lists ``a.jpg``, ``b.jpg`` and ``c.csv``, and opens only ``a.jpg``. It
+        evidently picks among the images, so ``b.jpg`` is dropped. ``c.csv`` is kept, because native
+        code may have read it without our knowledge.
         """
         opened = self._opened_among(names)
         selective_types = self._types_read_selectively(opened)
@@ -216,9 +219,10 @@ class FileChoices:
 
     @lazy_property
     def _previewed_files(self) -> set[str]:
-        """The first file of each listing, if the run opened no other file in that listing.
+        """The files that the function seems to have opened only as a sample of their folder.
 
-        Code often opens the first file to read its header, and then hands all files to a library.
+        Code often lists a folder, opens the first file to read its header, and then hands all files
+        to a library. Opening that file does not show that the others are unused.
         """
         if "0" in self._strings.argument_strings:
             return set()  # The argument is probably an index, which really chose the first file.
@@ -226,9 +230,11 @@ class FileChoices:
         previewed = set[str]()
         for listing, result in self._listings.items():
             names = listing.paths_of(result.names)
-            if names and self._opened_among(names) == {names[0]}:
+            has_opened_only_first = names and self._opened_among(names) == {names[0]}
+            if has_opened_only_first:
                 first_file = self._watch.absolute(names[0])
-                if not self._strings.is_named_after_argument(first_file):
+                is_chosen_by_argument = self._strings.is_named_after_argument(first_file)
+                if not is_chosen_by_argument:
                     previewed.add(first_file)
         return previewed
 

@@ -155,9 +155,11 @@ def _table_path(user: int) -> str:
 def _hash_in_helper(
     files: Mapping[str, os.stat_result], reliable_stamps: Mapping[str, Stamp]
 ) -> dict[str, bytes]:
-    """Have a helper process hash the files, and remember the hashes of those with reliable stamps.
+    """Have a helper process hash the files, and return the hashes by path.
 
-    Files that have been deleted in the meantime are omitted from the result.
+    Args:
+        files: The status of each file, by path. A file that is gone by now is omitted.
+        reliable_stamps: The inode, size and times of those files whose hashes may be remembered.
     """
     try:
         # With a stamp, the helper also stores the hash in the table that all processes share.
@@ -182,7 +184,7 @@ def _hash_in_helper(
                 if path in reliable_stamps:
                     _digests.put(reliable_stamps[path], digest)
             case int(error_number) if error_number not in _NOT_FOUND_ERRORS:
-                digests[path] = b"error %d" % error_number  # Being unreadable is a state, too.
+                digests[path] = b"error %d" % error_number  # The error serves as its hash.
             case _ if os_path.exists(path):
                 # The helper found a different file at that path, or none at all.
                 raise UncheckableInput(

@@ -42,7 +42,7 @@ from .passed_paths import MAX_MISSING_PATHS, PassedPaths
 from .private_names import SecretFilter, has_common_suffix, is_clearly_path
 from .reader_calls import NATIVE_READERS, may_read_computed_name
 from .traces import Kind
-from .value_strings import FileSearch, strings_in
+from .value_strings import FileSearch, FoundFile, strings_in
 from .watching import Caller, FileRead, ListingResult, Watch
 
 # If the files of one group are larger in total, only their stamps are checked.
@@ -120,20 +120,21 @@ class FileRules:
     def __init__(
         self, watch: Watch, strings: CallStrings, project: str, files_in_key: Collection[str]
     ) -> None:
-        """Keep the observations of the run. The results stay empty until `apply` is called."""
-        self._watch = watch
-        self._strings = strings
+        """Keep what is known about a finished run. The results stay empty until `apply`."""
+        self._watch = watch  # the files that Python was seen to use
+        self._strings = strings  # the strings in the code and arguments, which may name files
         self._project = project
         self.changes = FileChanges(watch, strings)
-        self._path_of = self.changes.path_of
+        self._path_of = self.changes.path_of  # makes a name absolute, and resolves links
         self._files_in_key = {self._path_of(name): name for name in files_in_key}
         # This is a copy, since a thread of the run may still be adding to the original.
         self._seen_listings = dict(watch.listings)
 
-        self.files: dict[str, FileInput] = {}
-        self.listings: dict[Listing, Sequence[str]] = {}
-        self.named: list[str] = []
-        self.too_large: set[str] = set()
+        # The results.
+        self.files: dict[str, FileInput] = {}  # the files that the result depends on, by path
+        self.listings: dict[Listing, Sequence[str]] = {}  # its globs, with their matches
+        self.named: list[str] = []  # the existing files that the code or the arguments mention
+        self.too_large: set[str] = set()  # the folders that have too many files to check
 
     def apply(self, result: Any) -> None:
         """Fill in the attributes. ``result`` is what the function returned."""
@@ -245,7 +246,7 @@ class FileRules:
 
             self.files[path] = file
             if read.is_database:
-                self._add_companions(file)
+                self._add_companions(file)  # such as its write-ahead log
 
     def _add_new_downloads(self) -> None:
         """Add the files that a library has fetched during the run, and then loaded."""
@@ -345,15 +346,16 @@ class FileRules:
                 yield read.name
 
     def _is_relevant_library_lookup(self, name: str) -> bool:
-        """Return whether the result depends on a missing file that a library looked for.
+        """Return whether the result depends on a missing file that a library has looked for.
 
-        Libraries also look for their own files, and test whether a private text is a path. So a
-        lookup matters only if the call names the file, or if it may be a setting such as ``.env``.
+        If so, creating that file later must cause a miss. But libraries also look for their own
+        files, and test whether arbitrary text is a path. So a lookup counts only if the user's code
+        or arguments mention the file, or if the file may hold the user's settings or data.
         """
         if self._watch.absolute(name) in self._missing_named_files or self._is_settings_file(name):
             return True
 
-        # The name will be stored in the cache, so it has to be a file name and not a private text.
+        # The name will be stored in the cache for all to see, so it must not be the user's text.
         base_name = os_path.basename(name)
         is_safe_to_store = self._strings.is_named_in_code(name) or has_common_suffix(base_name)
         if not is_safe_to_store:
@@ -367,18 +369,21 @@ class FileRules:
     def _missing_for_native_code(self) -> Iterator[str]:
         """Yield the files that native code or another process may have looked for and not found.
 
-        We cannot see those lookups, so this guesses from the file names in the code and arguments.
-        The caller filters out the files that do exist.
+        If such a file appears later, the result may change. We cannot see those lookups, so this
+        guesses from the file names in the code and arguments. The caller skips the files that
+        exist.
         """
         yield from self._strings.argument_paths
         yield from self._missing_files_passed_to_programs()
 
-        # Code that tests for a file, or catches the error of a missing one, can do without it.
+        # A missing file usually makes the function fail. It can have succeeded without the file
+        # only if it tests for files, or catches read errors.
         identifiers = self._strings.identifiers
         tests_existence = any(test in identifiers for test in files.EXISTENCE_TESTS)
         if tests_existence or self._catches_read_errors:
             yield from self._missing_files_named_in_code()
 
+        # An argument may have been tried as a file's name, and the error caught.
         if self._catches_read_errors:
             yield from self._arguments_that_may_have_failed()
 
@@ -425,7 +430,10 @@ class FileRules:
     # --- rule 2: what the call names ------------------------------------------------------------
 
     def _add_named_files(self) -> None:
-        """Add the files, globs and folders that the call names, which native code may have read."""
+        """Make the result depend on the files and folders that the code or arguments mention.
+
+        Native code, such as Polars, may have read any of them without Python reporting it.
+        """
         # The arguments of a program that the run started may name files, too.
         command_words = [
             word
@@ -461,7 +469,7 @@ class FileRules:
                 self._add_glob(listings)
 
         for listings in self._strings.find_templates():
-            self._add_template(listings)
+            self._add_files_of_fstring(listings)
 
     def _was_expanded_by_user(self, pattern: str) -> bool:
         return any(
@@ -471,34 +479,41 @@ class FileRules:
         )
 
     def _add_named_folders(self, command_words: Iterable[str]) -> None:
-        """Add the folders that the call names or passes to a program, or that inner calls use."""
-        folders = self._strings.find_folders()
+        """Make the result depend on the folders that the code, arguments or commands mention."""
+        # Skip a folder that only serves to build longer paths, as in ``DATA / "a.csv"``.
         folders = [
-            name for name in folders if not self._passed_paths.can_replace_whole_folder(name)
+            name
+            for name in self._strings.find_folders()
+            if not self._passed_paths.can_replace_whole_folder(name)
         ]
 
+        # Add the folders on the command line of any program that the function has started.
         for word in command_words:
             if os_path.isdir(word) and is_specific_path(word):
                 folders.append(word)
+
         for name in folders:
             self._add_folder(os_path.normpath(name))
 
+        # The function may have called other cached functions, which depend on folders too.
         for name, file_types in sorted(self._watch.folders):
             self._add_check_for_new_files(name, file_types)
 
     def _add_passed_paths(self) -> None:
-        """Add the files, folders and globs that the run has passed to code which may read them."""
-        # A path below a folder that the call names always matters. Any other must look like data.
-        names = [
-            *self._passed_paths.in_named_folders,
-            *filter(self._may_be_data, self._passed_paths.elsewhere),
-        ]
+        """Make the result depend on the paths that the function may have passed to native code.
+
+        These are the paths that it has turned into strings, as in ``str(DATA / "a.csv")``. Each may
+        be a file, a folder or a glob.
+        """
+        # A path counts if it is in a folder that the code or arguments mention, or looks like data.
+        passed = self._passed_paths
+        names = [*passed.in_named_folders, *filter(self._may_be_data, passed.elsewhere)]
         self._add_possibly_read_files(list(filter(os_path.isfile, names)))
 
         missing = []
         for name in names:
             if os_path.isdir(name):
-                if not self._strings.is_only_a_prefix(name):
+                if not self._strings.is_only_a_prefix(name):  # of longer paths
                     self._add_folder(name)
             elif not os_path.exists(name) and self._path_of(name) not in self.changes.read:
                 missing.append(name)
@@ -521,24 +536,19 @@ class FileRules:
         return os_path.isfile(path)
 
     def _add_files_in_value(self, value: Any) -> None:
-        """Add the files and folders that a table, a long list or a library's object names."""
-        # Searching is slow. It is exhaustive only if native code may open a file in any one cell.
-        is_exhaustive = self.may_read_cells_natively
-        locate_anywhere = partial(self._strings.locate, max_directories=None)
-        search = FileSearch(
-            locate=locate_anywhere if is_exhaustive else self._strings.locate,
-            is_exhaustive=is_exhaustive,
-            is_worth_searching=lambda sample: self._may_read_all_of(value, sample),
-        )
-        search.search([value])
-        if not search.found:
+        """Make the result depend on the files and folders that are named inside a large value.
+
+        For example, a table may have a column of image paths, which native code may have read.
+        """
+        found = self._search_for_files(value)
+        if not found:
             return
-        if len(search.found) >= files.MAX_FILES:  # The search stopped early.
+        if len(found) >= files.MAX_FILES:  # The search stopped early.
             self._watch.is_incomplete = True
 
-        # The first strings of each value are among the call's strings, which were handled earlier.
+        # The first few strings of each value were handled earlier, with the strings in the code.
         handled = self._strings.all_strings
-        new_names = {file.name for file in search.found if slashed(file.text) not in handled}
+        new_names = {file.name for file in found if slashed(file.text) not in handled}
         data_names = [
             name for name in sorted(new_names) if not self._is_software(self._watch.absolute(name))
         ]
@@ -547,6 +557,20 @@ class FileRules:
         for name in data_names:
             if os_path.isdir(name) and is_specific_path(name):
                 self._add_folder(name)
+
+    def _search_for_files(self, value: Any) -> list[FoundFile]:
+        """Return the existing files and folders that the strings in a large value name."""
+        # Trying every string in every directory is slow. It is needed only if native code may open
+        # a file that is named in any single cell of a table.
+        is_exhaustive = self.may_read_cells_natively
+        locate_anywhere = partial(self._strings.locate, max_directories=None)
+        search = FileSearch(
+            locate=locate_anywhere if is_exhaustive else self._strings.locate,
+            is_exhaustive=is_exhaustive,
+            is_worth_searching=lambda sample: self._may_read_all_of(value, sample),
+        )
+        search.search([value])
+        return search.found
 
     @lazy_property
     def may_read_cells_natively(self) -> bool:
@@ -565,11 +589,11 @@ class FileRules:
         return self._choices.may_read_unopened(sample)
 
     def _add_glob(self, listings: Iterable[Listing]) -> None:
-        """Add everything that matches a glob which a library expands, and the list of matches."""
+        """Make the result depend on the files that match a glob, and on which files match."""
         for listing in self._select_expandable(listings):
             names = listing.names()
-            # A library fails on a glob without matches. So unless the code catches such errors, a
-            # glob without matches was not used, and its list of matches is not an input.
+            # Libraries raise an error for a glob without matches. The function has succeeded, so it
+            # cannot have used such a glob, unless it catches that error.
             if names or self._catches_read_errors:
                 self.listings.setdefault(listing, names)
 
@@ -578,33 +602,33 @@ class FileRules:
                 self._add_input_or_output(FileInput(path))
             self._add_folders_among(paths, listing)
 
-    def _add_template(self, listings: Sequence[Listing]) -> None:
-        """Add the files that an f-string such as ``f"{city}.csv"`` may name.
+    def _add_files_of_fstring(self, listings: Sequence[Listing]) -> None:
+        """Make the result depend on the files that an f-string like ``f"{city}.csv"`` may name.
 
-        If the run is known to have used particular matches, for example because it opened them,
-        only those are added. Otherwise native code may have read any match, so all are added.
+        If the function is known to have used particular matches, for example because it opened
+        them, only those count. Otherwise native code may have read any match, so all of them count.
 
         Args:
             listings: The f-string as a glob (``*.csv``), in each directory that it may refer to.
         """
         globs = self._select_expandable(listings)
-        used_matches_by_glob = {glob: self._choices.chosen_matches(glob) for glob in globs}
-        has_used_matches = any(used_matches_by_glob.values())
+        used_matches_by_glob = {glob: self._choices.used_matches_of(glob) for glob in globs}
+        has_used_any_match = any(used_matches_by_glob.values())
 
         # If nothing matches at all, ``city`` may contain a subdirectory, as in "france/paris".
-        if not has_used_matches and not any(glob.has_matches() for glob in globs):
+        if not has_used_any_match and not any(glob.has_matches() for glob in globs):
             for glob in globs:
                 self._add_nested_matches(glob)
 
         for glob, used_matches in used_matches_by_glob.items():
-            # The working directory is only a fallback, for when no match was used elsewhere.
-            is_needless_fallback = glob.directory == "." and has_used_matches
             if used_matches:
                 self._add_used_matches(glob, used_matches)
-            elif not is_needless_fallback:
+            elif glob.directory == "." and has_used_any_match:
+                continue  # The f-string evidently refers to another directory than the current one.
+            else:
                 self._add_all_matches(glob)
 
-    def _add_used_matches(self, template: Listing, used_matches: Sequence[str]) -> None:
+    def _add_used_matches(self, fstring_glob: Listing, used_matches: Sequence[str]) -> None:
         """Add the matches of an f-string that the run is known to have read or written."""
         names = list(used_matches)
 
@@ -613,66 +637,72 @@ class FileRules:
         outputs = self._outputs_among(used_matches)
         if outputs:
             names += outputs
-            names += self._strings.fill_template(template)
+            names += self._strings.fill_template(fstring_glob)
 
-        self._add_matches(template, names)
+        self._add_matches(fstring_glob, names)
 
-    def _add_all_matches(self, template: Listing) -> None:
-        """Add the files that match an f-string, when it is unknown which of them the run read."""
-        matches = template.paths()
+    def _add_all_matches(self, fstring_glob: Listing) -> None:
+        """Make the result depend on the files that match an f-string, since it may have read any.
+
+        For ``f"plot_{n}.png"``, the ``fstring_glob`` is ``plot_*.png``.
+        """
+        matches = fstring_glob.paths()
 
         outputs = self._outputs_among(matches)
         if outputs:
-            # The f-string is used for writing, so most matches are probably outputs of other calls.
-            # Add only this call's outputs, and the matches that its own strings name.
-            named_matches = list(self._strings.fill_template(template))
-            self._add_matches(template, outputs + named_matches)
+            # The function writes such files, so most matches are probably the outputs of other
+            # calls. Keep only this call's outputs, and the matches that one of its strings would
+            # produce.
+            named_matches = list(self._strings.fill_template(fstring_glob))
+            self._add_matches(fstring_glob, outputs + named_matches)
             return
 
+        # Code that catches read errors may have tried a file that does not exist yet.
         if self._catches_read_errors:
-            self._add_check_for_new_matches(template, has_matches=bool(matches))
-        self._add_matches(template, matches)
+            self._add_check_for_new_matches(fstring_glob, has_matches=bool(matches))
+        self._add_matches(fstring_glob, matches)
 
-    def _add_matches(self, template: Listing, names: Sequence[str]) -> None:
-        self._add_possibly_read_files(names, group=template)
-        self._add_folders_among(names, template)
+    def _add_matches(self, fstring_glob: Listing, names: Sequence[str]) -> None:
+        self._add_possibly_read_files(names, group=fstring_glob)
+        self._add_folders_among(names, fstring_glob)
 
     def _outputs_among(self, names: Iterable[str]) -> list[str]:
         return [name for name in names if self.changes.is_output(self._path_of(name))]
 
-    def _add_check_for_new_matches(self, template: Listing, *, has_matches: bool) -> None:
+    def _add_check_for_new_matches(self, fstring_glob: Listing, *, has_matches: bool) -> None:
         """Make a new match of an f-string cause a miss, since the run may have missed that file."""
         # Without matches or a common suffix, it is probably just a message that contains a period.
-        is_file_name = has_matches or has_common_suffix(template.pattern.replace("*", ""))
+        is_file_name = has_matches or has_common_suffix(fstring_glob.pattern.replace("*", ""))
         if is_file_name:
-            self.listings.setdefault(template, template.names())
+            self.listings.setdefault(fstring_glob, fstring_glob.names())
 
-    def _add_nested_matches(self, template: Listing) -> None:
-        """Add the matches of an f-string in all subdirectories of its directory.
+    def _add_nested_matches(self, fstring_glob: Listing) -> None:
+        """Make the result depend on the files that an f-string may name in subdirectories.
 
         For example, ``DATA / f"{name}.csv"`` refers to a nested file if ``name`` is "2024/sales".
         """
-        directory, pattern = template
+        directory, pattern = fstring_glob
         is_bare_suffix = pattern == file_type_of(pattern)  # like ``*.csv``, unlike ``run_*.csv``
         if not is_bare_suffix or not is_specific_path(directory):
             return
 
-        # If the run chose particular files of this type, it does not depend on the others.
-        chosen_by_type = self._choices.chosen_in(self._path_of(directory))
-        if pattern in chosen_by_type:
+        # If the function has picked particular files of this type, it does not depend on the
+        # others.
+        chosen_files_by_type = self._choices.chosen_in(self._path_of(directory))
+        if pattern in chosen_files_by_type:
             return
 
         folder = Folder(directory, self._watch.exclusions.excludes_path)
         if not folder.is_too_large:
-            self._add_files_of_type(folder, template)
+            self._add_files_of_type(folder, fstring_glob)
         elif pattern in folder.file_types():
-            self.too_large.add(directory)
+            self.too_large.add(directory)  # The user will be told that it cannot be checked.
 
     def _add_folder(self, name: str) -> None:
-        """Make the result depend on the files below a folder that the run may have read.
+        """Make the result depend on the files below a folder that the function may have read.
 
-        If the run chose particular files of one type, such as ``photos/7.jpg``, the other files of
-        that type are left out.
+        If it has picked particular files of one type, such as ``photos/7.jpg``, then the other
+        files of that type are left out.
         """
         path = self._path_of(name)
         if path in self.files or not self._may_be_input(path):
@@ -685,14 +715,15 @@ class FileRules:
             self.too_large.add(name)
             return
 
-        # If the run has chosen files only to write them, it may have read the others of that type.
-        # For example, it writes ``total.csv`` from all the other CSV files.
-        chosen_by_type = self._choices.chosen_in(path)
+        # Files that it has only written do not show which others it has read. For example, it may
+        # write ``total.csv`` from all the other CSV files. So the others are inputs after all.
+        chosen_by_type = self._choices.chosen_in(path)  # such as {"*.jpg": ["photos/7.jpg"]}
         for file_type, chosen in chosen_by_type.items():
             are_all_outputs = all(self.changes.is_output(self._path_of(file)) for file in chosen)
             if are_all_outputs:
                 self._add_all_but_outputs(folder, Listing(name, file_type), outputs=chosen)
 
+        # Add the files of all other types, even those that were deleted during the run.
         self._add_folder_contents(name, folder, skipped_types=chosen_by_type.keys())
         self._add_removed_files(path, chosen_types=chosen_by_type.keys())
 
@@ -713,8 +744,8 @@ class FileRules:
         if not is_argument:
             file_types -= SOURCE_TYPES
 
-        # Add the existing files, and note the types that include no outputs. Only those types are
-        # checked for new files, or one call's output would make other calls' results stale.
+        # Add the existing files, type by type. A new file should cause a miss only if the function
+        # writes no files of its type. Otherwise, each call's output would outdate the other calls.
         input_only_types = []
         for file_type in sorted(file_types):
             are_all_inputs = self._add_files_of_type(folder, Listing(name, file_type))
@@ -756,9 +787,10 @@ class FileRules:
         return bool(names)
 
     def _add_all_but_outputs(self, folder: Folder, group: Listing, outputs: Iterable[str]) -> None:
-        """Add a folder's files of one type, except those that resemble this call's outputs.
+        """Make the result depend on a folder's files of one type, except for likely outputs.
 
-        If this call wrote ``plot_3.png``, then ``plot_4.png`` is the output of another call.
+        If this call wrote ``plot_3.png``, then ``plot_4.png`` is probably the output of another
+        call. ``group`` holds the folder's name and the type, such as ``*.png``.
         """
         folder_path = self._path_of(group.directory)
 
@@ -812,16 +844,17 @@ class FileRules:
     # --- rule 3: what the run lists -------------------------------------------------------------
 
     def _add_listed_files(self) -> None:
-        """Add the directory listings that the run made, and the files in them that it may use."""
+        """Make the result depend on the folders that the function listed, and on their files."""
         for listing, result in self._seen_listings.items():
             if not self._is_listing_an_input(listing, result):
                 continue
 
+            # A file that appears or disappears must cause a miss.
             self.listings[listing] = result.names
             if len(result.names) >= files.MAX_FILES:
                 self.too_large.add(listing.directory)
 
-            # If the run opened only some of the listed files, the others' contents do not matter.
+            # So must an edit of a listed file, unless the function has opened only other files.
             names = self._choices.drop_unchosen(listing, listing.paths_of(result.names))
             self._add_possibly_read_files(names, group=listing)
 
@@ -851,10 +884,10 @@ class FileRules:
     # --- rule 4: what the run writes ------------------------------------------------------------
 
     def _add_written_files(self, result: Any) -> None:
-        """Add the files that the run wrote for the user, since a hit would not write them again.
+        """Record the files that the function wrote, so that deleting one causes a miss.
 
-        Args:
-            result: What the function returned, which may contain the names of such files.
+        A cache hit would not write them again. ``result`` is what the function returned, which may
+        contain their names.
         """
         if not (self.changes.written or self.changes.may_write_natively):
             return
@@ -887,10 +920,12 @@ class FileRules:
     # --- for all rules --------------------------------------------------------------------------
 
     def _add_input_or_output(self, file: FileInput) -> bool:
-        """Add an existing file that Python was not seen to read, as an output if the run wrote it.
+        """Make the result depend on a file that Python was not seen to read.
+
+        The file is recorded as an output if the function wrote it, and otherwise as an input.
 
         Returns:
-            Whether the file is a new input. If so, the caller may have to add related files.
+            True only if the file was recorded as an input just now.
         """
         path = self._path_of(file.name)
         is_already_handled = path in self.files or path in self.changes.read

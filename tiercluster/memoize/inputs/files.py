@@ -95,7 +95,9 @@ _COMPANION_SUFFIXES = {
 
 
 def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
-    """Return the hash of a file and its companions, or of each file below a directory, by path.
+    """Return the hash of a file, or of each file below a directory, by path.
+
+    A file's companions, such as the write-ahead log of a database, are hashed too.
 
     Args:
         path: The file or directory. If nothing is there, the result is empty.
@@ -105,7 +107,7 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
         SerializationError: The directory holds more than `MAX_FILES`.
         UncheckableInput: The path is a pipe or a device, or a file cannot be hashed.
     """
-    other_states: dict[str, bytes] = {}  # of directories, and of paths that cannot be read
+    markers: dict[str, bytes] = {}  # in place of a hash, for directories and unreadable paths
     regular_files: dict[str, os.stat_result] = {}  # These are hashed together at the end.
     visited_inodes = set[tuple[int, int]]()
     pending = [path, *_nonempty_companions(path)]
@@ -117,30 +119,34 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
             if stat.S_ISREG(status.st_mode):
                 regular_files[current] = status
             elif stat.S_ISDIR(status.st_mode) and with_directories:
-                other_states[current] = DIRECTORY
+                markers[current] = DIRECTORY
                 inode = (status.st_dev, status.st_ino)
                 if inode not in visited_inodes:  # Symbolic links can form a loop.
                     visited_inodes.add(inode)
                     pending += _list_data_entries(current)
         except (FileNotFoundError, NotADirectoryError, ValueError):
             continue  # Nothing is there, or the path is invalid.
-        except OSError as error:  # Being unreadable is a state, too, which may change later.
-            other_states[current] = b"error %d" % (error.errno or 0)
+        except OSError as error:  # Record the error, to notice if the path becomes readable.
+            markers[current] = b"error %d" % (error.errno or 0)
         else:
-            # A pipe inside a directory is ignored, but one that was asked for is an error.
-            if current == path and _is_stream(status):
-                raise UncheckableInput(
-                    f"the stream {path} cannot be checked without consuming it; read it first, "
-                    "and pass the content as an argument"
-                )
+            if current == path:  # A pipe or device inside a directory is simply ignored.
+                _refuse_if_stream(path, status)
 
-        if len(other_states) + len(regular_files) + len(pending) > MAX_FILES:
+        if len(markers) + len(regular_files) + len(pending) > MAX_FILES:
             raise SerializationError(
                 f"{path} holds more than {MAX_FILES} files, which is too many to check; in "
                 "depends_on=, list a single file that changes whenever they do"
             )
 
-    return other_states | hash_files(regular_files)
+    return markers | hash_files(regular_files)
+
+
+def _refuse_if_stream(path: str, status: os.stat_result) -> None:
+    if _is_stream(status):
+        raise UncheckableInput(
+            f"the stream {path} cannot be checked without consuming it; read it first, "
+            "and pass the content as an argument"
+        )
 
 
 def _nonempty_companions(path: str) -> Iterator[str]:
@@ -400,8 +406,8 @@ class RealPaths(dict[str, str]):
         if name in ("", os.curdir, os.pardir) or os_path.islink(path):
             real_path = os_path.realpath(path)
         else:
-            # This is not a link, so only its directory needs resolving, and that is remembered for
-            # the other files in it. With a final slash, the directory takes the branch above.
+            # This is not a link, so only its directory needs resolving. Looking the directory up in
+            # this dict remembers it for the other files there. Its final slash ends the recursion.
             real_directory = self[os_path.join(directory, "")]
             real_path = os_path.join(real_directory, name)
 

@@ -146,10 +146,10 @@ def _snapshot_python(random: Any) -> Snapshot:
     if not isinstance(generator, _random.Random):  # the program has replaced the function
         return _snapshot_of_python_state(random.getstate())
 
-    # Each miss takes two snapshots, and `getstate` is slow because it creates 625 numbers. So read
-    # the object's raw memory first, and reuse the previous state if that memory is unchanged.
+    # `getstate` is slow because it creates 625 numbers, and each cache miss needs it twice. So read
+    # the object's raw memory first, and reuse the previous state if that is unchanged.
     memory = _ctypes().string_at(id(generator) + _HEADER_BYTES, _PYTHON_BYTES)
-    contents = (memory, cast("Any", generator).gauss_next)
+    contents = (memory, cast("Any", generator).gauss_next)  # `gauss` keeps a number for later
     state = _latest_python_state.get(contents)
     if state is None:
         state = random.getstate()
@@ -173,14 +173,18 @@ def _restore_python(random: Any, packed: bytes) -> None:
 
 
 def _snapshot_numpy(random: Any) -> Snapshot:
-    """Return the state of the generator in the module `numpy.random`."""
+    """Return the state of the generator in the module `numpy.random`.
+
+    The snapshot's ``pack`` returns the bytes from which the state can be restored, if it can.
+    """
     bit_generator = random.get_bit_generator()
     if type(bit_generator) is not random.MT19937:
         # The program has installed another algorithm, whose state we can compare but not restore.
         state = repr(random.get_state(legacy=False))
         return Snapshot(state, pack=lambda: b"", is_seeded=lambda: True)
 
-    # `get_state` is slow, so it is called only if the generator's memory has changed.
+    # Serializing the state is slow. So read the generator's raw memory first, and reuse the
+    # previous result if that memory is unchanged.
     memory = _ctypes().string_at(bit_generator.ctypes.state_address, _NUMPY_BYTES)
     packed = _latest_numpy_state.get(memory) or _pack_numpy(random, memory)
     is_seeded = partial(_is_numpy_seeded, bit_generator.seed_seq, packed)

@@ -130,9 +130,9 @@ class InputChecker(NamedTuple):
         return False
 
     def is_untracked(self, recorded: Input) -> bool:
-        """Return whether the function's ``untracked`` option excludes a recorded input.
+        """Return whether the user has listed an input of a stored result in ``untracked=``.
 
-        The user may have extended the option since the result was stored.
+        The user may have added it since the result was stored. The input is then no longer checked.
         """
         if not self.untracked:
             return False
@@ -144,6 +144,7 @@ class InputChecker(NamedTuple):
                 return True
 
         # Each ``pattern_for_...`` method returns the entry of ``untracked`` that matches, if any.
+        # ``recorded.option`` is the usual entry for the input, such as "env:API_KEY".
         match recorded.kind:
             case Kind.VARIABLE | Kind.SETTINGS:
                 return bool(self.pattern_for_variable(name))
@@ -182,7 +183,10 @@ class InputChecker(NamedTuple):
         return replace(wanted, states=() if state is None else (state,))
 
     def read_states(self, inputs: Sequence[Input]) -> list[bytes | None]:
-        """Return the current state of each input, or None if it is unknown. This reads files."""
+        """Return a short hash of each input as it is now, or None if that is unknown.
+
+        This reads files.
+        """
         # All files are requested at once, so that they can be hashed in parallel.
         paths = [self.path_of(wanted) for wanted in inputs if wanted.kind in HASHED]
         file_hashes: dict[str, bytes] = {}
@@ -192,9 +196,9 @@ class InputChecker(NamedTuple):
 
         # Likewise, the values of each helper under `functools.cache` are hashed only once.
         helpers = {os.fsdecode(wanted.name) for wanted in inputs if wanted.kind is Kind.MEMO}
-        memo_states = {name: memo_values.read_states(name) for name in helpers}
+        hashes_by_helper = {name: memo_values.read_states(name) for name in helpers}
 
-        states = [self._read_state(wanted, file_hashes, memo_states) for wanted in inputs]
+        states = [self._read_state(wanted, file_hashes, hashes_by_helper) for wanted in inputs]
         return [None if state is None else state[:STATE_BYTES] for state in states]
 
     def _read_state(
@@ -276,11 +280,13 @@ class InputChecker(NamedTuple):
     # --- nested cached calls --------------------------------------------------------------------
 
     def report_to_callers(self, trace: Trace) -> None:
-        """Make the inputs of a nested cached call inputs of the cached functions that called it.
+        """After a cache hit, pass the result's inputs on to the cached functions that called it.
 
-        A cache hit reads nothing itself, so those functions would not otherwise learn of them.
+        If ``outer`` calls ``inner``, then ``outer`` depends on the files that ``inner`` reads. But
+        a hit of ``inner`` reads nothing. So its stored list of inputs, ``trace``, is reported
+        instead.
         """
-        if not is_watched():
+        if not is_watched():  # No cached function is running.
             return
 
         if trace.used_network:
@@ -293,7 +299,7 @@ class InputChecker(NamedTuple):
             name = self.path_of(recorded)
             is_on_disk = recorded.kind in ON_DISK
             watches = watches_of_file(name) if is_on_disk else watches_of_variable(name)
-            for watch in watches:
+            for watch in watches:  # one for each calling function
                 self._report_to(watch, recorded, name)
 
     def _report_to(self, watch: Watch, recorded: Input, name: str) -> None:
@@ -328,7 +334,8 @@ class InputChecker(NamedTuple):
             case Kind.SETTINGS:
                 watch.has_iterated_environment = True
             case Kind.SECRET:
-                # To a caller, a name such as ``api_key`` may mean the key of another client.
+                # Pass on only an environment variable. A name such as ``api_key`` belongs to one
+                # client, and may mean another client's key in the calling function.
                 if name in os.environ:
                     watch.record_variable(name, os.environ[name], Caller.LIBRARY)
             case Kind.LIBRARY:

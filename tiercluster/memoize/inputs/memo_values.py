@@ -85,13 +85,14 @@ class MemoValues:
     def update(
         self, memoized: Any, *, is_by_cached_call: bool, may_change_new_values: bool = False
     ) -> None:
-        """Compare the function's entries with those at the last update.
+        """Look at the values in a `functools.cache` function again, and record which have changed.
 
         Args:
-            memoized: The memoized function.
-            is_by_cached_call: Whether a cached call has made all additions and changes since then.
-            may_change_new_values: Whether that call's code changes the values that it gets. A new
-                value was not hashed before that, so its hashes cannot show the change.
+            memoized: The function.
+            is_by_cached_call: Whether everything since the last update happened during a call of
+                one of tiercluster's cached functions. If so, we saw how any new value was loaded.
+            may_change_new_values: Whether that call's code modifies the values that it gets. A new
+                value has no earlier hash to compare with, so it is assumed to be modified.
         """
         if memoized.cache_info().currsize > MAX_ENTRIES:
             self._stop_following(memoized)
@@ -112,13 +113,20 @@ class MemoValues:
             entries[entry_id] = entry
             self._rehash(entry, is_by_cached_call=is_by_cached_call)
 
+            # A random generator, too, changes whenever it is used.
             is_newly_loaded = is_new and is_by_cached_call and entry.is_mutable
             if is_newly_loaded and (may_change_new_values or is_random_generator(type(value))):
                 self._count_change(entry)
         self._entries = entries
 
     def _rehash(self, entry: _Entry, *, is_by_cached_call: bool) -> None:
-        """Update an entry's hashes if that is needed, and record whether its value has changed."""
+        """Hash a memoized value again, and record whether it has been modified.
+
+        A value is *reproducible* if we saw it being loaded, and nobody has modified it since.
+        ``is_by_cached_call`` says whether a cached function has run since the last hash, as opposed
+        to the rest of the program.
+        """
+        # An immutable value is hashed at most once, and not at all if it is reproducible.
         needs_first_hash = entry.digest is None and not entry.is_reproducible
         if not (entry.is_mutable or needs_first_hash):
             return
@@ -126,9 +134,9 @@ class MemoValues:
         fingerprint = self._fingerprint(entry.value)
         if entry.digest is not None:
             if not is_by_cached_call and fingerprint.digest != entry.digest:
-                entry.is_reproducible = False
+                entry.is_reproducible = False  # The rest of the program has modified it.
             elif fingerprint.digest_without_caches != entry.digest_without_caches:
-                self._count_change(entry)
+                self._count_change(entry)  # A cached function has, beyond filling its caches.
         entry.digest = fingerprint.digest
         entry.digest_without_caches = fingerprint.digest_without_caches
 
@@ -255,11 +263,13 @@ def depends_only_on_arguments(memoized: Any) -> bool:
     if type(function) is not FunctionType or function.__closure__:
         return False
 
+    # It must not import anything, or use a name such as ``open`` or ``read_csv``.
     analysis = analyze(function.__code__)
-    if analysis.imports or any(
-        map(_READING_NAME.fullmatch, analysis.names_read - {function.__name__})
-    ):
+    other_names = analysis.names_read - {function.__name__}
+    if analysis.imports or any(_READING_NAME.fullmatch(name) for name in other_names):
         return False
+
+    # The only globals that it may use are itself and the module `math`.
     global_names = {use.name for use in analysis.uses if use.is_global}
     used_values = [function.__globals__[name] for name in global_names & set(function.__globals__)]
     return all(value is memoized or value is math for value in used_values)
@@ -285,7 +295,10 @@ def _is_replaced(memoized: Any) -> bool:
 
 
 def _items_of(memoized: Any) -> list[tuple[Any, Any]]:
-    """Return a memoized function's keys and values, which only the garbage collector can see."""
+    """Return the keys and values that a function under `functools.cache` has stored.
+
+    There is no API for that, so this asks the garbage collector what the function refers to.
+    """
     info = memoized.cache_info()
     if info.currsize == 0:
         return []
@@ -297,16 +310,16 @@ def _items_of(memoized: Any) -> list[tuple[Any, Any]]:
     if info.maxsize is None:
         return list(table.items())
 
-    # With a size limit, the table maps each key to a node of a linked list. But the referents
-    # include the contents of those nodes, in the order key, value, key, value.
+    # With a size limit, the table's values are opaque nodes of a linked list. But ``referents``
+    # also has each key, directly followed by its value. So find each key there, and take the next.
     remaining_key_ids = {id(key) for key in list(table)}
     items = []
-    follows_key = False
+    is_value = False
     for referent, next_referent in pairwise(referents):
-        if follows_key:  # This is a value, even if the same object is also a key.
-            follows_key = False
+        if is_value:  # Skip it, even if the same object is also a key.
+            is_value = False
         elif id(referent) in remaining_key_ids:
             remaining_key_ids.remove(id(referent))
             items.append((referent, next_referent))
-            follows_key = True
+            is_value = True
     return items

@@ -40,7 +40,7 @@ from .files import (
     user_cache_directories,
 )
 from .folders import NO_SUFFIX, file_type_of, names_that_may_exist
-from .reader_calls import Operand, find_reader_operands, is_only_read_in_query
+from .reader_calls import Mention, find_mentions_passed_to_readers, is_only_read_in_query
 from .value_strings import (
     MAX_SEARCHED,
     VariableString,
@@ -152,13 +152,17 @@ class CallStrings:
         named = [
             path
             for path in self._find_files_named_in_full()
-            if _base_name(path) not in self._unread_setting_names
+            if _base_name(path) not in self._names_in_unread_attributes
         ]
         arguments = [path for path in named if _base_name(path) in self._argument_base_names]
         return named + self._find_derived_files(arguments)
 
     def _find_files_named_in_full(self) -> Iterator[str]:
-        """Look up each possible file name in each directory that the call names."""
+        """Yield the existing files whose whole name is a string in the code or the arguments.
+
+        Each name is tried in the working directory, and in each directory that those strings
+        mention.
+        """
         names = set(self._complete_names)
         # A file name need not have a suffix, so single words are tried as well.
         for text in (*self._top_level_arguments, *self.code_strings):
@@ -169,17 +173,18 @@ class CallStrings:
             paths = [_join(directory, name) for name in names_that_may_exist(directory, names)]
             yield from sorted(path for path in paths if os_path.isfile(path))
 
-        yield from self._find_files_in_outer_directories()
+        # The code may also start from the home directory, or from the parent of a path.
+        yield from self._find_files_in_home_and_parents()
 
-    def _find_files_in_outer_directories(self) -> Iterator[str]:
+    def _find_files_in_home_and_parents(self) -> Iterator[str]:
         """Look in the home and parent directories for the file names that exist nowhere else."""
-        if not self._outer_directories:
+        if not self._home_and_parents:
             return
 
         for name in self._complete_names:
             is_found = any(os_path.isfile(path) for path in self._candidate_paths(name))
             if not is_found:
-                yield from filter(os_path.isfile, self._outer_candidate_paths(name))
+                yield from filter(os_path.isfile, self._paths_in_home_and_parents(name))
 
     def _find_derived_files(self, paths: Sequence[str]) -> list[str]:
         """Return the existing files whose names the code may derive from these paths.
@@ -312,39 +317,42 @@ class CallStrings:
     def is_only_given_to_readers(self, path: str) -> bool:
         """Return whether the code uses a file's name only in calls such as ``read_csv(name)``.
 
-        If so, the run cannot have written the file. In case of doubt, the answer is False.
+        If so, the function cannot have written the file. In case of doubt, the answer is False.
         """
-        # Find the literals, variables and parameters that hold the name.
         name = _base_name(path)
-        operands = [Operand(text, is_literal=True) for text in self._literals_by_base_name[name]]
-        for variable, text, _is_path in (*self.variable_strings, *self._strings_in_arguments):
-            if _base_name(text) == name:
-                operands.append(Operand(variable or "", is_literal=False))
+        mentions = self._literals_and_variables_holding(name)
 
-        # A longer string may be an SQL query that writes the file.
+        # The name may also be inside an SQL query, which must then only read the file.
         queries = [text for text in self.code_strings if name in text and _base_name(text) != name]
         if not all(is_only_read_in_query(query, name) for query in queries):
             return False
 
         # An f-string such as ``f"plot_{n}.png"`` may produce the name, for an unknown purpose.
         matches_f_string = self.guess_output_pattern(path) != file_type_of(path)
-        is_name_in_code = bool(operands or queries)
+        is_name_in_code = bool(mentions or queries)
         if matches_f_string or not is_name_in_code:
             return False
 
-        is_only_passed_to_readers = self._reader_operands
-        return all(is_only_passed_to_readers.get(operand) for operand in operands)
+        return all(self._is_only_passed_to_readers.get(mention) for mention in mentions)
+
+    def _literals_and_variables_holding(self, name: str) -> list[Mention]:
+        """Return the string literals, variables and parameters that end in a file's base name."""
+        mentions = [Mention(text, is_literal=True) for text in self._literals_by_base_name[name]]
+        for variable, text, _is_path in (*self.variable_strings, *self._strings_in_arguments):
+            if _base_name(text) == name:
+                mentions.append(Mention(variable or "", is_literal=False))
+        return mentions
 
     @lazy_property
-    def _reader_operands(self) -> dict[Operand, bool]:
-        return find_reader_operands(self.code_objects)
+    def _is_only_passed_to_readers(self) -> dict[Mention, bool]:
+        return find_mentions_passed_to_readers(self.code_objects)
 
     @lazy_property
     def _literals_by_base_name(self) -> dict[str, list[str]]:
         literals = defaultdict[str, list[str]](list)
-        for operand in self._reader_operands:
-            if operand.is_literal:
-                literals[_base_name(operand.text)].append(operand.text)
+        for mention in self._is_only_passed_to_readers:
+            if mention.is_literal:
+                literals[_base_name(mention.text)].append(mention.text)
         return literals
 
     def is_argument(self, path: str) -> bool:
@@ -428,11 +436,14 @@ class CallStrings:
 
     @lazy_property
     def _search_directories(self) -> list[str]:
-        """The working directory (first, as ""), followed by the directories that the call names."""
+        """The directories in which to look for the file names in the code and arguments.
+
+        The first is the working directory, as "". The others are those that the strings mention.
+        """
         existing_paths = [path for path in self.paths if os_path.isdir(path)]
         directories = dict.fromkeys(["", *existing_paths])  # an ordered set
-        if self._outer_directories:  # The code may refer to the home or a parent directory.
-            directories |= dict.fromkeys(self._find_outer_subdirectories(directories))
+        if self._home_and_parents:  # The code uses ``~``, ``path.parent`` or the like.
+            directories |= dict.fromkeys(self._find_folders_in_home_and_parents(directories))
 
         # Try each string as a subdirectory of each directory found so far. Repeating this follows a
         # chain such as ``ROOT / "data" / "raw"``.
@@ -446,23 +457,23 @@ class CallStrings:
             directories |= dict.fromkeys(current_level)
         return list(directories)
 
-    def _find_outer_subdirectories(self, known_directories: Collection[str]) -> list[str]:
-        """Return the directories that the code's strings name in the home or a parent directory.
+    def _find_folders_in_home_and_parents(self, known_directories: Collection[str]) -> list[str]:
+        """Return the folders that the code's strings name in the home or in a parent directory.
 
-        This finds ``data`` in ``Path(__file__).parents[1] / "data"``. A string is skipped if it
-        already names something in one of the ``known_directories``, or in one found here.
+        For example, this finds ``data`` in ``Path(__file__).parents[1] / "data"``.
         """
         # Try the most likely names only, to limit the total number of lookups on disk.
-        lookups_per_name = len(known_directories) + len(self._outer_directories)
+        lookups_per_name = len(known_directories) + len(self._home_and_parents)
         max_names = MAX_SEARCHED // lookups_per_name
         likely_names = self._rank_directory_names(self.code_strings)[:max_names]
 
         found: list[str] = []
         for name in likely_names:
+            # Skip a name that already makes sense in a directory that we know.
             parents = (*known_directories, *found)
             if any(os_path.exists(os_path.join(parent, name)) for parent in parents):
                 continue
-            found += [path for path in self._outer_candidate_paths(name) if os_path.isdir(path)]
+            found += [path for path in self._paths_in_home_and_parents(name) if os_path.isdir(path)]
         return found
 
     def _find_subdirectories(self, parents: Iterable[str], names: Collection[str]) -> list[str]:
@@ -520,7 +531,7 @@ class CallStrings:
         return has_tilde or "home" in self.identifiers or "HOME" in self.all_strings
 
     @lazy_property
-    def _outer_directories(self) -> list[str]:
+    def _home_and_parents(self) -> list[str]:
         """The user's home and the parents of the call's paths, if the code refers to those."""
         directories = []
         if self.uses_home_directory:
@@ -547,8 +558,8 @@ class CallStrings:
     def _candidate_paths(self, name: str) -> list[str]:
         return [_join(directory, name) for directory in self._search_directories[:MAX_DIRECTORIES]]
 
-    def _outer_candidate_paths(self, name: str) -> list[str]:
-        return [os_path.join(directory, name) for directory in self._outer_directories]
+    def _paths_in_home_and_parents(self, name: str) -> list[str]:
+        return [os_path.join(directory, name) for directory in self._home_and_parents]
 
     def _listings_for(self, pattern: str) -> list[Listing]:
         """Return a listing for a glob in each named directory, and in the working directory."""
@@ -607,27 +618,29 @@ class CallStrings:
 
     @lazy_property
     def _uses_by_name(self) -> dict[str, set[_StringUse]]:
-        """What the code does with each of the call's strings, by the string's base name.
+        """How the code uses each string that may name a folder, by the string's last segment.
 
-        In ``read(folder)``, the string is a WHOLE path, so everything below it may be read. In
-        ``read(f"{folder}/a.csv")`` it is only PARTIAL, and does not make the folder an input.
+        In ``read(folder)``, the string is used as a WHOLE path, so any file below it may be read.
+        In ``read(f"{folder}/a.csv")``, it is only a PARTIAL path, and the folder's other files do
+        not matter.
         """
+        # Analyze the bytecode, to get the role of each literal and variable.
         path_parameters = frozenset(self._parameters_naming_entries())
-        roles = find_roles(self.code_objects, self.function_code, path_parameters)
+        role_by_source = find_roles(self.code_objects, self.function_code, path_parameters)
 
         uses = defaultdict[str, set[_StringUse]](set)
-        for directory in self.package_directories:
+        for directory in self.package_directories:  # such as the directory of ``__file__``
             uses[_base_name(directory)].add(_StringUse(directory, Role.PARTIAL, is_path=False))
 
         # A string's source is the literal or the variable that it comes from.
         for source, text, is_path in self._strings_with_sources():
             name = _base_name(text)
-            if name in self._unread_setting_names:  # It is in an attribute that is never read.
+            if name in self._names_in_unread_attributes:  # The code never even sees the string.
                 role = Role.PARTIAL
             elif source is None:  # It is in a container, so its uses cannot be followed.
                 role = Role.WHOLE
             else:
-                role = roles.get(source, Role.WHOLE)
+                role = role_by_source.get(source, Role.WHOLE)
             uses[name].add(_StringUse(text, role, is_path))
         return dict(uses)
 
@@ -656,8 +669,8 @@ class CallStrings:
         return strings
 
     @lazy_property
-    def _unread_setting_names(self) -> set[str]:
-        """The file and folder names in those attributes of the arguments that the code never reads.
+    def _names_in_unread_attributes(self) -> set[str]:
+        """The file and folder names that occur only in attributes which the code never reads.
 
         A script often passes the same ``args`` object to all its steps. A step that never reads
         ``args.output_dir`` does not depend on that directory, unless it gets the name elsewhere.
@@ -668,8 +681,8 @@ class CallStrings:
 
         unread_names = set()
         read_names = set(self._code_base_names)
-        for holder, text, _ in self._strings_in_arguments:
-            if holder in unread_attributes:
+        for attribute, text, _ in self._strings_in_arguments:
+            if attribute in unread_attributes:
                 unread_names.add(_base_name(text))
             else:
                 read_names.add(_base_name(text))

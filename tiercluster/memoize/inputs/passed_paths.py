@@ -59,47 +59,53 @@ class PassedPaths:
         self._result = result
 
     def can_replace_whole_folder(self, folder: str) -> bool:
-        """Return whether the passed paths in a folder can be the inputs, instead of all of it.
+        """Return whether the result may depend on just some files in a folder, instead of all.
 
         For ``read_parquet(DATA / "a.parquet")``, only that file matters, and not the rest of
-        ``DATA``. This is safe only if native code cannot have got the folder's own path.
+        ``DATA``. But if native code may have got the path of ``DATA`` itself, it may have read any
+        file there.
         """
         path = self._watch.absolute(folder)
-        is_folder_itself_passed = path in self._names_by_path
+        is_folder_itself_passed = path in self._passed_names_by_path
         if is_folder_itself_passed or not self._has_seen_all_paths:
             return False
-        if self._is_never_text(folder):
+
+        # Native code can use a `Path` only after converting it to a string, which we would have
+        # seen.
+        if self._was_never_a_string(folder):
             return True
 
-        # The folder exists as a plain string, which native code could get without our noticing.
+        # It could use a string without our noticing, unless the code only joins that with other
+        # parts.
         if self._may_read_natively and not self._strings.is_only_joined(folder):
             return False
 
         # If we saw no use of anything in the folder, we do not know what it is needed for.
         return any(used.startswith(f"{path}/") for used in self._used_paths)
 
-    def _is_never_text(self, folder: str) -> bool:
-        """Return whether a folder has only existed as a `Path`, and never as a plain string.
+    def _was_never_a_string(self, folder: str) -> bool:
+        """Return whether a folder's path has only existed as a `Path`, and never as a plain string.
 
-        Native code cannot have opened such a folder, because we see each conversion of a `Path`.
+        If so, native code cannot have opened the folder, because it needs a string for that.
         """
-        if self._watch.absolute(folder) in self._names_by_path:  # The run has converted it.
+        was_converted_to_string = self._watch.absolute(folder) in self._passed_names_by_path
+        if was_converted_to_string:
             return False
 
-        # Look at the call's plain strings that end in the folder's name.
+        # Find the strings in the code and arguments that end in the folder's name.
         texts = self._strings.texts_ending_in(folder)
-        if texts is None:  # The name was computed, so we cannot tell.
-            return False
-        if any("/" in text for text in texts):  # Such a string may be the whole path.
+        if texts is None:  # The name was computed at run time, so we cannot tell.
             return False
         if not texts:
             return True
+        if any("/" in text for text in texts):  # Such a string may be the whole path.
+            return False
 
-        # Only its last segment is a string, as in ``DATA / "events"``. Native code could use that
-        # only if it had the parent as a string, too.
+        # Only the last segment is a string, as in ``DATA / "events"``. To build the whole path from
+        # that, native code would need ``DATA`` as a string, too.
         parent = os_path.dirname(folder)
-        is_parent_named = parent in self._strings.named_directories and is_specific_path(parent)
-        return is_parent_named and self._is_never_text(parent)
+        is_parent_known = parent in self._strings.named_directories and is_specific_path(parent)
+        return is_parent_known and self._was_never_a_string(parent)
 
     @property
     def choices(self) -> list[str]:
@@ -115,7 +121,7 @@ class PassedPaths:
         """The passed paths outside the named folders, as the run spelled them."""
         if not self._watch.stringified_paths:
             return []
-        names = set(self._names_by_path.values()).intersection(self._watch.stringified_paths)
+        names = set(self._passed_names_by_path.values()).intersection(self._watch.stringified_paths)
         return sorted(names.difference(self.in_named_folders))
 
     @lazy_property
@@ -123,27 +129,32 @@ class PassedPaths:
         """The passed paths in the named folders. One that is missing may be a glob or a prefix."""
         is_in_named_folder = self._strings.directory_above
         return sorted(
-            name for path, name in self._names_by_path.items() if is_in_named_folder(path)
+            name for path, name in self._passed_names_by_path.items() if is_in_named_folder(path)
         )
 
     @lazy_property
     def _has_seen_all_paths(self) -> bool:
-        """Whether we have seen every path that the run may have handed to native code."""
+        """Whether we have seen every path that the function may have handed to native code.
+
+        We see a path when it is turned into a string in this process, as by ``str(path)``.
+        """
         watch = self._watch
         uses_other_processes = (
             watch.has_workers
-            or watch.command_words
+            or watch.command_words  # It has started a program.
             or not REMOTE_EXECUTORS.isdisjoint(self._strings.packages)
         )
         if uses_other_processes or not watch.has_all_stringified_paths:
             return False
 
-        # With a function such as `dirname`, code gets a folder from a path that we have seen.
+        # With a function such as `dirname`, code can turn a path that we saw into one that we did
+        # not.
         may_shorten_paths = not _SHORTENERS.isdisjoint(self._strings.identifiers)
         if may_shorten_paths and self._may_read_natively:
             return False
 
-        # A path that does not exist may be the start of a file's name. Only a few are followed up.
+        # A library may append a suffix to a path that does not exist. Finding the real file takes a
+        # directory listing, so we do that only for a few paths.
         missing = [name for name in self.in_named_folders if not os_path.exists(name)]
         return len(missing) <= MAX_MISSING_PATHS
 
@@ -160,21 +171,22 @@ class PassedPaths:
         return not _LIBRARIES_THAT_READ_IN_PYTHON.issuperset(packages - sys.stdlib_module_names)
 
     @lazy_property
-    def _names_by_path(self) -> dict[str, str]:
-        """The passed paths as the run spelled them, by their absolute names."""
-        callers_by_name = dict(self._watch.stringified_paths)
+    def _passed_names_by_path(self) -> dict[str, str]:
+        """The paths that native code may have got, as they were spelled, by absolute path."""
+        # Start with all paths that were turned into strings, each with whose code has used it.
+        caller_by_name = dict(self._watch.stringified_paths)
 
-        # Without a native reader, a path that the user's code has built is opened through Python,
-        # if at all. It matters here only if a library has got it, or the function has returned it.
-        if callers_by_name and not self._may_read_natively:
+        # If no library reads files natively, we see each file that is opened. A path then matters
+        # only if it was given to a library, or if the function has returned it to its caller.
+        if caller_by_name and not self._may_read_natively:
             returned = {os_path.normpath(text) for text in strings_in(self._result)}
-            callers_by_name = {
+            caller_by_name = {
                 name: caller
-                for name, caller in callers_by_name.items()
+                for name, caller in caller_by_name.items()
                 if caller is Caller.LIBRARY or name in returned
             }
 
-        names = [*list(self._watch.stringified_paths_of_other_threads), *callers_by_name]
+        names = [*list(self._watch.stringified_paths_of_other_threads), *caller_by_name]
         return {self._watch.absolute(name): name for name in names}
 
     @lazy_property

@@ -39,11 +39,10 @@ from .watching import RUNNING, Watch
 
 
 def running(watch: Watch, step: Compute) -> Procedure[Any]:
-    """Have the user's function called while ``watch`` records its inputs, and return its result.
+    """Run the user's function while ``watch`` records its inputs, and return its result.
 
-    The call is described by ``step``. It is yielded to the code that drives this generator, which
-    makes the call and sends back the result. If one of our hooks hit an internal error meanwhile,
-    that error is raised afterwards.
+    This generator does not make the call itself. It yields ``step``, which describes the call, and
+    is sent back the result.
     """
     try:
         try:
@@ -55,6 +54,7 @@ def running(watch: Watch, step: Compute) -> Procedure[Any]:
         _stop_watching(watch)  # A KeyboardInterrupt may have cut the first attempt short.
         raise
 
+    # An internal error in one of our hooks was held back, so as not to disturb the user's function.
     if watch.bug is not None:
         raise watch.bug
     return result

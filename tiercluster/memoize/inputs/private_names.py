@@ -65,7 +65,7 @@ class SecretFilter:
         """The values of the arguments and environment variables with names such as ``api_key``."""
         named_values = [*self._strings.arguments.items(), *os.environ.items()]
         for argument in self._strings.arguments.values():
-            if type(argument) is dict:
+            if type(argument) is dict:  # such as a dict of settings
                 named_values += islice(argument.items(), MAX_SEARCHED)
 
         secrets = set()

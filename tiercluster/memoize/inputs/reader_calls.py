@@ -1,6 +1,6 @@
 """Finds the names that code passes to functions which read files, such as ``read_csv``.
 
-Such a function is a *reader*. An *operand* is a string literal, or the name of a variable or
+Such a function is a *reader*. A *mention* is a string literal, or the name of a variable or
 attribute.
 
 The operating system does not tell who has changed a file. So if a run may write files in native
@@ -35,7 +35,7 @@ _POSSIBLE_READER = lazy_pattern(r"(read|scan|load|open)(_\w+)?|imread|parse|File
 _READ_IN_SQL = r"(?i)(?:\b(?:from|join)\s+|\b(?:read_\w+|\w+_scan)\(\s*)'[^']*{name}'"
 
 
-class Operand(NamedTuple):
+class Mention(NamedTuple):
     """A string literal in the code, or the name of a variable or attribute."""
 
     text: str
@@ -43,55 +43,58 @@ class Operand(NamedTuple):
 
 
 class _Occurrence(NamedTuple):
-    """One place where the code has an operand.
+    """One place where the code has a literal or a variable.
 
     Attributes:
-        is_read: Whether it stands between a reader's name and the next call.
-        alias: The local variable that it is assigned to, as in ``path = "in.csv"``.
+        is_passed_to_reader: Whether it stands between a reader's name and the next call.
+        assigned_to: The local variable that it is assigned to, as in ``path = "in.csv"``.
     """
 
-    operand: Operand
-    is_read: bool
-    alias: Operand | None
+    mention: Mention
+    is_passed_to_reader: bool
+    assigned_to: Mention | None
 
 
-def find_reader_operands(codes: Iterable[CodeType]) -> dict[Operand, bool]:
-    """Return for each operand in some code whether it is only ever passed to readers.
+def find_mentions_passed_to_readers(codes: Iterable[CodeType]) -> dict[Mention, bool]:
+    """Return for each literal and variable whether it is only passed to functions that read files.
 
     In ``path = "in.csv"; read_csv(path)``, that is true of both ``"in.csv"`` and ``path``.
     """
-    occurrences = defaultdict[Operand, list[_Occurrence]](list)
+    occurrences = defaultdict[Mention, list[_Occurrence]](list)
     for code in codes:
         for occurrence in _occurrences_in(code, READER()):
-            occurrences[occurrence.operand].append(occurrence)
+            occurrences[occurrence.mention].append(occurrence)
 
-    def is_read(occurrence: _Occurrence) -> bool:
-        if occurrence.alias is None:
-            return occurrence.is_read
+    def is_only_read(occurrence: _Occurrence) -> bool:
+        if occurrence.assigned_to is None:
+            return occurrence.is_passed_to_reader
 
-        # The operand is assigned to a variable (its alias), so the uses of that variable decide.
-        uses_of_alias = occurrences.get(occurrence.alias, [])
-        return bool(uses_of_alias) and all(use.is_read for use in uses_of_alias)
+        # The value is assigned to a variable, so the uses of that variable decide.
+        variable_uses = occurrences.get(occurrence.assigned_to, [])
+        return bool(variable_uses) and all(use.is_passed_to_reader for use in variable_uses)
 
-    return {operand: all(map(is_read, uses)) for operand, uses in occurrences.items()}
+    return {mention: all(map(is_only_read, uses)) for mention, uses in occurrences.items()}
 
 
 def may_read_computed_name(codes: Iterable[CodeType], parameters: Collection[str]) -> bool:
-    """Return whether code gives a reader a local variable, as in a loop over a table's rows.
+    """Return whether code may read a file whose name is in a local variable.
+
+    An example is ``for path in table["path"]: imread(path)``.
 
     Args:
         codes: The code that a call may run.
-        parameters: The cached function's parameters, whose values are known.
+        parameters: The cached function's parameters. They do not count, as their values are known.
     """
     for code in codes:
-        variables = set(code.co_varnames).difference(parameters)
+        local_variables = set(code.co_varnames).difference(parameters)
         for occurrence in _occurrences_in(code, _POSSIBLE_READER()):
-            operand = occurrence.operand
-            if occurrence.is_read and not operand.is_literal and operand.text in variables:
+            mention = occurrence.mention
+            is_local_variable = not mention.is_literal and mention.text in local_variables
+            if is_local_variable and occurrence.is_passed_to_reader:
                 return True
 
-        nested = [constant for constant in code.co_consts if type(constant) is CodeType]
-        if may_read_computed_name(nested, parameters):
+        nested_code = [constant for constant in code.co_consts if type(constant) is CodeType]
+        if may_read_computed_name(nested_code, parameters):
             return True
     return False
 
@@ -112,10 +115,11 @@ def is_only_read_in_query(query: str, name: str) -> bool:
 
 
 def _occurrences_in(code: CodeType, reader: re.Pattern[str]) -> Iterator[_Occurrence]:
-    """Yield each use of an operand in some bytecode, and whether it is passed to a reader.
+    """Yield each use of a string literal or variable, and whether it is passed to a file reader.
 
-    An operand counts as passed if it is loaded after a name that matches ``reader``, and before the
-    next call or the end of the statement. Nested functions are searched, too.
+    ``reader`` matches the names of functions such as ``read_csv``. Whatever the bytecode loads
+    after such a name, and before the next call or statement, counts as an argument of that
+    function.
     """
     is_in_reader_call = False
     for instruction, following in pairwise(instructions_of(code)):
@@ -123,13 +127,13 @@ def _occurrences_in(code: CodeType, reader: re.Pattern[str]) -> Iterator[_Occurr
         is_name = instruction.name in (*LOADS, "LOAD_ATTR")
         is_literal = instruction.name == "LOAD_CONST" and type(argument) is str
 
-        if type(argument) is CodeType:
+        if type(argument) is CodeType:  # a nested function
             yield from _occurrences_in(argument, reader)
         elif is_name and reader.fullmatch(argument):
             is_in_reader_call = True
         elif is_name or is_literal:
             is_assigned = following.name == "STORE_FAST"  # as in ``path = "in.csv"``
-            alias = Operand(following.argument, is_literal=False) if is_assigned else None
-            yield _Occurrence(Operand(argument, is_literal), is_in_reader_call, alias)
+            assigned_to = Mention(following.argument, is_literal=False) if is_assigned else None
+            yield _Occurrence(Mention(argument, is_literal), is_in_reader_call, assigned_to)
         elif instruction.name.startswith("CALL") or instruction.name in STATEMENT_ENDS:
             is_in_reader_call = False

@@ -125,6 +125,7 @@ class Recording:
             if self._files:
                 self._read_file_states()
 
+            # Note the inputs whose changes cannot be detected, such as a huge folder.
             self.hidden_inputs += [*self._find_hidden_inputs(), *self._find_unnamed_reads()]
             self.hidden_inputs += [*self._find_network_paths(), *self._find_native_tests()]
             return self._inputs_by_item(result, items)
@@ -134,8 +135,8 @@ class Recording:
     def states(self) -> InputStates:
         """Return a hash of each input file and environment variable, after `collect_inputs`.
 
-        The inputs that Python was seen to read are kept apart from those that we only guess at,
-        because the code mentions their names.
+        The inputs that Python was seen to read are returned as ``seen``. Those that the function
+        may only have read, for example because the code mentions their names, are ``guessed``.
         """
         seen: dict[InputId, bytes] = {}
         guessed: dict[InputId, bytes] = {}
@@ -145,6 +146,8 @@ class Recording:
                 continue
             file_id = InputId(file.kind, path, file.pattern)
             state = self._file_states.get(self._watch.absolute(file.name), ABSENT)
+
+            # ``read`` also has the files behind values that an earlier call has loaded.
             was_opened = path in self._watch.read and path not in self._watch.read_by_loaders
             if was_opened and file.kind is Kind.FILE:
                 seen[file_id] = state
@@ -271,20 +274,22 @@ class Recording:
     def _portable_inputs(
         self, kind: Kind, name: str, states: Sequence[bytes], pattern: str = ""
     ) -> list[Input]:
-        """Describe a path as inputs that a colleague's copy of the project can check, too.
+        """Return the inputs to store for a path, such that a colleague can check them too.
+
+        A colleague has the project and the home directory elsewhere. So the path is stored relative
+        to each directory from which their run might have built it.
 
         Args:
-            kind: Which aspect of the path is checked.
-            name: The path, as the run spelled it.
+            kind: What is checked, such as a file's contents or a directory's listing.
+            name: The path, as the function spelled it.
             states: The hashes with which the result is valid.
             pattern: The glob of a listing, or the file types that matter in a folder.
         """
         state_if_missing = digest_of([]) if kind is Kind.LISTING else ABSENT
 
-        # The colleague's run might look for the path in several places, so each becomes an input.
-        # In a place where the path is not required, it may also be missing.
         inputs = []
         for location in self._relocator.locations_of(name):
+            # In an unlikely location the file may be missing, but it must not be different.
             valid_states = states if location.is_required else [*states, state_if_missing]
             inputs.append(
                 _make_input(kind, location.name, valid_states, root=location.root, pattern=pattern)
@@ -333,15 +338,15 @@ class Recording:
         }
 
     def _find_paths_named_by_items(self, items: Sequence[Any]) -> list[set[str]] | None:
-        """Return the input files that each item refers to, or None if some item refers to none.
+        """Return the input files that each item of a batch refers to; None if one refers to none.
 
-        An item refers to a file by one of its aliases. For example, the items ``"page_007"`` and
-        ``7`` both refer to ``scans/page_007.png``. A file whose name is in the code belongs to no
-        item.
+        An item may refer to a file by a part of its name (an *alias*). For example, the items
+        ``"page_007"`` and ``7`` both refer to ``scans/page_007.png``.
         """
         paths_by_alias = defaultdict[str, set[str]](set)
         for path, file in self._files.items():
-            if not self._strings.is_named_in_code(file.name):
+            is_shared_by_all_items = self._strings.is_named_in_code(file.name)
+            if not is_shared_by_all_items:
                 for alias in _aliases_of(file):
                     paths_by_alias[alias].add(path)
         if not paths_by_alias:
@@ -375,27 +380,28 @@ class Recording:
             yield from self._portable_inputs(Kind.LINK, link, [state])
 
     def _links_that_libraries_may_resolve(self) -> set[str]:
-        """Return the symbolic links that a library may have followed to reach the run's inputs.
+        """Return the symbolic links that a library may have followed to reach an input file.
 
-        If ``latest`` points to ``run7``, the result must be recomputed once it points elsewhere.
-        Only links that the call names or lists count, since libraries also resolve many of their
-        own.
+        Suppose that the function passes ``latest`` to a library, which follows that link and reads
+        ``run7/model.pt``. The result must be recomputed once ``latest`` points elsewhere.
         """
-        named_folders = self._strings.named_directories
-        named_files = self._rules.named
-        entries_of_listed_folders = self._rules.listed_names()
-        names = [*named_folders, *named_files, *entries_of_listed_folders]
-        links = {link for name in names for link in self._links_along(name)}
+        # Libraries also follow many links of their own, so start only from the user's paths.
+        users_paths = [
+            *self._strings.named_directories,  # the folders that the code or arguments mention
+            *self._rules.named,  # the files that they mention
+            *self._rules.listed_names(),  # the entries of the folders that the function has listed
+        ]
+        links = {link for path in users_paths for link in self._links_along(path)}
         if not links:
             return links
 
         # Keep only the links that point at an input, or at a directory above one.
-        used_names = [file.name for file in self._files.values()]
-        used_names += [listing.directory for listing in self._rules.listings]
-        used_paths = set[str]()
-        for name in used_names:
-            used_paths.update(path_and_parents(self._watch.absolute(name)))
-        return {link for link in links if self._path_of(link) in used_paths}
+        input_names = [file.name for file in self._files.values()]
+        input_names += [listing.directory for listing in self._rules.listings]
+        inputs_and_parents = set[str]()
+        for name in input_names:
+            inputs_and_parents.update(path_and_parents(self._watch.absolute(name)))
+        return {link for link in links if self._path_of(link) in inputs_and_parents}
 
     def _links_along(self, name: str) -> Iterator[str]:
         """Yield the symbolic links among a path and its parents, except those above the project."""
@@ -424,7 +430,7 @@ class Recording:
         for name, value in sorted(self._variables.items()):
             if name == HOME_VARIABLE:
                 continue  # `_depends_on_home_location` decides whether this is an input.
-            if not is_secret(name, value):
+            if not is_secret(name, value):  # `_secret_inputs` handles the others.
                 # If the run set the variable, as `load_dotenv` does, both values are valid.
                 original = self._watch.original_values.get(name, value)
                 states = [environment.value_digest(value), environment.value_digest(original)]
@@ -448,17 +454,19 @@ class Recording:
 
     def _inputs_for_secrets_in(self, file_name: str) -> Iterator[Input]:
         """Yield an input for each secret in a file such as ``.env``, to notice if it changes."""
+        # Of the places where a colleague might look for the file, take the one that must have it.
         locations = self._relocator.locations_of(file_name)
-        main_location = next(location for location in locations if location.is_required)
+        file_location = next(location for location in locations if location.is_required)
 
         secrets = secret_hashes.secrets_in_file(self._watch.absolute(file_name))
-        for name, value in sorted(secrets.items()):
+        for secret_name, value in sorted(secrets.items()):
+            # An `Input` has only one name, which is the file's. So ``version`` names the secret.
             yield replace(
-                secret_input(name, value),
+                secret_input(secret_name, value),
                 kind=Kind.SECRET_IN_FILE,
-                root=main_location.root,
-                name=os.fsencode(main_location.name),
-                version=name,  # ``name`` is taken by the file, so this field names the secret.
+                root=file_location.root,
+                name=os.fsencode(file_location.name),
+                version=secret_name,
             )
 
     def _absent_module_inputs(self) -> Iterator[Input]:
@@ -475,19 +483,20 @@ class Recording:
     def _depends_on_home_location(self, result: Any) -> bool:
         """Return whether a user with another home directory must not get this result.
 
-        Most calls use the home directory only to find files, which a colleague then checks in their
-        own home. But a call may also use it as a value, as in ``Path.home().name``.
+        Most functions use the home directory only to find files. A colleague can share such a
+        result if their own home has the same files. But a function may also use the directory's
+        path as a value, as in ``Path.home().name``.
         """
-        if self._watch.exclusions.excludes_variable(HOME_VARIABLE):
+        if self._watch.exclusions.excludes_variable(HOME_VARIABLE):  # by ``untracked=``
             return False
         if self._relocator.uses_home and _contains_name_of_home(result):
             return True
 
-        knows_home = HOME_VARIABLE in self._variables or self._relocator.holds_home_itself
-        if not knows_home:
+        has_path_of_home = HOME_VARIABLE in self._variables or self._relocator.holds_home_itself
+        if not has_path_of_home:
             return False
 
-        # A call that knows the directory, but uses no file there, must need it as a value.
+        # A function that has this path, but uses no file below it, must need it as a value.
         used_paths = [file.name for file in self._files.values()]
         used_paths += [listing.directory for listing in self._rules.listings]
         used_paths += self._files_in_key
@@ -521,8 +530,8 @@ class Recording:
             name: read.value for name, read in reads.items() if self._always_matters(name, read)
         }
 
-        # Searching the code for names takes time. It can only find something if a read was left
-        # out above, or if the code accesses the environment itself.
+        # Add the variables that the user's code mentions. That search takes time, and can only find
+        # something if a read was left out above, or if the code accesses the environment itself.
         has_omitted_reads = len(values) < len(reads)
         if self._code_uses_environment() or has_omitted_reads:
             values |= self._find_mentioned_variables(reads)
@@ -565,7 +574,7 @@ class Recording:
     # --- what Python does not see ---------------------------------------------------------------
 
     def _find_hidden_inputs(self) -> Iterator[HiddenInput]:
-        """Yield the groups of files whose changes would go unnoticed."""
+        """Yield a reason and a remedy for each group of files whose changes would go unnoticed."""
         limit = f"more than {files.MAX_FILES:,} files"
         for folder in sorted(self._rules.too_large):
             reason = f"it uses the folder {folder}, which has {limit}, too many to check"
@@ -575,7 +584,7 @@ class Recording:
             remedy = f"{_LARGE_FOLDER_REMEDY}, and list their folders in untracked="
             yield HiddenInput(f"it uses {limit}, too many to check", remedy)
 
-        # The programs that a library starts are part of that library, unless the call chose them.
+        # A program that a library starts counts as part of that library, unless the user named it.
         for program, caller in sorted(self._watch.programs.items()):
             if caller is Caller.USER or self._is_named_program(program):
                 yield HiddenInput(
@@ -586,21 +595,23 @@ class Recording:
                 )
 
     def _find_unnamed_reads(self) -> Iterator[HiddenInput]:
-        """Yield a hidden input if the function certainly reads a file, but we have not found which.
+        """Yield a complaint if the function certainly reads a file, but we cannot tell which one.
 
-        An example is a call of ``cv2.imread`` outside of any branch, with a path that is built in a
-        way that we cannot follow.
+        For example, it always calls ``cv2.imread``, with a path that is built in a way that we
+        cannot follow. A change of that file would go unnoticed.
         """
         code = self._strings.function_code
-        native_libraries = NATIVE_READERS.intersection(self._strings.packages)
-        if code is None or not native_libraries or self._has_possible_source():
+        native_libraries = NATIVE_READERS.intersection(self._strings.packages)  # such as cv2
+        if code is None or not native_libraries:
+            return
+        if self._has_possible_source():  # It may be reading a known file, a URL or a buffer.
             return
 
         for reader in filter(_FILE_READER.fullmatch, _attributes_always_used_by(code)):
-            is_native = any(
-                f"{each}.{reader}" in self._strings.libraries for each in native_libraries
+            is_from_native_library = any(
+                f"{library}.{reader}" in self._strings.libraries for library in native_libraries
             )
-            if is_native:
+            if is_from_native_library:
                 yield HiddenInput(
                     f"it calls {reader}, and tiercluster cannot tell which file that reads",
                     "Pass the file's path as an argument, or list the file in depends_on=",
@@ -608,13 +619,15 @@ class Recording:
                 )
 
     def _find_network_paths(self) -> Iterator[HiddenInput]:
-        """Yield a reason if native code may read a network path that is in a string argument.
+        """Yield a complaint for each argument with a network path that native code may have read.
 
-        We never look at such a path, since a website's visitor may have chosen the host.
+        We never access a path such as ``//server/share/a.csv`` in a string argument, since a
+        website's visitor may have chosen the host. So a change of that file would go unnoticed.
         """
         if NATIVE_READERS.isdisjoint(self._strings.packages):
             return
 
+        # A path that Python itself has opened is an ordinary input.
         opened = {slashed(read.name) for read in list(self._watch.read.values())}
         for parameter, value in self._strings.arguments.items():
             network_paths = filter(is_remote, plain_strings_in(value))

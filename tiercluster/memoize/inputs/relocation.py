@@ -48,37 +48,48 @@ class Relocator:
         self._home_prefixes = user_home_prefixes()
 
     def locations_of(self, name: str) -> Iterator[Location]:
-        """Yield each place where a colleague's copy of the project might look for a file."""
-        if not os_path.isabs(name):
-            yield Location(Root.NONE, name)  # relative to the working directory, for everyone
-            if self.may_start_from_home(name):
-                yield Location(Root.HOME, name, is_required=False)
+        """Yield each place where a colleague's copy of the project might look for a file.
+
+        The colleague has the project and the home directory elsewhere. We do not know which of
+        those our function has built the file's path from, so there may be several candidates.
+        """
+        if os_path.isabs(name):
+            yield from self._locations_of_absolute_path(name)
             return
 
-        # A path that the code spells out is the same for everyone. Any other was built at run time,
-        # probably from the project's directory or the user's home.
-        usual_location = self._relative_to_root(
-            name
-        )  # relative to the project or home that contains it
-        is_hard_coded = name.startswith(self._hard_coded_prefixes)
-        if is_hard_coded:
-            yield Location(Root.NONE, name)
-        else:
-            yield from self._locations_of_built_path(name, usual_location)
+        yield Location(Root.NONE, name)  # relative to the working directory, for everyone
+        if self.may_start_from_home(name):
+            yield Location(Root.HOME, name, is_required=False)
 
-        # A path that is in the project, or that seems to be spelled out, may still have been built
-        # from the home directory. The colleague's run would then read the file in their own home.
-        path_in_home = self._relative_to_home(name)
+    def _locations_of_absolute_path(self, path: str) -> Iterator[Location]:
+        """Yield each place where a colleague might look for the file that we have at this path.
+
+        Our ``/home/ann/shop/a.csv``, for example, may be their ``/home/bob/shop/a.csv``. The file
+        must exist at a location that ``is_required``, and may be missing at the others.
+        """
+        # This is the path relative to the project if it is inside, or else relative to the home.
+        usual_location = self._relative_to_root(path)
+
+        # 1. A path that the code spells out is the same for everyone. Any other is built at run
+        # time.
+        is_hard_coded = path.startswith(self._hard_coded_prefixes)
+        if is_hard_coded:
+            yield Location(Root.NONE, path)
+        else:
+            yield from self._locations_of_built_path(path, usual_location)
+
+        # 2. If the code uses the home directory, it may have built the path from that after all.
+        path_in_home = self._relative_to_home(path)
         if path_in_home is not None and self.uses_home:
             if usual_location.root is Root.PROJECT:
                 yield Location(Root.HOME, path_in_home, is_required=False)
             elif is_hard_coded:
                 yield Location(Root.HOME, path_in_home)
 
-        # A path outside the project may also be built from it, as in ``PROJECT / "../data"``.
+        # 3. A path outside the project may have been built from it, as in ``PROJECT / "../data"``.
         is_outside_project = bool(self._project) and usual_location.root is not Root.PROJECT
         if is_outside_project and self._may_start_from_project(is_hard_coded=is_hard_coded):
-            yield self._location_beside_project(name, usual_location, is_hard_coded=is_hard_coded)
+            yield self._location_beside_project(path, usual_location, is_hard_coded=is_hard_coded)
 
     def may_start_from_home(self, name: str) -> bool:
         """Return whether the call may have built a file's path from the user's home directory."""
@@ -198,7 +209,13 @@ class Relocator:
 
     @lazy_property
     def _hard_coded_prefixes(self) -> tuple[str, ...]:
-        """The absolute paths that are hashed into the key literally, and so are equal for all."""
+        """The fixed beginnings of the absolute paths that the code or the arguments spell out.
+
+        For example, ``f"/data/sales/{year}.csv"`` gives ``/data/sales/``. A colleague who has the
+        same cache key has the same strings, and so reads the same paths.
+        """
+        # A `Path` in the project or the home directory is hashed relative to those, so it may
+        # differ.
         portable_paths = self._paths_in_project | self._paths_in_home
         texts = {*self._strings.all_strings, *self._strings.paths} - portable_paths
 

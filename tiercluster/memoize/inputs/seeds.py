@@ -55,15 +55,19 @@ class SeedDetector:
         return latest[1]
 
     def _detect_seed(self, state: State) -> bool:
-        """Return whether a state comes from a seed, and remember it if it does not."""
-        # On first use, examine the state from the time of the import, which was put off until now.
+        """Return whether the generator's state results from a seed that the program has set.
+
+        An unseeded state is remembered, so that later states can be recognized as following from
+        it.
+        """
+        # The first state was saved at import time. Examining it is slow, and was put off until now.
         first_state = self._unchecked_first_state
         if first_state is not None:
             if _is_new_and_unseeded(first_state):
                 self._unseeded_state = first_state
             self._unchecked_first_state = None
 
-        if self._continues_unseeded_sequence(state):
+        if self._continues_unseeded_sequence(state):  # The program has only drawn numbers since.
             return False
 
         # ``random.seed()`` without an argument starts a new unseeded sequence.
@@ -84,19 +88,20 @@ class SeedDetector:
         if start is None:
             return False
 
-        sample = _generator_in(state).randbytes(SAMPLE_BYTES)
-        generator = _generator_in(start)
-        previous_start = start
+        next_bytes = _generator_in(state).randbytes(SAMPLE_BYTES)
+        replay = _generator_in(start)
+        state_before_previous_chunk = start
         previous_chunk = b""
         for _ in range(MAX_CHUNKS):
-            chunk_start = generator.getstate()
-            chunk = generator.randbytes(CHUNK_BYTES)
-            overlap = previous_chunk[-SAMPLE_BYTES:]  # The sample may span two chunks.
-            if sample in overlap + chunk:
-                # Stay one chunk behind, since another thread may still ask about an earlier state.
-                self._unseeded_state = previous_start
+            state_before_chunk = replay.getstate()
+            chunk = replay.randbytes(CHUNK_BYTES)
+            overlap = previous_chunk[-SAMPLE_BYTES:]  # The bytes may span two chunks.
+            if next_bytes in overlap + chunk:
+                # Begin the next replay near here. Stay one chunk behind, since another thread may
+                # still ask about an earlier state.
+                self._unseeded_state = state_before_previous_chunk
                 return True
-            previous_start = chunk_start
+            state_before_previous_chunk = state_before_chunk
             previous_chunk = chunk
         return False
 
@@ -118,8 +123,9 @@ def _is_new_and_unseeded(state: State) -> bool:
 def _has_repeating_key(words: Sequence[int]) -> bool:
     """Return whether a fresh state of the Mersenne Twister was made from a short seed.
 
-    Python mixes a *key* into the state in two passes (``init_by_array``), and this undoes both. A
-    program's seed is repeated to fill the key, whereas the operating system's words all differ.
+    To seed the generator, Python repeats the seed until it has 624 words (the *key*), and mixes
+    those into the state in two passes. This function undoes both passes to recover the key. A
+    program's seed gives few distinct words, whereas the operating system's words all differ.
     """
     # Both passes end by changing the first few words again, so those are skipped.
     indexes = range(3, WORDS)

@@ -42,7 +42,7 @@ def fetch_version(url: str) -> str:
     for method in ("HEAD", "GET"):
         try:
             with _open(url, method) as response:
-                validator = _validator_in(response.headers)
+                validator = _validator_in(response.headers)  # its ETag or Last-Modified
                 if validator is not None:
                     return " ".join([validator, *_identify_resource(url, response.url)])
         except HTTPError as error:
@@ -55,12 +55,13 @@ def fetch_version(url: str) -> str:
 
 
 def _open(url: str, method: str) -> Any:
-    """Send a request. A user and a password in the URL go to that server, and to no other."""
+    """Send an HTTP request, with basic authentication if the URL has a user and a password."""
     parts = urlsplit(url)
     request = Request(_without_login(url), method=method)
     if parts.username is None:
         return urlopen(request, timeout=TIMEOUT_S)
 
+    # Register the login for this server only, so that a redirect cannot send it to another.
     server = f"{parts.scheme}://{urlsplit(request.full_url).netloc}/"
     user = unquote(parts.username)
     password = unquote(parts.password or "")

@@ -88,28 +88,30 @@ def _is_standard_path(value: Any) -> bool:
 
 
 def variable_strings_in(name: str | None, value: Any) -> set[VariableString]:
-    """Return the strings in the variable ``name``, each with the name that directly holds it.
+    """Return the strings in the variable ``name``, each with the name that code reads it by.
 
-    For ``args = Namespace(out="a", inputs=["b"])``, the holder of "a" is ``out``. "b" is an item of
-    a list, so its holder is None.
+    For ``args = Namespace(out="a", inputs=["b"])``, that name is ``out`` for "a". It is None for
+    "b", which is only an item of a list.
     """
-    values_by_holder = {name: value}
-    has_instance_dict = type(value).__dictoffset__ != 0
-    if has_instance_dict and _is_record_class(type(value)):
-        values_by_holder.update(islice(attributes(value).items(), MAX_SEARCHED))
-
-    direct_strings = set()
-    for holder, item in values_by_holder.items():
-        text = text_of(item)
-        if text:
-            direct_strings.add(VariableString(holder or None, text, _is_standard_path(item)))
-
     if type(value) is int:  # A number may be a part of a file's name.
         return {VariableString(None, text) for text in strings_in(value)}
 
-    direct_texts = {(string.text, string.is_path) for string in direct_strings}
-    nested_texts = set(_texts_in(value)) - direct_texts
-    return direct_strings | {VariableString(None, text, is_path) for text, is_path in nested_texts}
+    # The variable itself has a name, and so has each attribute of a plain data object.
+    values_by_name = {name: value}
+    has_instance_dict = type(value).__dictoffset__ != 0
+    if has_instance_dict and _is_record_class(type(value)):
+        values_by_name.update(islice(attributes(value).items(), MAX_SEARCHED))
+
+    named_strings = set()
+    for item_name, item in values_by_name.items():
+        text = text_of(item)
+        if text:
+            named_strings.add(VariableString(item_name or None, text, _is_standard_path(item)))
+
+    # The strings that are nested more deeply have no name.
+    named_texts = {(string.text, string.is_path) for string in named_strings}
+    nested_texts = set(_texts_in(value)) - named_texts
+    return named_strings | {VariableString(None, text, is_path) for text, is_path in nested_texts}
 
 
 def plain_strings_in(value: Any) -> list[str]:
@@ -287,18 +289,19 @@ class FileSearch:
                 yield from column
 
     def _has_files_in_sample(self, column: Sequence[Any]) -> bool:
-        """Search evenly spaced items of a long column, to decide whether to search all of it."""
+        """Return whether a long column is worth searching for file names, judging by a sample."""
+        # Take evenly spaced items, including the first and the last.
         last_index = len(column) - 1
         sample = (column[n * last_index // (SAMPLES - 1)] for n in range(SAMPLES))
 
-        # The sample's files are removed again, since a full search would find them a second time.
+        # `search` appends to ``found``. Undo that, since a full search would find the files again.
         count_before = len(self.found)
         self.search(sample, is_sample=True)
         sampled_names = [file.name for file in self.found[count_before:]]
         del self.found[count_before:]
 
         if not sampled_names:
-            return self._is_exhaustive
+            return self._is_exhaustive  # An exhaustive search goes on regardless.
         return self._is_worth_searching(sampled_names)
 
 

@@ -228,17 +228,20 @@ class Watch:
         return os_path.normpath(os_path.join(self.directory, name))
 
     def record_read(self, name: str, caller: Caller, *, is_database: bool = False) -> None:
-        """Record that a file is opened for reading, along with its current status."""
+        """Record that a file is opened for reading, with its current size and times."""
         path = os_path.realpath(name)
+
+        # If the function has produced all of the file's contents itself, they are not an input.
         if path in self.written and path not in self.appended:
             self.reread.add(path)
-            return  # The run produced all of the contents itself, so they are not an input.
+            return
 
         earlier_read = self.read.get(path)
         if earlier_read is not None:
             # A read by the user's code takes precedence over one by a library.
-            self.read[path] = earlier_read._replace(caller=max(caller, earlier_read.caller))
-        elif self._check_capacity(len(self.read)):
+            strongest_caller = max(caller, earlier_read.caller)
+            self.read[path] = earlier_read._replace(caller=strongest_caller)
+        elif self._has_room_for_more(len(self.read)):
             # If the run has appended to the file, it now reads the old contents as well. That
             # turns the file from an output into an input.
             self.written.pop(path, None)
@@ -273,7 +276,7 @@ class Watch:
             self.rewritten.add(path)
             return
 
-        if path not in self.written and self._check_capacity(len(self.written)):
+        if path not in self.written and self._has_room_for_more(len(self.written)):
             # If the run has tried to read the file, it did not exist yet. So it is only an output.
             self.read.pop(path, None)
             self.written[path] = FileWrite(self._normalize(name), caller)
@@ -285,7 +288,7 @@ class Watch:
         name = self._normalize(name)
         if name in self.missing:
             self.missing[name] = max(caller, self.missing[name])
-        elif self._check_capacity(len(self.missing)):
+        elif self._has_room_for_more(len(self.missing)):
             self.missing[name] = caller
 
     def record_existence_test(self, name: str) -> None:
@@ -319,7 +322,7 @@ class Watch:
     def record_native_read(self, name: str) -> None:
         """Record the status of a file that a library is about to read, perhaps in native code."""
         status = files.status_of(name)
-        if status is not None and self._check_capacity(len(self.native_reads)):
+        if status is not None and self._has_room_for_more(len(self.native_reads)):
             self.native_reads.setdefault(os_path.realpath(name), status)
 
     def record_path_argument(self, name: str) -> None:
@@ -331,12 +334,12 @@ class Watch:
 
     def record_folder(self, name: str, file_types: Iterable[str]) -> None:
         """Record that a nested cached call depends on the files of these types in a folder."""
-        if self._check_capacity(len(self.folders)):
+        if self._has_room_for_more(len(self.folders)):
             self.folders.add((self._normalize(name), tuple(file_types)))
 
     def record_new_directory(self, name: str) -> None:
         """Record a directory that is about to be created, unless it exists already."""
-        if not os_path.exists(name) and self._check_capacity(len(self.created_directories)):
+        if not os_path.exists(name) and self._has_room_for_more(len(self.created_directories)):
             self.created_directories.add(os_path.realpath(name))
 
     def record_listing(self, listing: Listing, caller: Caller) -> None:
@@ -345,7 +348,7 @@ class Watch:
         Listing the directory after the run could include files that the function never saw.
         """
         normalized = listing._replace(directory=self._normalize(listing.directory))
-        if normalized not in self.listings and self._check_capacity(len(self.listings)):
+        if normalized not in self.listings and self._has_room_for_more(len(self.listings)):
             self.listings[normalized] = ListingResult(listing.names(), caller)
 
     def record_environment_iteration(self, names: Iterable[str], caller: Caller) -> None:
@@ -370,14 +373,14 @@ class Watch:
         earlier_read = self.variables.get(name)
         if earlier_read is not None:
             self.variables[name] = earlier_read._replace(caller=max(caller, earlier_read.caller))
-        elif self._check_capacity(len(self.variables)):
+        elif self._has_room_for_more(len(self.variables)):
             self.variables[name] = VariableRead(value, caller)
 
     def _add_name(self, names: set[str], name: str) -> None:
-        if self._check_capacity(len(names)):
+        if self._has_room_for_more(len(names)):
             names.add(self._normalize(name))
 
-    def _check_capacity(self, size: int) -> bool:
+    def _has_room_for_more(self, size: int) -> bool:
         """Return whether a collection of this size may grow. If not, mark the watch incomplete."""
         if size >= MAX_WATCHED:
             self.is_incomplete = True
@@ -551,9 +554,10 @@ def _watches_of_thread() -> Sequence[Watch | None]:
 
 
 def _watches_of_spawning_greenlet() -> Sequence[Watch]:
-    """Return the watches of the nearest ancestor of this greenlet that has any.
+    """Return the recorders of the cached functions that have spawned the current greenlet.
 
-    The watches are kept in a context variable, which a new greenlet does not inherit.
+    Those recorders (watches) are kept in a context variable, which a new greenlet does not inherit.
+    So this searches the greenlet's ancestors, nearest first.
     """
     greenlet_module = sys.modules.get("greenlet")
     if not greenlet_module:
