@@ -58,7 +58,8 @@ def identify_replacements() -> list[tuple[str, str]]:
     """Return each attribute that a running test has patched, with a token for its new value.
 
     The tokens go into cache keys, so that a test gets no result that was computed with another
-    mock. A mock cannot be hashed, so its token is random.
+    mock. A mock cannot be hashed, so its token is random, followed by a hash of its configured
+    answers.
     """
     may_be_testing = "_pytest" in sys.modules or _is_unittest_running()
     if not may_be_testing:
@@ -83,19 +84,19 @@ def _token_for(value: object) -> str:
 
 
 def _describe_settings(mock: object, visited: set[int]) -> list[Any]:
-    """Describe for hashing what a test has told a mock to answer, at any depth.
+    """Describe for hashing what a test has told a mock to answer, such as its ``return_value``.
 
-    A mock creates a child for each attribute that is used. Such a child is left out unless it has
-    settings of its own, so that using a mock does not change the description.
+    A mock creates a child mock for each attribute that is used. A child is left out unless the test
+    has configured it, so that merely using a mock does not change the description.
     """
     if not _is_mock(mock) or id(mock) in visited:
         return []
     visited.add(id(mock))
 
     state = attributes(mock)
-    members = {name: value for name, value in state.items() if _is_setting(name, value)}
+    configured = {name: value for name, value in state.items() if _is_setting(name, value)}
     settings = []
-    for name, value in sorted((state["_mock_children"] | members).items()):
+    for name, value in sorted((state["_mock_children"] | configured).items()):
         if _is_mock(value):
             description: Any = _describe_settings(value, visited)
         else:

@@ -72,6 +72,7 @@ class FileChanges:
         if status is None or status.st_size == 0:
             return False
 
+        # Finally, see whether the file's time of last change lies within the run.
         earliest_ns, latest_ns = self._clock_range()
         return earliest_ns < files.changed_at_ns(path, status) <= latest_ns
 

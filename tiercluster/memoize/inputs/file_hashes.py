@@ -105,13 +105,15 @@ def has_reliable_stamp(path: str, status: os.stat_result) -> bool:
 
 
 def make_mapped_writes_visible(files: Mapping[str, os.stat_result]) -> None:
-    """Make sure that a later write through a memory map changes the stamp of each of these files.
+    """Make sure that a later write through a memory map changes each of these files' times.
 
-    `hash_files` does the same for the files that it reads.
+    The system may not update a file's time for a write to a page that is already waiting to be
+    saved. So a helper process saves the recently changed files. `hash_files` does that by itself.
 
     Raises:
         UncheckableInput: The helper process has failed.
     """
+    # The False tells the helper that no hash is needed.
     questions = [
         (_path_for_helper(path, status), stamp_of(status), False)
         for path, status in files.items()
@@ -162,7 +164,7 @@ def _hash_in_helper(
         reliable_stamps: The inode, size and times of those files whose hashes may be remembered.
     """
     try:
-        # With a stamp, the helper also stores the hash in the table that all processes share.
+        # True asks for a hash. Given a stamp, the helper also shares it with other processes.
         questions = [
             (_path_for_helper(path, status), reliable_stamps.get(path, ()), True)
             for path, status in files.items()

@@ -162,16 +162,21 @@ class FileRules:
                 yield read.name
 
     def text_files(self, without: Collection[str]) -> dict[str, str]:
-        """Return the names of the input files that may name further input files, by path."""
-        # The caller will open and close these files, which would release the process's POSIX locks
-        # on them. So omit the files that may be locked: databases, and those open for writing.
-        names = {
-            path: read.name
-            for path, read in self.changes.read.items()
-            if (path in self.files or path in self._files_in_key)
-            and not (read.is_database or path in self._watch.rewritten or files.is_code(path))
-        }
+        """Return the input files whose text may name further input files, such as ``config.yaml``.
 
+        The result maps each absolute path to the name that the function used for it. The paths in
+        ``without`` are left out.
+        """
+        # Take the inputs that Python has read. The caller will open and close them, which would
+        # release the process's POSIX locks. So omit databases, and files that are open for writing.
+        names = {}
+        for path, read in self.changes.read.items():
+            is_input = path in self.files or path in self._files_in_key
+            may_be_locked = read.is_database or path in self._watch.rewritten
+            if is_input and not may_be_locked and not files.is_code(path):
+                names[path] = read.name
+
+        # Add the inputs that native code has read, if their format can refer to other files.
         inputs = {path: file.name for path, file in self.files.items() if file.kind in _CONTENTS}
         for path, name in (self._files_in_key | inputs).items():
             is_read_natively = path not in self.changes.read and os_path.isfile(path)
@@ -180,12 +185,15 @@ class FileRules:
         return {path: name for path, name in names.items() if path not in without}
 
     def add_indirectly_named(self, words: Iterable[str], *, are_all_read: bool = False) -> None:
-        """Add the files, folders and globs that another file names, if the run may read them.
+        """Make the result depend on the files, folders and globs that another input file names.
+
+        For example, the function reads ``config.yaml``, and passes a path from there to native
+        code.
 
         Args:
-            words: The possible names.
-            are_all_read: Whether native code has read that other file. Otherwise the run may have
-                chosen among the names.
+            words: The words in that other file which may be paths.
+            are_all_read: Whether to assume that all of them were read. Otherwise, a file is skipped
+                if the function has opened only other files of its type in its folder.
         """
         file_names = []
         for word in words:
@@ -193,7 +201,9 @@ class FileRules:
                 listing = Listing.from_glob(word, start="")
                 if listing.has_matches() and is_specific_path(next(listing.iter_paths())):
                     self._add_glob([listing])
-            elif self._is_overlooked(word) and (are_all_read or not self._is_passed_over(word)):
+            elif not self._is_overlooked(word):
+                continue  # It cannot be an input, or another rule has handled it.
+            elif are_all_read or not self._is_passed_over(word):
                 if os_path.isdir(word):
                     self._add_folder(os_path.normpath(word))
                 else:
@@ -942,10 +952,10 @@ class FileRules:
         return True
 
     def _add_possibly_read_files(self, names: Sequence[str], group: Listing | None = None) -> None:
-        """Add files that native code may have read without Python's knowledge.
+        """Make the result depend on files that native code may have read unseen.
 
         Files that belong with them, such as a database's log, are added too. If the files are too
-        large to hash, only their stamps will be checked.
+        large to hash, only their *stamps* (inode, size and times) will be checked.
 
         Args:
             names: The files.

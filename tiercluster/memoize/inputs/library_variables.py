@@ -65,11 +65,11 @@ def may_affect_result(name: str) -> bool:
     if upper_name in ("LANG", "LANGUAGE"):  # These belong to a session, but select translations.
         return True
 
+    # Many variables say only how a library works, such as its logging or its number of threads.
     words = upper_name.split("_")
-    is_operational = not _OPERATIONAL_WORDS.isdisjoint(words) or not environment.may_be_setting(
-        name
-    )
-    if is_operational or _OPERATIONAL_PREFIX().match(upper_name):
+    if not _OPERATIONAL_WORDS.isdisjoint(words) or _OPERATIONAL_PREFIX().match(upper_name):
+        return False
+    if not environment.may_be_setting(name):
         return False
     # A secret has rules of its own, whether or not it is set now.
     return not (is_secret(name, "a value") or _SET_BY_LIBRARY().fullmatch(name))
@@ -107,7 +107,7 @@ class KeyVariables:
         self._last_read: tuple[dict[Any, Any] | None, dict[str, bytes]] = (None, {})
 
     def read(self) -> dict[str, bytes]:
-        """Return the hash of each such variable that is set, by name."""
+        """Return the hash of each library variable that belongs in the key and is set, by name."""
         # Hot path: comparing the undecoded environment with a copy takes about a microsecond.
         raw_environment = getattr(os.environ, "_data", os.environ)
         last_environment, digests = self._last_read

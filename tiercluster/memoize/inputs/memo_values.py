@@ -191,9 +191,10 @@ class MemoValues:
         return fingerprint._replace(digest=UNHASHABLE) if fingerprint.hashing_error else fingerprint
 
     def _describe_parts(self, value: Any, visited: set[int], *, with_private: bool) -> list[Any]:
-        """Hash what can be hashed in a container or a user's object that cannot as a whole.
+        """Hash the hashable parts of a container or a user's object that cannot be hashed whole.
 
-        Without ``with_private``, this skips the attributes in which an object may keep its caches.
+        For example, a dict may hold both settings and a connection. Without ``with_private``, this
+        skips the attributes in which an object may keep its caches.
         """
         if id(value) in visited:
             return []

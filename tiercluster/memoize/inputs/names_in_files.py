@@ -56,7 +56,10 @@ def find_paths_named_in(
         existing = [*_find_existing(names, ""), *_find_existing(names, directory)]
         globs = [name for name in names if "*" in name]
         found.update(existing, globs, (os_path.join(directory, glob) for glob in globs))
-        if not (existing or is_exhaustive) or len(found) > MAX_FILES:
+
+        # A chunk without any existing name suggests that the rest of the file has none either.
+        is_worth_continuing = bool(existing) or is_exhaustive
+        if not is_worth_continuing or len(found) > MAX_FILES:
             break
     return sorted(found)
 

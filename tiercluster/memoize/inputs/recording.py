@@ -89,6 +89,7 @@ class Recording:
         self._checker = checker
         self._files_in_key = files_in_key
 
+        # A library reads its settings file only once, but later runs still depend on that file.
         for name in SETTINGS_FILES.recall(functions=(), libraries=strings.packages):
             watch.record_earlier_read(name, Caller.LIBRARY)
 
@@ -171,6 +172,7 @@ class Recording:
         Raises:
             SerializationError: A file changed during the run, so the result may be outdated.
         """
+        # Find the files whose time is in the future. This works only before they are hashed.
         of_unknown_age = [
             file.name
             for path, file in self._files.items()
@@ -197,6 +199,7 @@ class Recording:
         to_hash = [absolute(file.name) for file in self._files.values() if file.kind in HASHED]
         states = files.read_states(to_hash)
 
+        # A huge file is checked only by its size and times, so each later write must change those.
         stamped = [absolute(file.name) for file in self._files.values() if file.kind is Kind.STAMP]
         file_hashes.make_mapped_writes_visible({name: system.stat(name) for name in stamped})
 
@@ -679,30 +682,40 @@ class Recording:
         return [name for name in names if self._path_of(name) not in self._watch.read]
 
     def _add_files_named_in_files(self) -> None:
-        """Add the files that the run's text files name, if native code may have read them."""
+        """Make the result depend on the files that are named inside its input files.
+
+        For example, the function reads ``config.yaml``, and passes a path from there to Polars.
+        This matters only if native code or another process may read files without Python reporting
+        it.
+        """
         libraries = {name.partition(".")[0] for name in self._strings.libraries}
         uses_native_reader = not NATIVE_READERS.isdisjoint(libraries)
         if not (uses_native_reader or self._watch.has_workers or self._watch.command_words):
             return
 
-        # Searching is slow. It is exhaustive only if any single word may reach a native reader.
+        # Searching is slow, so it gives up early, unless native code may read any name that it
+        # gets.
         is_exhaustive = self._rules.may_read_cells_natively and has_native_reader(
             self._strings.libraries
         )
 
         # A file that is found may name further files, so repeat this until no new one turns up.
         searched = set[str]()
-        fruitless_count = 0
+        files_without_names = 0
         while unsearched := self._rules.text_files(without=searched):
             for path, name in unsearched.items():
                 searched.add(path)
                 if not self._add_files_named_in(path, name, is_exhaustive=is_exhaustive):
-                    fruitless_count += 1
-                if fruitless_count >= MAX_FRUITLESS_FILES and not is_exhaustive:
+                    files_without_names += 1
+                if files_without_names >= MAX_FRUITLESS_FILES and not is_exhaustive:
                     return
 
     def _add_files_named_in(self, path: str, name: str, *, is_exhaustive: bool) -> bool:
-        """Add the files that one text file names, and return whether it names any."""
+        """Make the result depend on the files that a text file names. Return whether it names any.
+
+        ``path`` is the text file's absolute path, and ``name`` is how the function has spelled
+        that.
+        """
         read = self._watch.read.get(path)
         is_opened_by_user = read is not None and read.caller is Caller.USER
         is_users_settings = path.endswith(SETTINGS_SUFFIXES) and (
@@ -717,6 +730,7 @@ class Recording:
         if len(names) > files.MAX_FILES:
             self._watch.is_incomplete = True
 
+        # If native code has read the text file, assume that it has followed all the names in it.
         self._rules.add_indirectly_named(names, are_all_read=read is None)
         return bool(names)
 

@@ -94,15 +94,16 @@ class DefaultKeys:
         self.code = CodeHasher(settings)
         self.external = ExternalInputs(settings)
         self.libraries = LibraryInputs(settings, self.code)
-        # Without a call, no environment variables are known by name; see `input_checker_for`.
+        # This checker is for use without a call, so it knows no environment variables that the code
+        # names. `dict` serves as the function that returns those.
         self.input_checker = InputChecker(settings.checkout, settings.tracking.untracked, dict)
 
-        # A call may have several results ("variants"), for different files or environments. Only
-        # the first is read, until the function is known to have others.
+        # The same call may have several stored results (*variants*), computed from different files
+        # or environments. Only the first is read, until the function is known to have others.
         self.has_variants = True
         self.searches_all_variants = False
 
-        # The calls in progress. A `WeakSet` would slow each hit down.
+        # Weak references to the calls in progress. A `WeakSet` would slow each hit down.
         self.calls: set[ref[Call]] = set()
 
     # --- the key of a call ----------------------------------------------------------------------
@@ -181,12 +182,11 @@ class DefaultKeys:
     def _hash_what_arguments_refer_to(
         self, call: Call, passed_code: Mapping[Symbol, Any]
     ) -> dict[Symbol, bytes]:
-        """Return the hashes of the code and variables that a call's arguments lead to.
+        """Return the hashes of the code and variables that matter only because of the arguments.
 
         Args:
-            call: The call. Its list of the code in the key, ``reachable_code``, is extended with
-                those.
-            passed_code: The classes and functions in the arguments.
+            call: The call. The newly analyzed code is appended to its ``reachable_code``.
+            passed_code: The user's classes and functions that the arguments hold.
         """
         all_code = call.reachable_code  # the cached function's own code comes first
         digests: dict[Symbol, bytes] = {}
@@ -205,7 +205,7 @@ class DefaultKeys:
 
         # An argument may be a query that names a global, as in "select * from sales".
         function_code = all_code[0]
-        if function_code.names.query_runners:
+        if function_code.names.query_runners:  # some of its code may run queries
             for argument in call.arguments:
                 if type(argument.value) is str:
                     digests.update(function_code.hash_globals_in_query(argument.value))
@@ -414,17 +414,24 @@ class DefaultKeys:
     def _hash_item_identities(
         self, shared: Call, items: Sequence[Any], parameter: str
     ) -> dict[int, dict[Symbol, bytes]]:
-        """Apply `_hash_identities` to each item of a batch, and return any hashes by item id."""
-        others = [argument.value for argument in shared.arguments if argument.name != parameter]
+        """Hash which objects each item of a batch shares with global variables, by the item's id.
+
+        Code such as ``item is DEFAULT`` can tell a global from an equal copy, so they need
+        different keys. ``shared`` is the call without its items, and ``parameter`` is the one that
+        takes them.
+        """
+        other_arguments = [
+            argument.value for argument in shared.arguments if argument.name != parameter
+        ]
         distinct_items = {id(item): item for item in items if type(item) not in PRIMITIVES}
 
         # Most batches share no object with a variable, which one search for all items shows.
-        if not self._hash_identities(shared, [*distinct_items.values(), *others]):
+        if not self._hash_identities(shared, [*distinct_items.values(), *other_arguments]):
             return {}
 
         digests_by_id = {}
         for item_id, item in distinct_items.items():
-            digests = self._hash_identities(shared, [item, *others])
+            digests = self._hash_identities(shared, [item, *other_arguments])
             if digests:
                 digests_by_id[item_id] = digests
         return digests_by_id
@@ -434,7 +441,8 @@ class DefaultKeys:
     ) -> list[Call] | None:
         """Give each item of a batch its own cache key, quickly, if all are strings or numbers.
 
-        This may read files.
+        A batched call such as ``embed(texts, model)`` caches a result for each text. The key for
+        everything but the texts is derived only once, which may read files.
 
         Args:
             shared: The call without its items.
@@ -443,14 +451,15 @@ class DefaultKeys:
             arguments_of: Returns the ``args`` and ``kwargs`` for the item at an index.
 
         Returns:
-            A call for each item, or None if `complete_items` is needed for other kinds of item.
+            A call for each item, or None if some item is not a string or number.
         """
         if not self._primitive_types().issuperset(map(type, items)):
             return None
         if not shared.key:
             self.complete(shared)
 
-        # Each item's key is the shared key, with a prefix that also depends on the item's hash.
+        # A key consists of a prefix for the arguments, and a suffix for the code and other inputs.
+        # Each item gets a prefix of its own, and all items have the same suffix.
         fingerprint = self.arguments.new_hasher().fingerprint_argument
         digests = [fingerprint(item).digest_without_caches for item in items]
         plain_items = PlainItems(shared, name, items, digests, arguments_of)
@@ -458,8 +467,8 @@ class DefaultKeys:
 
         calls: list[Call] = []
         for index, digest in enumerate(digests):
-            group = self.arguments.key_prefix([shared.group_prefix, digest])
-            calls.append(PlainItemCall(plain_items, index, group, group + key_suffix))
+            item_prefix = self.arguments.key_prefix([shared.group_prefix, digest])
+            calls.append(PlainItemCall(plain_items, index, item_prefix, item_prefix + key_suffix))
 
         # Register the calls as being in progress, until they are garbage-collected.
         forget_call = self.calls.discard
@@ -485,12 +494,14 @@ class DefaultKeys:
     ) -> None:
         """Extend the cache key of one item of a batch to the code, files and tensors in the item.
 
+        So far, the key covers the item's value and what all items share. But an item may also be a
+        path, whose file must be hashed, or an instance of the user's class, whose code must be.
+
         Args:
-            call: The item's call, which is updated. ``call.reachable_code`` lists the code in its
-                key.
+            call: The item's call, which is updated.
             contents: The code, paths and tensors that were found when the item was hashed.
             code_cache: The code that earlier items have already hashed.
-            torch_state: The caller's gradient and autocast settings, from `torch_mode`.
+            torch_state: PyTorch's gradient and autocast settings.
         """
         shared_key_suffix = str(call.key).removeprefix(call.group_prefix)
         shared_code = call.reachable_code
@@ -499,8 +510,8 @@ class DefaultKeys:
         )
         digests = {**call.inputs, **code_digests}
 
-        # Derive a key from the item alone, so that the shared code's files are not read again. For
-        # that step, the call temporarily lists only the code that the item has added.
+        # 1. Derive a key from the item alone. Meanwhile, the call lists only the item's own code,
+        # so that the files of the shared code are not read again for each item.
         call.reachable_code = all_code[len(shared_code) :]
         call.paths = contents.paths
         call.has_tensors = contents.has_tensors
@@ -509,7 +520,7 @@ class DefaultKeys:
         call.inputs = digests | self.external.evaluate_dependencies(call)
         item_key = self.complete(call).key
 
-        # Then combine it with what all items share.
+        # 2. Combine that key with the part that all items share.
         call.key = _format_key(call, digest_of([shared_key_suffix, item_key]))
         call.reachable_code = all_code
 
@@ -537,12 +548,13 @@ class DefaultKeys:
     def with_imports(self, call: Call, recorded_modules: Sequence[str]) -> Call:
         """Import the modules that an earlier run of this call imported, and derive its key again.
 
-        Only modules that the call's code names are imported, because anyone who can write to the
-        cache can forge ``recorded_modules``.
+        A function may import a module in its body. The stored result's key covers that module's
+        code, so a new process finds the result only after it has imported the module, too.
         """
         remaining = list(dict.fromkeys(recorded_modules))  # without duplicates
         while True:
-            # Each import may reveal code that names further modules.
+            # Anyone who can write to the cache can forge ``recorded_modules``. So import only those
+            # that our own code names. Each import may reveal code that names further modules.
             named_modules = call.modules_to_import
             allowed = [module for module in remaining if module in named_modules]
             if not allowed:
@@ -559,12 +571,13 @@ class DefaultKeys:
     ) -> Call:
         """Derive a call's key again, to cover the modules that the function has just imported.
 
-        The new key is computed after the run, so it is valid only if the imports are all that has
-        changed since the run began.
+        A module that the function imports in its body could not be hashed before the run. The new
+        key is computed after the run, so it is valid only if nothing else has changed meanwhile.
 
         Args:
             call: The call from before the run.
-            error: The error that has reported the imports. It lists what has a new hash.
+            error: The error that has reported the imports. Its ``changed`` names the functions and
+                variables whose hashes now differ.
             earlier_modules: The modules that were loaded before the run, by name.
 
         Raises:

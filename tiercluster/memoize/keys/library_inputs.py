@@ -1,7 +1,7 @@
 """Hashes the settings of libraries, and the user's monkey patches of their classes.
 
-A *patch* is a member that the user has added to a library's class. A *plan* lists the settings and
-patches that can affect a call, and its *guards* are quick checks that it is still current.
+A *patch* is a member that the user has added to a library's class. A *checklist* has the settings
+and patches that can affect a call, and its *guards* are quick checks that it is still current.
 
 No name in a function's code leads to such an input, because a library holds it. An example of a
 patch is a pandas accessor. The docstrings that a library may read are hashed here too. Most calls
@@ -41,7 +41,7 @@ from .code_hashes import CodeHasher
 from .errors import NoKey, listed
 from .key_settings import KeySettings
 
-MAX_PLANS: Final = 64  # combinations of libraries that one function remembers
+MAX_CHECKLISTS: Final = 64  # combinations of libraries that one function remembers
 
 # Many libraries return objects of these, whose accessors a function can use without importing them.
 _ACCESSOR_LIBRARIES = ("pandas", "polars", "xarray")
@@ -49,7 +49,7 @@ _PATCH_CODE = Symbol(SymbolKind.OTHER, "the members that were added to libraries
 _DOCSTRINGS = Symbol(SymbolKind.OTHER, "docstrings that a library may read")
 
 
-class _Plan:
+class _Checklist:
     """What has to be hashed for the calls that use certain libraries.
 
     Attributes:
@@ -58,15 +58,18 @@ class _Plan:
     """
 
     def __init__(self, uses: Sequence[LibraryUse], tracking: Tracking) -> None:
-        """Work out which settings and patches can affect code that makes these uses."""
+        """Work out which settings and monkey patches of libraries can affect a cached function.
+
+        ``uses`` lists the modules, classes and attribute names that its code takes from libraries.
+        """
         modules = {module for use in uses for module in use.modules}
         self._names = {name for use in uses for name in use.names}
         self._tracking = tracking
 
-        # Patches are looked for in third-party packages, and in those of the standard library.
         packages = {module.partition(".")[0] for module in modules} - {"tiercluster", "builtins"}
         third_party = {package for package in packages if is_library(package)}
-        self._packages = third_party | (packages & sys.stdlib_module_names)
+
+        # What to hash besides patches: settings, environment variables, compiled code, docstrings.
         self.setting_groups = global_settings.groups_for(third_party, self._names)
         self.variables = KeyVariables(third_party) if third_party else None
         self.extension_digests = {
@@ -76,11 +79,13 @@ class _Plan:
         }
         self.has_docstring_reader = any(map(may_read_docstrings, packages))
 
-        # A library or a pickle may return a DataFrame, even if the code never imports pandas.
+        # Where to look for patches. That includes pandas even if the code never imports it, since a
+        # library or a pickle may return a DataFrame.
+        self._packages = third_party | (packages & sys.stdlib_module_names)
         may_get_any_object = bool(third_party) or "pickle" in packages
         self._other_packages = _ACCESSOR_LIBRARIES if may_get_any_object else ()
 
-        # The plan is outdated once a patch is added, or a known one is replaced.
+        # The guards are quick checks for each call. They fail once a patch is added or replaced.
         self.guards = Guards()
         self._guard_against_new_patches(uses, modules, third_party)
         self.patches = self.find_patches()
@@ -120,59 +125,61 @@ class LibraryInputs:
     def __init__(self, settings: KeySettings, code: CodeHasher) -> None:
         self._settings = settings
         self._code = code
-        self._plans: Recent[tuple[LibraryUse, ...], _Plan] = Recent(MAX_PLANS)
+        self._checklists: Recent[tuple[LibraryUse, ...], _Checklist] = Recent(MAX_CHECKLISTS)
 
     def hash_inputs(self, call: Call) -> dict[Symbol, bytes]:
         """Return the hashes of the library settings, patches and docstrings that may affect a call.
 
-        The code of any patches is also appended to ``call.reachable_code``, so that it is checked
-        like the rest of the call's code.
+        A patch is the user's code, so it is also appended to ``call.reachable_code``. It is then
+        checked for changes like the rest of the call's code.
 
         Raises:
             NoKey: A setting, or a variable of a patch, cannot be hashed.
         """
+        # Find out what has to be hashed for the libraries that the call's code uses.
         digests: dict[Symbol, bytes] = {}
         for code in call.reachable_code:  # hot path: a generator would slow each hit down
             call.libraries += (code.library_use,)
-        plan = self._plan_for(call)
+        checklist = self._checklist_for(call)
 
         # A patch may use further libraries, which may have patches too. So repeat this until no
         # more turn up. Each round hashes all patches so far, and replaces the previous hashes.
         hashed_patch_count = 0
-        while len(plan.patch_code) > hashed_patch_count:
-            hashed_patch_count = len(plan.patch_code)
+        while len(checklist.patch_code) > hashed_patch_count:
+            hashed_patch_count = len(checklist.patch_code)
             call.reachable_code, digests = self._code.hash_definitions(
-                {_PATCH_CODE: plan.patch_code}, call.reachable_code, batch_cache={}
+                {_PATCH_CODE: checklist.patch_code}, call.reachable_code, batch_cache={}
             )
             code_of_patches = call.reachable_code[-1]
             call.libraries += (code_of_patches.library_use,)
-            plan = self._plan_for(call)
+            checklist = self._checklist_for(call)
 
-        if plan.extension_digests:
-            digests |= plan.extension_digests
+        if checklist.extension_digests:  # of compiled extension modules
+            digests |= checklist.extension_digests
 
-        if plan.variables is not None:
-            for name, digest in plan.variables.read().items():
+        if checklist.variables is not None:
+            for name, digest in checklist.variables.read().items():
                 if not self._settings.tracking.is_untracked(name, f"env:{name}"):
                     digests[Symbol(SymbolKind.OTHER, f"environment variable {name}")] = digest
 
-        changed_settings = global_settings.read_changed(plan.setting_groups)
+        # A setting is hashed only if it differs from its default.
+        changed_settings = global_settings.read_changed(checklist.setting_groups)
         for code in call.reachable_code:
             if code.origin.large_packages:
                 changed_settings |= on_demand_modules.read_changed(code.origin.large_packages)
         if changed_settings:
             digests |= self._hash_settings(changed_settings)
 
-        if plan.has_docstring_reader and (docstrings := _docstrings_in(call.reachable_code)):
+        if checklist.has_docstring_reader and (docstrings := _docstrings_in(call.reachable_code)):
             digests[_DOCSTRINGS] = digest_of(docstrings)
         return digests
 
-    def _plan_for(self, call: Call) -> _Plan:
-        plan = self._plans.get(call.libraries)
-        if plan is None or (plan.has_guards and not plan.guards.all_pass()):
-            plan = _Plan(call.libraries, self._settings.tracking)
-            self._plans.put(call.libraries, plan)
-        return plan
+    def _checklist_for(self, call: Call) -> _Checklist:
+        checklist = self._checklists.get(call.libraries)
+        if checklist is None or (checklist.has_guards and not checklist.guards.all_pass()):
+            checklist = _Checklist(call.libraries, self._settings.tracking)
+            self._checklists.put(call.libraries, checklist)
+        return checklist
 
     def _hash_settings(self, values: global_settings.Settings) -> dict[Symbol, bytes]:
         """Hash each setting that is not untracked. Raise `NoKey` if one cannot be hashed."""
@@ -191,24 +198,13 @@ class LibraryInputs:
         return digests
 
     def check_unchanged(self, call: Call) -> None:
-        """Verify after a run that its key has the settings and patches that the run has used.
+        """Verify after a run that its key has the library settings and patches that were used.
 
         Raises:
-            SerializationError: The key does not.
+            SerializationError: A setting has changed during the run, or a patch is not in the key.
         """
-        plan = self._plan_for(call)
-        before = {
-            symbol: digest
-            for symbol, digest in call.inputs.items()
-            if symbol.kind is SymbolKind.SETTING
-        }
-        settings = global_settings.read_changed(plan.setting_groups)
-        for code in call.reachable_code:
-            settings |= on_demand_modules.read_changed(code.origin.large_packages)
-        settings.pop(global_settings.CURRENT_FIGURE, None)
-        after = self._hash_settings(settings)
-        before.pop(Symbol(SymbolKind.SETTING, global_settings.CURRENT_FIGURE), None)
-        changed = sorted({symbol.name for symbol, _ in before.items() ^ after.items()})
+        checklist = self._checklist_for(call)
+        changed = self._find_settings_changed_by_run(call, checklist)
         if changed:
             raise SerializationError(
                 f"the setting {listed(changed)} changed while the function was running, and a "
@@ -217,14 +213,34 @@ class LibraryInputs:
             )
 
         # The quick checks at each call overlook some patches, so search all classes now.
-        patches = plan.find_patches()
-        overlooked = [each.label for each in patches if not _is_in_key(each, call)]
+        patches = checklist.find_patches()
+        overlooked = [patch.label for patch in patches if not _is_in_key(patch, call)]
         if overlooked:
-            self._plans = Recent(MAX_PLANS)
+            self._checklists = Recent(MAX_CHECKLISTS)  # so that the next call searches again
             raise SerializationError(
                 f"{listed(overlooked)} was added or replaced since the function's previous call; "
                 "the next call will be cached"
             )
+
+    def _find_settings_changed_by_run(self, call: Call, checklist: _Checklist) -> list[str]:
+        """Return the names of the library settings that now differ from those in a call's key."""
+        before = {
+            symbol: digest
+            for symbol, digest in call.inputs.items()
+            if symbol.kind is SymbolKind.SETTING
+        }
+
+        settings = global_settings.read_changed(checklist.setting_groups)  # from their defaults
+        for code in call.reachable_code:
+            settings |= on_demand_modules.read_changed(code.origin.large_packages)
+
+        # A function may draw a plot, so a change of matplotlib's current figure does not count.
+        before.pop(Symbol(SymbolKind.SETTING, global_settings.CURRENT_FIGURE), None)
+        settings.pop(global_settings.CURRENT_FIGURE, None)
+
+        after = self._hash_settings(settings)
+        differences = before.items() ^ after.items()
+        return sorted({symbol.name for symbol, _digest in differences})
 
 
 def _is_in_key(patch: MonkeyPatch, call: Call) -> bool:

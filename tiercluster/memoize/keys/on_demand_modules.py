@@ -46,7 +46,11 @@ class _Setting(NamedTuple):
 
 
 def read_changed(packages: Iterable[str]) -> dict[str, Any]:
-    """Return the settings in the on-demand modules of large packages that are not the defaults."""
+    """Return the settings of these packages that the program has changed from their defaults.
+
+    A setting is a global, such as ``RATE = 5``, in a module that is imported only inside functions.
+    The environment variables that the packages read on import are included, if they are set.
+    """
     changed = {}
     for package in packages:
         sources = sources_of(package)

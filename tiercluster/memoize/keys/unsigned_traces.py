@@ -58,7 +58,11 @@ class InputAllowlist:
     """
 
     def __init__(self, scheme: DefaultKeys, call: Call, inputs: Sequence[Input]) -> None:
-        """Collect the variable names, strings and path segments that a call refers to."""
+        """Collect the variable names, strings and path segments that our own call refers to.
+
+        A stored result lists ``inputs`` for us to check. If its writer is not trusted, we check
+        only the files and variables that these strings could name.
+        """
         function = scheme.settings.function
         self._input_checker = scheme.input_checker_for(call)
         self._inputs = inputs
@@ -86,7 +90,10 @@ class InputAllowlist:
         self._check_counts = Counter[tuple[int, int, bytes]]()  # by device, inode and glob pattern
 
     def allows(self, recorded: Input) -> bool:
-        """Return whether an input is safe to check, because our own call might have recorded it.
+        """Return whether we may check an input that an untrusted writer has listed with a result.
+
+        The writer could learn about any file that we check, from whether we then have a hit. So an
+        input is allowed only if our own call might have read it.
 
         Call this once for each input, because each file may be checked only a few times. Begin with
         the directory listings, because allowing one also allows the files in it.
@@ -115,11 +122,11 @@ class InputAllowlist:
             case Kind.VARIABLE:
                 return os.fsdecode(recorded.name) in self._allowed_variables
             case Kind.SETTINGS | Kind.CHECKOUT:
-                # The reader decides what these two stand for, so they are safe unless repeated.
+                # We decide ourselves what these two stand for, so they are safe unless repeated.
                 return self._counts_by_kind[recorded.kind] == 1
             case Kind.UNTRACKED | Kind.DOUBLE | Kind.UNCHECKED | Kind.GENERATOR:
                 return True  # checking these reads no file or variable
-            case Kind.MEMO:
+            case Kind.MEMO:  # a value in a `functools.cache` helper, which our code must mention
                 helper = os.fsdecode(recorded.name).rpartition(".")[2]
                 return helper in self._mentioned.identifiers or helper in self._mentioned.libraries
             case Kind.SECRET:
@@ -243,13 +250,17 @@ class InputAllowlist:
     def _allows_listing(self, recorded: Input) -> bool:
         """Return whether our own call might list this directory with this glob pattern.
 
-        If the call itself spells out the pattern, the matching files become allowed as well.
+        Only then may an untrusted writer make us check the listing. If our code or arguments
+        contain the pattern literally, we may also check the files that match it.
         """
         path = self._safe_absolute_path(recorded)
-        if path is None or _contains_user_home(path) or not self._is_named_by_call(recorded, path):
+        if path is None or _contains_user_home(path):
+            return False
+        if not self._is_named_by_call(recorded, path):
             return False
 
-        # The call must mention the pattern too, either as recorded or as code would spell it.
+        # Our call must mention the pattern too, either as it was recorded or as code would spell
+        # it.
         pattern = os.fsdecode(recorded.pattern)
         pattern_in_code = self._pattern_as_in_code(pattern, path)
         if pattern_in_code not in self._glob_patterns and pattern not in self._glob_patterns:
@@ -259,7 +270,7 @@ class InputAllowlist:
         if is_recursive and not files.is_searchable(path):
             return False
 
-        # A bare "*" would allow every file in the directory, so it allows none.
+        # Also allow the matching files. But not for a bare "*", which would allow every file.
         is_spelled_out = any(text.endswith(pattern_in_code) for text in self._call_strings)
         if is_spelled_out and pattern_in_code != "*":
             listing = Listing(path, pattern)
