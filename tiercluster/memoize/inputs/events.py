@@ -259,7 +259,10 @@ def on_stat(path: Any, dir_fd: int | None, result: object) -> None:
 
 
 def _record_existing_path(frame: FrameType, path: Any, dir_fd: int | None, mode: int) -> None:
-    """Record a successful `os.stat`, according to the purpose for which it was called."""
+    """Record a successful `os.stat` as an input, according to why the function has called it.
+
+    Each of the running cached functions has a ``watch`` that collects its inputs.
+    """
     if stat.S_ISLNK(mode):
         # As in ``Path("latest").resolve()``: the result depends on where the link points.
         if has_user_called(frame, _RESOLVE_FUNCTIONS):
@@ -289,6 +292,7 @@ def _record_examined_file(frame: FrameType, name: str) -> None:
 
 def _record_missing_path(frame: FrameType, name: str, dir_fd: int | None) -> None:
     """Record a path that was not found, since the result may change once it exists."""
+    # Ignore the files of installed packages, and the paths that `glob` or `resolve` merely tries.
     if is_in_library(name) or is_inside_standard_function(frame, _PROBING_FUNCTIONS):
         return
 

@@ -269,7 +269,10 @@ class FileRules:
                 self.files.setdefault(path, download)
 
     def _is_input_data(self, path: str, read: FileRead) -> bool:
-        """Return whether an opened file existed before the run, and is not a library's own file."""
+        """Return whether a file that the function opened is an input of its result.
+
+        It must have existed before the run, and must not be one of a library's own files.
+        """
         if read.status is None or not stat.S_ISREG(read.status.st_mode):
             return False
         if self.changes.is_in_new_directory(path):
@@ -838,7 +841,10 @@ class FileRules:
                 self._add_folder(name)
 
     def _select_expandable(self, listings: Iterable[Listing]) -> list[Listing]:
-        """Return the globs that may be expanded, and note the folders that are too large for it."""
+        """Return the globs that are worth expanding, leaving out those that cannot match an input.
+
+        A recursive glob in a huge folder is left out too, and the folder is added to ``too_large``.
+        """
         expandable = []
         for listing in listings:
             if not self._may_be_input(self._path_of(listing.directory)):
@@ -874,7 +880,10 @@ class FileRules:
             self._add_folders_among(unlisted, listing)
 
     def _is_listing_an_input(self, listing: Listing, result: ListingResult) -> bool:
-        """Return whether a change in a directory that the run listed should cause a miss."""
+        """Return whether a new or deleted file in a directory that was listed should cause a miss.
+
+        ``result`` has the names that the listing returned, and says whose code has asked for it.
+        """
         path = self._path_of(listing.directory)
         if not self._may_be_input(path):
             return False

@@ -192,9 +192,9 @@ def status_of(path: str) -> os.stat_result | None:
 
 
 def read_states(paths: Iterable[str]) -> dict[str, bytes]:
-    """Return the hash of the file at each path, or else `DIRECTORY` or `ABSENT`.
+    """Return the hash of the file at each path, or a marker if there is no regular file.
 
-    `DIRECTORY` stands for anything that exists but is not a regular file.
+    The marker is `ABSENT` if nothing is there, and `DIRECTORY` for anything else.
 
     Raises:
         UncheckableInput: A file cannot be hashed.

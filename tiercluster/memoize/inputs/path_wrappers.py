@@ -30,7 +30,11 @@ def wrap_conversion(convert: Callable[[Any], Any]) -> Callable[..., Any]:
 
 
 def wrap_join(join_parts: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `os.path.join`. Libraries join many paths of their own, so record only the user's."""
+    """Wrap `os.path.join`, to record the paths that the user's code builds.
+
+    Native code may go on to open such a path. Libraries join many paths of their own, which are not
+    recorded.
+    """
     is_finalizing = sys.is_finalizing  # kept here, since globals may be gone when Python exits
 
     def join(*parts: Any) -> Any:

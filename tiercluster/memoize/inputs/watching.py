@@ -268,7 +268,7 @@ class Watch:
             self.record_read(name, caller)
 
     def record_write(self, name: str, caller: Caller, *, is_append: bool = False) -> None:
-        """Record that a file is opened for writing."""
+        """Record that a file is opened for writing, which makes it an output unless it was read."""
         path = os_path.realpath(name)
         earlier_read = self.read.get(path)
         has_read_old_contents = earlier_read is not None and earlier_read.status is not None
