@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import compress
 from math import inf
 from typing import Final, Generic, TypeVar
 
@@ -31,7 +32,7 @@ from tiercluster.operations.operations import (
     TouchOp,
 )
 from tiercluster.operations.steps import Procedure
-from tiercluster.values.encodings import ENCODING, INT, PERSISTENT
+from tiercluster.values.encodings import ENCODING, ENVELOPE, INT, PERSISTENT
 from tiercluster.values.envelopes import encode_claim, is_claim
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.result_keys import variant_keys
@@ -42,7 +43,7 @@ from .database import PAGE_BYTES, Database
 from .engine import Engine, LockTimeout
 from .entries import MAX_KEYS_PER_QUERY, verify_index_near
 from .rows import EntryHeader
-from .transaction import Transaction, remove_damaged
+from .transaction import NewEntries, Transaction, remove_damaged
 
 T = TypeVar("T")
 
@@ -210,12 +211,16 @@ def _claim_key(key: bytes, token: int, transaction: Transaction) -> int:
         return 0
 
     expires_at = transaction.expiry_time(CLAIM_S)
-    return transaction.add_claim(key, encode_claim(token), expires_at)
+    claim = NewEntries.single(key, encode_claim(token), ENVELOPE, expires_at)
+    return transaction.add_claims(claim)[0]
 
 
 def _read_metadata(operation: PeekOp, database: Database) -> None:
     """Fill in the version, TTL and size of each key that exists, without reading its value."""
     headers = entries.read_headers(database, operation.keys)
+    if not headers:
+        return
+
     now = database.now()
 
     for index, key in enumerate(operation.keys):
@@ -266,51 +271,52 @@ def _store_batch(operation: StoreOp, batch: slice, transaction: Transaction) -> 
     Returns:
         The new version of each key, or 0 if its condition did not hold.
     """
-    keys = operation.keys[batch]
-    attachment_keys = [attachment.key for attachment in operation.attachments[batch]]
-    old_headers = transaction.find_unexpired([*keys, *attachment_keys])
+    requested = _entries_in(operation, batch, transaction)
+    attachment_keys = [attachment.key for attachment in requested.attachments]
+    headers_by_key = transaction.find_unexpired([*requested.keys, *attachment_keys])
+    old_headers = list(map(headers_by_key.get, requested.keys))
+    conditions = _check_conditions(operation, batch, old_headers)
+    accepted = requested.select(conditions)
+
+    # Remove the entries that will be replaced.
     is_compare_and_set = operation.mode is Mode.CAS
+    for header in filter(None, compress(old_headers, conditions)):
+        transaction.remove(header, by_version=is_compare_and_set)
+    for attachment in accepted.attachments:
+        if attachment.key in headers_by_key:
+            transaction.remove(headers_by_key[attachment.key])
 
-    versions = []
-    conditions = _check_conditions(operation, batch, [old_headers.get(key) for key in keys])
-    for index, is_condition_met in enumerate(conditions, batch.start):
-        key = operation.keys[index]
-        value = operation.datas[index]
-        flags = operation.flags[index]
-        ttl_s = operation.ttls[index] if operation.ttls else operation.ttl
-        expires_at = transaction.expiry_time(ttl_s)
-        old_header = old_headers.get(key)
-        is_claim_entry = is_claim(value, flags)
-
-        if not is_condition_met:
-            if old_header is not None and not is_compare_and_set and is_claim_entry:
-                # Protect the old entry from eviction. The caller is about to compute a result,
-                # which it can store only by replacing that entry.
-                transaction.pin(old_header, until=expires_at)
-            versions.append(0)
-            continue
-
-        if old_header is not None:
-            transaction.remove(old_header, by_version=is_compare_and_set)
-        elif not is_claim_entry:
-            # Make sure that the key really has no entry, and that a corrupt index hides none.
+    # A write has either only claims, or none.
+    if is_claim(requested.values[0], requested.flags[0]):
+        if operation.mode is Mode.ADD:
+            # Protect the existing entries from eviction. The caller is about to compute results,
+            # which it can store only by replacing those entries.
+            for header in filter(None, old_headers):
+                transaction.pin(header, until=requested.expiries[0])
+        new_versions = transaction.add_claims(accepted)
+    else:
+        # Make sure that the new keys really have no entries, and that a corrupt index hides none.
+        for key in [key for key in accepted.keys if key not in headers_by_key]:
             verify_index_near(transaction.database, key)
-
-        if is_claim_entry:
-            versions.append(transaction.add_claim(key, value, expires_at))
-            continue
-
-        attachment = operation.attachments[index] if operation.attachments else None
-        if attachment is not None and attachment.key in old_headers:
-            transaction.remove(old_headers[attachment.key])
-        version = transaction.add(
-            key, value, flags, expires_at, attachment=attachment, cost_s=operation.cost_s
-        )
-        versions.append(version)
+        new_versions = transaction.add(accepted, operation.cost_s)
 
     if operation.may_sync_later:
         transaction.needs_sync = False  # The transaction still asks for one if it removes a value.
-    return versions
+
+    unused_versions = iter(new_versions)
+    return [next(unused_versions) if is_met else 0 for is_met in conditions]
+
+
+def _entries_in(operation: StoreOp, batch: slice, transaction: Transaction) -> NewEntries:
+    """Return the entries that a slice of a write asks for."""
+    keys = operation.keys[batch]
+    if operation.ttls:
+        expiries = [transaction.expiry_time(ttl_s) for ttl_s in operation.ttls[batch]]
+    else:
+        expiries = [transaction.expiry_time(operation.ttl)] * len(keys)
+
+    values = operation.datas[batch]
+    return NewEntries(keys, values, operation.flags[batch], expiries, operation.attachments[batch])
 
 
 def _check_conditions(
@@ -394,7 +400,8 @@ def _increment(request: Incr, transaction: Transaction) -> Counter:
     # An existing counter keeps its expiry and its persistence.
     flags = _counter_flags(request) | old_header.flags
     transaction.remove(old_header)
-    version = transaction.add(request.key, b"%d" % total, flags, old_header.expires_at)
+    counter = NewEntries.single(request.key, b"%d" % total, flags, old_header.expires_at)
+    (version,) = transaction.add(counter)
     return Counter(found=True, integer=True, value=total, version=version)
 
 
@@ -408,7 +415,8 @@ def _create_counter(request: Incr, transaction: Transaction) -> Counter:
 
     total = _add_without_overflow(request.initial, request.delta)
     expires_at = transaction.expiry_time(request.ttl)
-    version = transaction.add(request.key, b"%d" % total, _counter_flags(request), expires_at)
+    counter = NewEntries.single(request.key, b"%d" % total, _counter_flags(request), expires_at)
+    (version,) = transaction.add(counter)
     return Counter(found=True, integer=True, value=total, version=version)
 
 

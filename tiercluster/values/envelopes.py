@@ -243,7 +243,7 @@ def head_of(data: bytes, flags: int) -> bytes:
     value_start = tags_end + _VALUE_SIZE.size if has_trace else tags_end
     if data[0] == COMPRESSED:
         return data[: value_start + COMPRESSION_HEADER.size]
-    if not is_manifest(data, flags):
+    if data[0] != MANIFEST:
         return data[:value_start]
 
     # The value is the manifest. It ends where the trace begins, or else with the entry.
