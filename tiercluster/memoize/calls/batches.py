@@ -23,9 +23,10 @@ from dataclasses import dataclass, replace
 from functools import cache, partial
 from importlib import import_module
 from importlib.util import find_spec
+from itertools import repeat
 from math import ceil, inf
 from types import FunctionType
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, TypeGuard, cast
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api
@@ -75,6 +76,7 @@ MAX_READ_SIZE: Final = MAX_BULK_KEYS
 QUICK_READ_FRACTION: Final = 0.1  # a read is quick if it takes at most this much of the timeout
 QUICK_BATCH_S: Final = 0.1  # after a batch that has run for longer, no keys are claimed ahead
 
+_new_storable = partial(tuple.__new__, Storable)  # quicker than the constructor
 _OPTION_NAMES = tuple(BatchedOptions.__annotations__)
 _NOT_SPLIT = "so the call is neither split nor cached"
 
@@ -905,12 +907,16 @@ class BatchedCalls(CachedCalls):
         self, batch: Batch, lookup: _Lookup, call_state: _CallState
     ) -> Procedure[dict[Key, Row]]:
         """Compute and store the rows that ``lookup`` has not found, and return them by key."""
-        indexes = [index for index, key in enumerate(lookup.keys) if key not in lookup.cached_rows]
-        if not indexes:
-            return {}
+        missing_batch = batch
+        missing_calls = lookup.item_calls
+        if lookup.cached_rows:
+            keys = lookup.keys
+            indexes = [index for index, key in enumerate(keys) if key not in lookup.cached_rows]
+            if not indexes:
+                return {}
+            missing_batch = batch.select(indexes)
+            missing_calls = [lookup.item_calls[index] for index in indexes]
 
-        missing_batch = batch.select(indexes)
-        missing_calls = [lookup.item_calls[index] for index in indexes]
         missing_keys = [call.key for call in missing_calls]
 
         compute = self._compute_and_store_rows(
@@ -947,9 +953,7 @@ class BatchedCalls(CachedCalls):
             return (yield from self._look_up_again(batch, missed, mode))
 
         cached_rows: dict[Key, Row] = {}
-        current_keys = [call.key for call in item_calls]
-        missed_keys = [call.key for call in missed.item_calls]
-        if mode == switches.ON and current_keys != missed_keys:
+        if mode == switches.ON and not _have_same_keys(item_calls, missed.item_calls):
             cached_rows = yield from self._read_rows(item_calls, called_at=monotonic())
         return _Lookup(shared_call, item_calls, cached_rows)
 
@@ -1109,6 +1113,25 @@ class BatchedCalls(CachedCalls):
                 trace=trace,
             )
 
+        # Hot path: usually all rows are numbers, to which nothing can object, and are alike.
+        first_metadata = item_metadata[0]
+        are_all_storable = (
+            run.reason_not_stored is None
+            and self._caching.unless is None
+            and isinstance(run.rows[0], bytes)  # The rows of a batch are all packed, or none is.
+        )
+        if (
+            are_all_storable
+            and first_metadata
+            and _are_equal(item_metadata)
+            and _are_equal(run.traces)
+        ):
+            row_metadata = with_run_details(first_metadata, run.traces[0])
+            fields = zip(
+                run.rows, item_calls, repeat(row_metadata), repeat(batch_size), repeat(has_record)
+            )
+            return list(map(_new_storable, fields))
+
         results: list[Storable | Outcome] = []
         for index, (row, metadata) in enumerate(zip(run.rows, item_metadata, strict=True)):
             if metadata is None:  # a request for this item has failed before the run
@@ -1139,6 +1162,14 @@ class BatchedCalls(CachedCalls):
         return reason_not_to_store(self._decorated, rows.element_of(row))
 
 
+def _have_same_keys(calls: list[Call], others: list[Call]) -> bool:
+    return calls is others or [call.key for call in calls] == [call.key for call in others]
+
+
+def _are_equal(values: Sequence[object]) -> bool:
+    return values.count(values[0]) == len(values)
+
+
 def _choose_rows_to_record(
     results: RunResults, shared_call: Call, call_state: _CallState
 ) -> list[int]:
@@ -1148,17 +1179,12 @@ def _choose_rows_to_record(
     Writing one for each of thousands of quick rows would be slow. So a small sample stands for all
     rows that have the same code and shared arguments.
     """
-    unrecorded = {
-        index: result
-        for index, result in enumerate(results)
-        if isinstance(result, Storable) and not result.has_record
-    }
-    if not unrecorded:
+    first_row = next(filter(_lacks_record, results), None)
+    if first_row is None:
         return []
 
     # An earlier batch may have written the sample for this kind of rows already. That sample is
     # written again now and then, so that it does not expire before the rows.
-    first_row = next(iter(unrecorded.values()))
     is_persistent = bool(first_row.metadata.persist)
     kind_of_rows = (shared_call.key, is_persistent)
     is_last_sample_recent = monotonic() < call_state.sampled_at + REWRITE_INTERVAL_S
@@ -1168,8 +1194,12 @@ def _choose_rows_to_record(
     call_state.sampled_at = monotonic()
 
     # Take evenly spaced rows, so that some remain if the user invalidates a range of the items.
-    step = ceil(len(unrecorded) / SAMPLE_ROWS)
-    return list(unrecorded)[::step]
+    unrecorded = [index for index, result in enumerate(results) if _lacks_record(result)]
+    return unrecorded[:: ceil(len(unrecorded) / SAMPLE_ROWS)]
+
+
+def _lacks_record(result: Storable | Outcome) -> TypeGuard[Storable]:
+    return isinstance(result, Storable) and not result.has_record
 
 
 def _ambiguous_argument_warning(name: str) -> Caveat:
@@ -1213,6 +1243,9 @@ def _rows_in_order(rows_by_key: Mapping[Key, Row], keys: Sequence[Key]) -> list[
 
     A repeated item gets a copy, so that changing one result does not change another.
     """
+    if len(rows_by_key) == len(keys):  # no item is repeated
+        return [rows_by_key[key] for key in keys]
+
     ordered_rows = []
     seen_keys = set()
     for key in keys:

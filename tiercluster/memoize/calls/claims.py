@@ -29,9 +29,11 @@ Nodes pin a claim entry against eviction, and also the entry that makes its ADD 
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
+from itertools import accumulate
 from typing import Final, NamedTuple, TypeVar
 
 from tiercluster.calls.api import Api
@@ -267,7 +269,12 @@ class EarlyClaims:
         if not self.unused:
             return new_claims(self._api, keys)
 
-        foreseen = {claim.key: claim for claim in self.unused[: len(keys)]}
+        next_claims = self.unused[: len(keys)]
+        if [claim.key for claim in next_claims] == keys:
+            del self.unused[: len(keys)]
+            return next_claims
+
+        foreseen = {claim.key: claim for claim in next_claims}
         claims = [foreseen.pop(key) if key in foreseen else Claim(self._api, key) for key in keys]
         self.unused[: len(keys)] = foreseen.values()
         return claims
@@ -331,7 +338,9 @@ def find_intact(claims: Sequence[Claim]) -> Procedure[set[Claim]]:
 
 
 def _build_claim_write(mode: Mode, claims: Sequence[Claim], ttl_s: float) -> OnceStoreOp:
-    claim_entries = [encode_claim(claim.token) for claim in claims]
+    tokens = [claim.token for claim in claims]
+    entry_by_token = {token: encode_claim(token) for token in set(tokens)}  # mostly just one
+    claim_entries = [entry_by_token[token] for token in tokens]
     write = OnceStoreOp(mode, _keys_of(claims), claim_entries, _FLAGS * len(claims), ttl_s)
     write.each_expected = [claim.version for claim in claims]
     write.is_fill = True
@@ -485,28 +494,23 @@ def group_into_requests(entries: Sequence[Entry]) -> Iterator[list[int]]:
         yield [index]
 
 
-def _split_by_size(entries: Sequence[Entry], indexes: Sequence[int]) -> Iterator[list[int]]:
+def _split_by_size(entries: Sequence[Entry], indexes: list[int]) -> Iterator[list[int]]:
     """Split the indexes of small entries into groups that stay within the limits of a request."""
-    request: list[int] = []
-    data_bytes = 0
-    record_bytes = 0
+    data_sizes = [len(entries[index].data) for index in indexes]
+    data_offsets = list(accumulate(data_sizes, initial=0))
+    records = filter(None, [entries[index].record for index in indexes])
+    record_offsets = list(accumulate((len(record.value) for record in records), initial=0))
 
-    for index in indexes:
-        entry = entries[index]
-        request.append(index)
-        data_bytes += len(entry.data)
-        if entry.record is not None:
-            record_bytes += len(entry.record.value)
-
-        is_full = data_bytes >= MAX_VALUE_BYTES or record_bytes >= MAX_ATTACHED_BYTES
-        if is_full or len(request) == MAX_BULK_KEYS:
-            yield request
-            request = []
-            data_bytes = 0
-            record_bytes = 0
-
-    if request:
-        yield request
+    # A request ends with the entry that reaches one of its limits.
+    start = 0
+    while start < len(indexes):
+        end = min(
+            start + MAX_BULK_KEYS, bisect_left(data_offsets, data_offsets[start] + MAX_VALUE_BYTES)
+        )
+        if len(record_offsets) > 1:  # all of these entries have records
+            end = min(end, bisect_left(record_offsets, record_offsets[start] + MAX_ATTACHED_BYTES))
+        yield indexes[start:end]
+        start = end
 
 
 def store(

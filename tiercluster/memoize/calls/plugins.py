@@ -258,7 +258,7 @@ class PluginInputs:
         Raises:
             SerializationError: A module's file was edited after the module was imported.
         """
-        plugins = self._find_plugins(call) | _classes_named_by_strings(call)
+        plugins = self._find_plugins(call) | _classes_named_by_strings(call, items)
         if not (plugins or call.computed_imports):
             return call
 
@@ -482,7 +482,7 @@ class PluginInputs:
         self._watch.globals[name] = [digest, ABSENT] if has_first_value else [digest]
 
 
-def _classes_named_by_strings(call: Call) -> set[Plugin]:
+def _classes_named_by_strings(call: Call, items: Sequence[Any]) -> set[Plugin]:
     """Return the user's classes that a call names only in strings, as in ``build(model="Net")``.
 
     A library may look such a class up in the module of one of the user's functions. No import
@@ -494,7 +494,8 @@ def _classes_named_by_strings(call: Call) -> set[Plugin]:
         return set()
 
     # Collect the strings in the arguments and the code, and the globals of the modules involved.
-    texts = {argument.value for argument in call.arguments if type(argument.value) is str}
+    values = (*items, *(argument.value for argument in call.arguments))
+    texts = {value for value in values if type(value) is str}
     classes_in_key = set[int]()
     namespaces: dict[int, Namespace] = {}
     for code in call.reachable_code:

@@ -84,6 +84,7 @@ class ResultWriter(NamedTuple):
         tokens = [
             token
             for write in writes
+            if write.metadata.tokens
             if write.entry.flags & PERSISTENT and not write.metadata.has_persistent_tokens
             for token in write.metadata.tokens
         ]
@@ -94,7 +95,8 @@ class ResultWriter(NamedTuple):
 
     def record_stored(self, writes: Sequence[EncodedResult]) -> Procedure[None]:
         """Tell the explainer which of these results were stored."""
-        stored = select_stored(writes)
+        stored_state = State.STORED  # Hot path: looking up a member of an enum is slow.
+        stored = [write for write in writes if write.entry.claim.state is stored_state]
         self.explainer.forget_not_stored(write.entry.claim.key for write in stored)
 
         records = [write.record for write in stored if write.record is not None]
@@ -159,11 +161,6 @@ class ResultWriter(NamedTuple):
         tag_keys = self.api.tags.encode_keys(tag for tag, _ in write.metadata.tokens)
         keys = [write.entry.claim.encoded_key, *tag_keys]
         return any(self.api.unconfirmed.hides(key) for key in keys)
-
-
-def select_stored(writes: Sequence[EncodedResult]) -> list[EncodedResult]:
-    stored = State.STORED
-    return [write for write in writes if write.entry.claim.state is stored]
 
 
 def _copy_data(data: bytes | Large) -> bytes | Large:

@@ -43,11 +43,11 @@ from tiercluster.values.envelopes import Large, Metadata, Tokens
 from tiercluster.values.result_keys import ResultKey
 
 from . import claims, rows
-from .claims import Claim, Entry
+from .claims import Claim, Entry, State
 from .explanations import Explainer
 from .inheritance import Inheritance, Source, add_inherited
 from .previews import preview_arguments
-from .result_writer import EncodedResult, ResultWriter, select_stored
+from .result_writer import EncodedResult, ResultWriter
 from .runs import Exclusions
 from .single_flight import LockState, Outcome, Status
 from .variants import Variants
@@ -58,6 +58,7 @@ SEE_THE_LOG: Final = (
 
 RUNS_UNCACHED: Final = "runs without the cache: {}"
 
+_new = tuple.__new__  # Hot path: this takes a third of the time of a named tuple's constructor.
 _FAILED = (Status.UNPREPARED, Status.NOT_STORED)
 
 
@@ -259,7 +260,7 @@ class CacheFill:
         if not storable:
             return results
 
-        own_tag_count = max(len(result.metadata.tokens) for result in storable)
+        own_tag_count = max([len(result.metadata.tokens) for result in storable])
         inherited_tags = yield from inheritance.finish(own_tag_count)
         failure = yield from self._check_inheritance(inheritance)  # for example, too many tags
         self._ttl_s = inheritance.limit_ttl(self._ttl_s)
@@ -433,35 +434,46 @@ class CacheFill:
         Returns:
             The serialized results, and the outcome of each result that is not stored, by index.
         """
-        writes = []
+        writes: list[EncodedResult] = []
         not_stored = {}
-        for index, result in enumerate(results):
-            if isinstance(result, Outcome):  # it has already been decided not to store this one
-                not_stored[index] = result
-                continue
+        index = 0
+        while index < len(results):
+            result = results[index]
+            if not isinstance(result, Outcome):
+                encoded = yield from self._encode_under_current_key(index, result)
+            else:  # it has already been decided not to store this one
+                encoded = result
 
-            claim = self._claims[index]
-            to_encode = result
-            write = None
-            try:
-                if result.call.key == claim.key:
-                    write = self._encode_like_previous_row(index, result)  # a shortcut for batches
-                else:
-                    # The function has written one of its own input files, which has changed the
-                    # key. The result can be stored only if the new key can be claimed, too.
-                    call_with_new_key = yield from self._move_claim(claim, result.call)
-                    if call_with_new_key is None:
-                        not_stored[index] = Outcome(result.value, Status.NOT_STORED)
-                        continue
-                    to_encode = result._replace(call=call_with_new_key)
+            if isinstance(encoded, Outcome):
+                not_stored[index] = encoded
+            else:
+                writes.append(encoded)
+            index += 1
 
-                if write is None:
-                    write = yield from self._encode(index, to_encode)
-                writes.append(write)
-            except TierclusterError as error:
-                not_stored[index] = self._context.report_not_stored(result.value, error)
-
+            # A shortcut for batches, whose further rows are mostly like the one before.
+            if self._row_template is not None:
+                similar_rows = self._encode_like_template(self._row_template, results, start=index)
+                writes += similar_rows
+                index += len(similar_rows)
         return writes, not_stored
+
+    def _encode_under_current_key(
+        self, index: int, result: Storable
+    ) -> Procedure[EncodedResult | Outcome]:
+        """Serialize a result, or return its outcome if it cannot be stored."""
+        claim = self._claims[index]
+        try:
+            if result.call.key != claim.key:
+                # The function has written one of its own input files, which has changed the key.
+                # The result can be stored only if the new key can be claimed, too.
+                call_with_new_key = yield from self._move_claim(claim, result.call)
+                if call_with_new_key is None:
+                    return Outcome(result.value, Status.NOT_STORED)
+                result = result._replace(call=call_with_new_key)
+
+            return (yield from self._encode(index, result))
+        except TierclusterError as error:
+            return self._context.report_not_stored(result.value, error)
 
     def _move_claim(self, claim: Claim, changed_call: Call) -> Procedure[Call | None]:
         """Move a claim to the call's new key, after the function wrote files that the key covers.
@@ -513,16 +525,33 @@ class CacheFill:
             )
         return self._build_write(index, result, data, flags, size_bytes=sum(map(len, buffers)))
 
-    def _encode_like_previous_row(self, index: int, result: Storable) -> EncodedResult | None:
-        """Serialize a packed row like the one before. Return None for any other result."""
-        template = self._row_template
-        row = result.value
-        if template is None or type(row) is not bytes:
-            return None
-        if result.metadata is not template.metadata or len(row) != template.row_bytes:
-            return None
-        data = template.before + row + template.after
-        return self._build_write(index, result, data, template.flags, size_bytes=len(row))
+    def _encode_like_template(
+        self, template: _RowTemplate, results: RunResults, *, start: int
+    ) -> list[EncodedResult]:
+        """Serialize packed rows from the index ``start`` on, for as long as they fit the template.
+
+        Such a row needs no encoder: it only has to be put between the template's bytes.
+        """
+        metadata, row_bytes, before, after, flags = template
+        writes = []
+        for index in range(start, len(results)):
+            result = results[index]
+            claim = self._claims[index]
+            if not isinstance(result, Storable):
+                break
+
+            row, call, row_metadata, _, has_record = result
+            is_similar = type(row) is bytes and len(row) == row_bytes and row_metadata is metadata
+            if not is_similar or call.key != claim.key:
+                break
+
+            data = before + row + after
+            if has_record:
+                writes.append(self._build_write(index, result, data, flags, size_bytes=row_bytes))
+            else:
+                entry = _new(Entry, (claim, data, flags, None))
+                writes.append(_new(EncodedResult, (index, entry, metadata, row_bytes, None)))
+        return writes
 
     def _remember_row_template(
         self, result: Storable, metadata: Metadata, *, row: bytes, entry: bytes, flags: int
@@ -639,13 +668,14 @@ class CacheFill:
 
         # Each result without an error was either stored, or refused ("superseded") because its key
         # was changed or invalidated during the run.
-        stored_indexes = {write.call_index for write in select_stored(writes)}
-        stored = Status.STORED  # Hot path: looking up a member of an enum is slow.
+        stored = State.STORED  # Hot path: looking up a member of an enum is slow.
+        status_if_stored = Status.STORED
         for write in writes:
             index = write.call_index
             if index not in outcomes:
-                status = stored if index in stored_indexes else Status.SUPERSEDED
-                outcomes[index] = Outcome(results[index].value, status)
+                is_stored = write.entry.claim.state is stored
+                status = status_if_stored if is_stored else Status.SUPERSEDED
+                outcomes[index] = _new(Outcome, (results[index].value, status, None))
         return outcomes
 
     def _may_read_reply_later(self, writes: Sequence[EncodedResult], results: RunResults) -> bool:

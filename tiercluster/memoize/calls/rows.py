@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from importlib import import_module
+from itertools import repeat
 from types import ModuleType
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -378,7 +379,7 @@ def _join_packed(rows: Sequence[Row]) -> Any:
     first_row = packed_rows[0]
     header = _header_of(first_row)
     first_array = _numpy_formats().unpack_small_array(first_row)
-    if len(first_array) != 1 or not all(row.startswith(header) for row in packed_rows):
+    if len(first_array) != 1 or not all(map(bytes.startswith, packed_rows, repeat(header))):
         return None
 
     numpy = import_module("numpy")

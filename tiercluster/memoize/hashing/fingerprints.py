@@ -363,6 +363,16 @@ class Hasher:
         self._is_for_arguments = True
         return self.fingerprint(value)
 
+    def digest_primitive_arguments(self, values: Sequence[Any]) -> list[bytes]:
+        """Return the hashes of many strings or numbers, for whose types ``hash_by`` has no rule."""
+        # Hot path: short values need none of the checks in `fingerprint`.
+        if (
+            not DECLARED_CONSTANTS
+            and max(map(length_hint, values), default=0) <= columns.SLICE_CHARS
+        ):
+            return list(map(digest_of, values))
+        return [self.fingerprint_argument(value).digest_without_caches for value in values]
+
     def fingerprint(self, value: Any) -> Fingerprint:
         """Return the hashes of a value, both with and without caches such as cached properties.
 

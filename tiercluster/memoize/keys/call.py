@@ -47,6 +47,7 @@ class Call:
         files: The hash of each file in the key, by path.
         missing_paths: The paths in the key that do not exist.
         is_watched: Whether a run records the files and environment variables that it uses.
+        is_plain_item: Whether the call is for one string or number in a batch of such items.
         reachable_code_after: The function's code and variables, if the run changed them.
         modules: The modules that define the objects in the arguments.
         lazily_loaded_attributes: What the run has loaded on first use into the arguments.
@@ -74,6 +75,7 @@ class Call:
     files: Mapping[str, bytes] = MappingProxyType({})
     missing_paths: Sequence[str] = ()
     is_watched = True
+    is_plain_item = False
 
     reachable_code_after: Sequence[Reach] = ()
     modules: AbstractSet[str] = frozenset()
@@ -168,6 +170,10 @@ class Call:
         A batched call such as ``embed(texts, model)`` is split up for caching. ``self`` holds what
         all items share (``model``), and each of ``items`` holds one text.
         """
+        # Plain items differ only in their values, which the batch's run is given separately.
+        if items and items[-1].is_plain_item:
+            items = items[-1:]
+
         calls = [self, *items]
         combined = copy(self)
 

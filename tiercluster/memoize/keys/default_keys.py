@@ -460,8 +460,7 @@ class DefaultKeys:
 
         # A key consists of a prefix for the arguments, and a suffix for the code and other inputs.
         # Each item gets a prefix of its own, and all items have the same suffix.
-        fingerprint = self.arguments.new_hasher().fingerprint_argument
-        digests = [fingerprint(item).digest_without_caches for item in items]
+        digests = self.arguments.new_hasher().digest_primitive_arguments(items)
         plain_items = PlainItems(shared, name, items, digests, arguments_of)
         key_suffix = str(shared.key).removeprefix(shared.group_prefix)
 

@@ -37,6 +37,8 @@ class PlainItemCall(Call):
     For thousands of items, creating and collecting those objects takes longer than the hashing.
     """
 
+    is_plain_item = True
+
     def __init__(self, items: PlainItems, index: int, group: str, key: str) -> None:
         self._items = items
         self._index = index
