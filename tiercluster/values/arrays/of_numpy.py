@@ -47,9 +47,8 @@ MAX_PACKED_BYTES: Final = 32 * 1024  # see `pack_small_array`
 HASH_BATCH_BYTES: Final = 2**20  # how much of a non-contiguous array is copied at a time to hash it
 MIN_CODED_CELLS: Final = 2048  # A shorter array of objects is quicker to store as a list.
 CODED_BLOCK_CELLS: Final = 2**19  # The search needs several times the memory of the cells.
-SAMPLED_CELLS: Final = (
-    4096  # so many neighbours, and as many distant cells, are checked for repeats
-)
+MAX_EXPECTED_OBJECTS: Final = 2**15  # The table of distinct objects grows beyond this if it must.
+SAMPLED_CELLS: Final = 4096  # So many neighbours and so many distant cells are checked for repeats.
 MAX_REPEATED_CHARS: Final = 1024  # for each cell, on average
 
 _CODED = "coded"  # the first component of an array of objects that is stored with codes
@@ -646,7 +645,7 @@ def _encode_repeated_objects(cells: Any) -> list[Any] | None:
     if len(cells) > 4 * SAMPLED_CELLS:  # Looking in vain takes as long as encoding the cells.
         step = len(cells) // SAMPLED_CELLS
         sample = numpy.concatenate([cells[:SAMPLED_CELLS], cells[SAMPLED_CELLS::step]])
-        if len(factorize(numpy.frombuffer(sample, numpy.intp))[1]) == len(sample):
+        if len(factorize(_addresses_of(sample))[1]) == len(sample):
             return None
 
     components = []
@@ -654,7 +653,8 @@ def _encode_repeated_objects(cells: Any) -> list[Any] | None:
     for block in numpy.array_split(cells, block_count):
         require_memory(8 * block.nbytes)
         # Without a hint, pandas would allocate a table with room for every cell.
-        codes, addresses = factorize(numpy.frombuffer(block, numpy.intp), size_hint=MIN_CODED_CELLS)
+        size_hint = min(len(block) // 8, MAX_EXPECTED_OBJECTS)
+        codes, addresses = factorize(_addresses_of(block), size_hint=size_hint)
         if len(addresses) > len(block) * 0.8:
             return None
 
@@ -665,6 +665,13 @@ def _encode_repeated_objects(cells: Any) -> list[Any] | None:
             return None
         components += [distinct, codes.astype(numpy.min_scalar_type(len(distinct) - 1))]
     return components
+
+
+def _addresses_of(cells: Any) -> Any:
+    """Return an integer for each cell that identifies its object."""
+    # An object takes at least 16 bytes, so the lowest four bits of its address tell nothing. They
+    # are mostly zero, which would make pandas's hash table half as fast.
+    return numpy.frombuffer(cells, numpy.intp) >> 4
 
 
 def _are_repeatable(objects: list[Any]) -> bool:
