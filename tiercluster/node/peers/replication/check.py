@@ -139,14 +139,14 @@ class DiskComparisons:
         """
         # A recent write that not all replicas have confirmed is sent even if this replica has it.
         # The replica then remembers the write, and can resend it if this node dies.
-        unconfirmed_versions = self.sender.unconfirmed_versions() if page.versions else set()
+        unconfirmed_versions = self.sender.unconfirmed_versions() if page.versions else {}
 
         # The page has one flat list of versions, of which each slot takes the next `count`.
         remaining_versions = iter(page.versions)
         versions_by_slot: dict[int, set[int]] = {}
         for slot, count in zip(page.slots, page.counts, strict=False):
             listed_versions = set(islice(remaining_versions, max(count, 0)))
-            versions_by_slot[slot] = listed_versions - unconfirmed_versions
+            versions_by_slot[slot] = listed_versions - unconfirmed_versions.get(slot, set())
 
         end = join_page_end(page.slot, page.key_hash)
         # With no versions, there is nothing to compare, so the comparison starts at its end.

@@ -428,14 +428,19 @@ class ReplicationSender(Job):
         messages = self._unconfirmed_messages()
         return tuple([message.clear.selector for message in messages if message.clear])
 
-    def unconfirmed_versions(self) -> set[int]:
-        """Return the versions of the changes that some replica may not have yet.
+    def unconfirmed_versions(self) -> dict[int, set[int]]:
+        """Return, by slot, the versions of the changes that some replica may not have yet.
 
         Copies sent by a backfill are left out, because their receiver knows that it lacks entries
         until the backfill ends.
         """
-        ops = (op for message in self._unconfirmed_messages() for op in message.ops)
-        return {op.version for op in ops if op.kind != OP_COPY}
+        # Each owner numbers its own writes, so a version is unique only within its slot.
+        versions_by_slot: dict[int, set[int]] = {}
+        for message in self._unconfirmed_messages():
+            for op in message.ops:
+                if op.kind != OP_COPY:
+                    versions_by_slot.setdefault(op.slot, set()).add(op.version)
+        return versions_by_slot
 
     def _unconfirmed_messages(self) -> list[Message]:
         """Return the messages of all streams that their replicas have not confirmed yet."""

@@ -281,6 +281,29 @@ def test_a_value_that_another_replica_has_not_confirmed_is_sent_as_a_change() ->
 
 
 @pytest.mark.slow
+def test_an_unconfirmed_change_does_not_resend_the_same_version_of_another_slot() -> None:
+    cluster = Returning(count=0, replicas=3)
+    cluster.start()
+    cluster.finish()
+    cluster.change("n1", backfilling=False)
+    cluster.run_until_stable()
+
+    # Each is the first write of its owner, so both get the same version. Then n2 owns both.
+    (untouched,) = cluster.keys_of("n1", "n2", "n3")
+    (touched,) = cluster.keys_of("n2", "n1", "n3")
+    cluster.mine = [untouched, touched]
+    cluster.values = cluster.fill(cluster.mine, LARGE)
+    cluster.stop()
+
+    cluster.holds = lambda message: message.node == "n3" and message.kind is Kind.REPLICATE
+    cluster.send("n2", Touch((touched,), 100.0))
+    cluster.start()
+    cluster.tick(0.01, 5)
+    cluster.finish()
+    assert (cluster.sent, cluster["n1"].counter("kept_entries")) == (1, 1)
+
+
+@pytest.mark.slow
 def test_a_value_that_is_on_its_way_to_another_replica_as_a_copy_is_not_sent() -> None:
     cluster = Returning(replicas=3)
     cluster.holds = lambda message: message.node == "n3" and message.kind is Kind.REPLICATE

@@ -279,4 +279,4 @@ def test_a_copy_counts_as_an_unconfirmed_change_only_if_it_is_resent() -> None:
     world.streams.uncommitted.add("i3", 1, [inherited], None)
     for _ in range(2):  # as after each map
         world.streams.send_uncommitted()
-        assert world.streams.unconfirmed_versions() == {2}
+        assert world.streams.unconfirmed_versions() == {slot_of(name): {2}}
