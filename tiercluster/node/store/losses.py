@@ -297,12 +297,7 @@ class Losses(Job):
         collector = self.parts.collector
 
         # First ask the nodes that should have each part, and then all others.
-        placement = self.files.placement
-        questions = [(node, part) for part in parts for node in placement.members(part)]
-        states = yield from self.parts.replicator.find(questions, placement)
-        stored_elsewhere = {
-            part for (_, part), state in states.items() if state == PartState.STORED
-        }
+        stored_elsewhere = yield from self._find_on_assigned_nodes(parts)
         not_found = [part for part in parts if part not in stored_elsewhere]
         found_nowhere = yield from collector.find_parts_on_no_node(not_found, _STATES_WITHOUT_PART)
 
@@ -321,6 +316,13 @@ class Losses(Job):
                 self._record_lost_value(part.id, missing_parts.pop(part))
 
         return {part.id for part in parts if part in missing_parts}
+
+    def _find_on_assigned_nodes(self, parts: list[Part]) -> Steps[set[Part]]:
+        """Ask the nodes that should have these parts, and return the parts that any of them has."""
+        placement = self.files.placement
+        questions = [(node, part) for part in parts for node in placement.members(part)]
+        states = yield from self.parts.replicator.find(questions, placement)
+        return {part for (_, part), state in states.items() if state == PartState.STORED}
 
     def _is_no_longer_needed(self, part: Part, entry: Entry) -> bool:
         """Return whether a missing part need not be reported as a loss, given its key's entry.

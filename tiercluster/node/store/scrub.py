@@ -307,23 +307,25 @@ class DeepScrub(_Scrub):
             if not (isinstance(outcome, ColdBlocks) and self._may_read):
                 break
 
-            size_bytes = sum(len(block) for block in outcome.blocks if block)
-            counted_bytes = 0 if only_metadata else size_bytes
-            self._count_read(counted_bytes, estimate_work_s(size_bytes, len(page)))
-
+            self._count_row_reads(outcome, only_metadata=only_metadata)
             if outcome.damaged:
                 self._tier.request_probe()
             elif ledger.is_evicting:
                 continue  # absent rows may just have been evicted, which the commit will report
 
             # Discard the unreadable rows, unless the whole ledger was discarded meanwhile.
-            for row, block in zip(page.values(), outcome.blocks, strict=True):
-                is_unreadable = block is None
+            for row, content in zip(page.values(), outcome.blocks, strict=True):
                 is_same_ledger = ledger.discard_count == discard_count_at_start
-                if is_unreadable and is_same_ledger:
+                if content is None and is_same_ledger:
                     search_range = range(row.key_hash, row.key_hash + 1)
                     self._store.discard_damaged(slot, row.address, search_range)
         return remaining_hashes
+
+    def _count_row_reads(self, outcome: ColdBlocks, *, only_metadata: bool) -> None:
+        """Count the work of reading a page of rows. Only their values count as bytes verified."""
+        size_bytes = sum(len(content) for content in outcome.blocks if content)
+        work_s = estimate_work_s(size_bytes, len(outcome.blocks))
+        self._count_read(0 if only_metadata else size_bytes, work_s)
 
     def _choose_page(self, slot: int, key_hashes: range) -> tuple[dict[int, _Row], range]:
         """Choose the next unexpired rows to verify, from the start of the range ``key_hashes``.

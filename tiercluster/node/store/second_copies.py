@@ -205,16 +205,22 @@ class SecondCopies:
             return Evicts.LESSER if is_safe_on_larger_disk else Evicts.ALWAYS
         if is_backfilling:
             return Evicts.LESSER
-
-        # A node that only stands in for another, which is expected back soon, evicts nothing.
-        expected_members = self.members_expected_back(now)
-        if expected_members:
-            for preferred_node in self._ring.preference(slot):
-                if preferred_node == node:
-                    break
-                if preferred_node in expected_members:
-                    return Evicts.NEVER
+        if self._stands_in_briefly(node, slot, now):
+            return Evicts.NEVER
         return Evicts.LESSER
+
+    def _stands_in_briefly(self, node: str, slot: int, now: float) -> bool:
+        """Return whether ``node`` only stands in for another one, which is expected back soon."""
+        expected_members = self.members_expected_back(now)
+        if not expected_members:
+            return False
+
+        for preferred_node in self._ring.preference(slot):  # the best node first
+            if preferred_node == node:
+                return False
+            if preferred_node in expected_members:
+                return True
+        return False
 
 
 def stops_with_disk(member: Member | None) -> bool:

@@ -409,7 +409,7 @@ class Quotas(Job):
 
     def _charge_page(self, page: Listing) -> None:
         """Charge the internal entries of one page of a scan, unless they are counted already."""
-        hot_records = [entry.record for _, entry in page.hot]
+        hot_records = [entry.record for _, entry in page.hot_entries_with_slots()]
         for record in (*page.fetched.values(), *hot_records):
             if not isinstance(record, Record):
                 continue  # It could not be read.

@@ -80,8 +80,9 @@ class BlockReads(Job):
         self._store = store
         self._queue = queue
         # The addresses that the disk is reading, each with the other requests that wait for it.
-        # The key says whether those reads are of the metadata only, and so lack the values.
-        self._reads_in_flight: dict[bool, dict[int, _Readers]] = {False: {}, True: {}}
+        # Reads of only the metadata are kept apart, because their results lack the values.
+        self._value_reads: dict[int, _Readers] = {}
+        self._metadata_reads: dict[int, _Readers] = {}
 
         self.ready: deque[Reading] = deque()  # the requests whose next portion waits for a turn
         self._waiting = 0  # the number of entries that all unfinished requests want
@@ -123,67 +124,80 @@ class BlockReads(Job):
         the disk is already reading them for another request.
         """
         store = self._store
-        reads_in_flight = self._reads_in_flight[reading.metadata_only]
+        running_reads = self._running_reads_like(reading)
+        max_portion_bytes = self._max_portion_bytes(reading)
+        portion_bytes = 0
         batch: _Batch = {}
-        requested_bytes = 0
         batch_bytes = 0
-        # When memory is short, a request still gets its first portion, but only a small one:
-        # hundreds of requests may each hold a portion while they wait for the disk.
-        may_read_full_portion = self._has_memory or reading.metadata_only
-        portion_bytes = BYTES_PER_TURN if may_read_full_portion else SMALL_PORTION_BYTES
 
         # Count the loop itself as a pending read, so that the request cannot finish during it.
         reading.pending_count += 1
         start = reading.started_count
         for location in reading.locations[start : start + ENTRIES_PER_TURN]:
+            slot, address = location
             reading.started_count += 1
-            tier_index, disk_serial, size_bytes = store.locate(location.address)
-            size_bytes = read_bytes(size_bytes, reading.metadata_only)
-            requested_bytes += size_bytes
+            tier_index, disk_serial, block_bytes = store.locate(address)
+            size_bytes = read_bytes(block_bytes, reading.metadata_only)
+            portion_bytes += size_bytes
 
-            if tier_index == GONE or store.is_out_of_service(tier_index):
-                reading.fetched[location.address] = (
-                    None if tier_index == GONE else TIER_OUT_OF_SERVICE
-                )
+            if tier_index == GONE:
+                reading.fetched[address] = None
+            elif store.is_out_of_service(tier_index):
+                reading.fetched[address] = TIER_OUT_OF_SERVICE
             elif not disk_serial:  # the block is in memory
-                record = store.unpack(
-                    location.slot, location.address, tier_index, now, reading.metadata_only
-                )
+                record = store.unpack(slot, address, tier_index, now, reading.metadata_only)
                 self._store_result(reading, location, record)
-            elif location.address in reads_in_flight:  # share the result of another request's read
+            elif address in running_reads:  # wait for the result of another request's read
                 reading.pending_count += 1
-                reads_in_flight[location.address].append((reading, location))
+                running_reads[address].append((reading, location))
             else:
                 batch[location] = disk_serial
                 batch_bytes += size_bytes
 
-            if len(batch) >= MAX_BATCH_ENTRIES or batch_bytes >= BATCH_BYTES:  # the batch is full
+            is_batch_full = len(batch) >= MAX_BATCH_ENTRIES or batch_bytes >= BATCH_BYTES
+            if is_batch_full:
                 self._read_from_disk(reading, batch, batch_bytes, now)
                 batch = {}
                 batch_bytes = 0
-            if requested_bytes >= portion_bytes or requested_bytes >= reading.max_bytes:
+            if portion_bytes >= max_portion_bytes:
                 break
 
         if batch:
             self._read_from_disk(reading, batch, batch_bytes, now)
-        self._count_finished(reading, 1, now, may_continue=False)  # the loop itself has ended
+        self._count_finished(reading, 1, now, waits_for_next_turn=True)  # the loop itself has ended
+
+    def _running_reads_like(self, reading: Reading) -> dict[int, _Readers]:
+        """Return the running disk reads whose results this request could use, by address."""
+        return self._metadata_reads if reading.metadata_only else self._value_reads
+
+    def _max_portion_bytes(self, reading: Reading) -> int:
+        """Return the size at which the request's next portion ends."""
+        if self._has_memory or reading.metadata_only:
+            return min(BYTES_PER_TURN, reading.max_bytes)
+
+        # When memory is short, a request still gets its first portion, but only a small one:
+        # hundreds of requests may each hold a portion while they wait for the disk.
+        return min(SMALL_PORTION_BYTES, reading.max_bytes)
 
     def _read_from_disk(self, reading: Reading, batch: _Batch, size_bytes: int, now: float) -> None:
         """Queue a batch of one request's entries for the disk, and let other requests share them.
 
-        ``batch`` maps each entry's location to the serial number of its block on the disk.
+        ``batch`` maps each entry to the serial number of the disk block that contains it.
         """
         reading.pending_count += len(batch)
 
-        # Requests that need the same entries meanwhile add themselves to this shared list.
+        # Announce the read. Another request that needs one of its entries then adds itself to
+        # `other_readers`, instead of reading that entry a second time.
         other_readers: _Readers = []
-        addresses = [location.address for location in batch]
-        self._reads_in_flight[reading.metadata_only].update(dict.fromkeys(addresses, other_readers))
+        running_reads = self._running_reads_like(reading)
+        for location in batch:
+            running_reads[location.address] = other_readers
 
+        positions_in_blocks = [location.address % MAX_ENTRIES for location in batch]
         deliver = partial(self._handle_disk_result, reading, batch, other_readers)
         is_queued = self._queue.read(
-            serials=[*batch.values()],
-            ordinals=[address % MAX_ENTRIES for address in addresses],  # positions in the blocks
+            serials=list(batch.values()),
+            ordinals=positions_in_blocks,
             deliver=deliver,
             now=now,
             until=reading.until,
@@ -203,29 +217,35 @@ class BlockReads(Job):
         now: float,
     ) -> None:
         """Pass the disk's answer for a batch to its request, and to those that share the read."""
-        # Each entry's result is its record, None if it is gone, or the reason why it was not read.
-        results: list[Record | Unknown | None]
-        if not isinstance(answer, Failure):
-            results = list(map(record_of, answer))
-        elif answer.kind is FailureKind.SHED:  # skipped, because the disk is overloaded
-            self.shed += len(batch)
-            results = [TRY_LATER] * len(batch)
-        elif answer.kind is FailureKind.CORRUPT:
-            results = [None] * len(batch)
-        else:
-            results = [READ_FAILED] * len(batch)
-
+        results = self._results_for_entries(answer, entry_count=len(batch))
+        running_reads = self._running_reads_like(reading)
         for location, result in zip(batch, results, strict=True):
-            del self._reads_in_flight[reading.metadata_only][location.address]
+            del running_reads[location.address]
             self._store_result(reading, location, result)
             if result is None:  # the entry is damaged, or has been removed meanwhile
                 self._store.discard(location.slot, location.address)
+
         for other_reading, location in other_readers:
             self._store_result(other_reading, location, reading.fetched[location.address])
 
+        # Now that all results are stored, let the requests continue.
         self._count_finished(reading, len(batch), now)
         for other_reading, _ in other_readers:
             self._count_finished(other_reading, 1, now)
+
+    def _results_for_entries(
+        self, answer: Excerpts | Failure, entry_count: int
+    ) -> list[Record | Unknown | None]:
+        """Return each entry's record, None if it is gone, or the reason why it was not read."""
+        if not isinstance(answer, Failure):
+            return list(map(record_of, answer))
+
+        if answer.kind is FailureKind.SHED:  # skipped, because the disk is overloaded
+            self.shed += entry_count
+            return [TRY_LATER] * entry_count
+        if answer.kind is FailureKind.CORRUPT:
+            return [None] * entry_count
+        return [READ_FAILED] * entry_count
 
     def _store_result(
         self, reading: Reading, location: NeedsFetch, result: Record | Unknown | None
@@ -241,27 +261,31 @@ class BlockReads(Job):
         reading.fetched[location.address] = result
 
     def _count_finished(
-        self, reading: Reading, count: int, now: float, may_continue: bool = True
+        self, reading: Reading, count: int, now: float, waits_for_next_turn: bool = False
     ) -> None:
         """Record the end of ``count`` reads of a request, and go on if no others are pending.
 
-        A request reads its entries in portions. The next portion starts at once if ``may_continue``
-        is set, and otherwise in a later turn of the event loop.
+        A request reads its entries in portions. With ``waits_for_next_turn``, the next portion is
+        left for a later turn of the event loop.
         """
         reading.pending_count -= count
         if reading.pending_count:
             return
 
-        has_started_all = reading.started_count == len(reading.locations)
-        has_ended = has_started_all or reading.is_failed or now >= reading.until
-        has_room_for_values = reading.held_bytes < reading.max_bytes and self._has_memory
-        may_read_more = has_room_for_values or reading.metadata_only
-        if has_ended or not may_read_more:
+        is_complete = reading.started_count == len(reading.locations)
+        must_give_up = reading.is_failed or now >= reading.until
+        if is_complete or must_give_up or not self._has_room_for_next_portion(reading):
             self._finish(reading, now)
-        elif may_continue:
-            self._read_portion(reading, now)
-        else:
+        elif waits_for_next_turn:
             self.ready.append(reading)
+        else:
+            self._read_portion(reading, now)
+
+    def _has_room_for_next_portion(self, reading: Reading) -> bool:
+        """Return whether the limits on memory allow the request to read more entries."""
+        if reading.metadata_only:
+            return True
+        return reading.held_bytes < reading.max_bytes and self._has_memory
 
     def _finish(self, reading: Reading, now: float) -> None:
         """End a request's reads, and call its callback.

@@ -77,8 +77,9 @@ class BlockWriter(Job):
         entries.
         """
         self._budget.grow_to_fit()  # use temporary extra capacity, if any has been granted
-        is_writing_or_paused = self.blocks_under_way or now < self._pause_until
-        if is_writing_or_paused or not self._store.is_disk_writable:
+        is_writing = self.blocks_under_way > 0
+        is_paused = now < self._pause_until
+        if is_writing or is_paused or not self._store.is_disk_writable:
             return
         if self._log.waits_for_rescue_scan:
             return
@@ -87,9 +88,11 @@ class BlockWriter(Job):
         size_bytes = sum([len(block.data) for block in batch])
         self._budget.note_write(size_bytes)
         # Check again, because a large write evicts more blocks, so the scan must be further ahead.
-        if not batch or self._log.waits_for_rescue_scan:
-            return
+        if batch and not self._log.waits_for_rescue_scan:
+            self._send_batch(batch, size_bytes, now)
 
+    def _send_batch(self, batch: list[_BlockToWrite], size_bytes: int, now: float) -> None:
+        """Give the blocks the log's next serial numbers, and have the disk write them."""
         self.blocks_under_way = len(batch)
         first_serial = self._log.reserve(len(batch))
         data_with_serials = tuple(enumerate([block.data for block in batch], first_serial))
@@ -192,23 +195,28 @@ class BlockWriter(Job):
         """
         self.blocks_under_way = 0
         self._budget.note_write(0)  # no write is under way any more
-        if not isinstance(answer, ColdWritten):
-            self._pause_until = now + RETRY_PAUSE_S
-        if first_serial < self._log.oldest_serial:
-            return  # the store has been emptied since
+        was_store_emptied = first_serial < self._log.oldest_serial  # since the write was sent
+
+        if isinstance(answer, ColdWritten):
+            if not was_store_emptied:
+                self._count_disk_space(batch, first_serial)
+                self._move_to_log(batch, first_serial)
+                self._record_evictions(answer, capacity, now)
+            return
+
+        self._pause_until = now + RETRY_PAUSE_S
 
         # A write that has timed out may still be carried out, so count its space too. Otherwise:
         # 1. The retry puts the same blocks on the disk a second time.
         # 2. The disk fills up sooner than we expect.
         # 3. It evicts old blocks before their live entries have been rescued.
         has_timed_out = isinstance(answer, Failure) and answer.kind is FailureKind.TIMEOUT
-        if has_timed_out or isinstance(answer, ColdWritten):
-            for serial, block in enumerate(batch, first_serial):
-                self._log.occupy(serial, len(block.data))
+        if has_timed_out and not was_store_emptied:
+            self._count_disk_space(batch, first_serial)
 
-        if isinstance(answer, ColdWritten):
-            self._move_to_log(batch, first_serial)
-            self._record_evictions(answer, capacity, now)
+    def _count_disk_space(self, batch: list[_BlockToWrite], first_serial: int) -> None:
+        for serial, block in enumerate(batch, first_serial):
+            self._log.occupy(serial, len(block.data))
 
     def _move_to_log(self, batch: list[_BlockToWrite], first_serial: int) -> None:
         """Remove written blocks from memory, and enter them in the table of the disk log."""

@@ -502,33 +502,39 @@ class ColdQueue(Job):
             self._fail_command(request_id, failure, now)
 
     def _give_up_commands(self, now: float, is_out_of_service: bool) -> None:
-        """Time out the commands that were sent to the disk and have waited too long.
+        """Time out the commands that were sent to the disk and have waited too long."""
+        for request_id, sent in list(self._in_flight.items()):
+            if not self._has_timed_out(sent, now, is_out_of_service):
+                continue
+
+            # While the disk is in service, keep the record: its age shows whether the disk hangs.
+            has_exceeded_max_wait = now - sent.sent_at >= self.disk.longest_s
+            if is_out_of_service or has_exceeded_max_wait:
+                self._in_flight.pop(request_id, None)
+
+            # Call the command's callback only once, so that a late answer is ignored.
+            finish, sent.finish = sent.finish, None
+            if finish is not None:
+                finish(TIMED_OUT, now)
+
+    def _has_timed_out(self, sent: _SentCommand, now: float, is_out_of_service: bool) -> bool:
+        """Return whether to stop waiting for the disk's answer to a command.
 
         A slow disk may still be working. So a command times out only if the disk has shown no
         activity for the command's ``patience_s``, or if the command has exceeded the maximum wait.
         """
-        for request_id, sent in list(self._in_flight.items()):
-            age_s = now - sent.sent_at
-            patience_s = sent.patience_s
-            # Nothing waits indefinitely for a disk that is out of service.
-            if is_out_of_service and patience_s == inf:
-                patience_s = SYNC_ALLOWANCE_S
-            if age_s < patience_s:
-                continue
+        patience_s = sent.patience_s
+        # Nothing waits indefinitely for a disk that is out of service.
+        if is_out_of_service and patience_s == inf:
+            patience_s = SYNC_ALLOWANCE_S
 
-            has_exceeded_max_wait = age_s >= self.disk.longest_s
-            has_disk_been_silent = now >= self.disk.heard_at + patience_s
-            should_give_up = has_exceeded_max_wait or has_disk_been_silent
-            if not should_give_up:
-                continue
+        age_s = now - sent.sent_at
+        if age_s < patience_s:
+            return False
 
-            finish = sent.finish
-            sent.finish = None  # so that a late answer is ignored
-            # While the disk is in service, keep the record: its age shows whether the disk hangs.
-            if is_out_of_service or has_exceeded_max_wait:
-                self._in_flight.pop(request_id, None)
-            if finish is not None:
-                finish(TIMED_OUT, now)
+        has_disk_been_silent = now >= self.disk.heard_at + patience_s
+        has_exceeded_max_wait = age_s >= self.disk.longest_s
+        return has_disk_been_silent or has_exceeded_max_wait
 
     def _give_up_reads(self, silent_s: float, now: float, is_out_of_service: bool) -> None:
         """Fail the reads whose callers will not wait any longer for the disk.

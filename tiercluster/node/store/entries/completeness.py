@@ -203,16 +203,18 @@ class Completeness:
             # 2. The backfill ends, and the slot counts as complete.
             # 3. Reads of those entries miss, without asking the replicas.
             if newest_loss <= repaired_up_to:
-                self.incomplete.remove(slot)
-                self.postponed.pop(slot, None)
-                self._unrecoverable.discard(slot)
-                for losses in self._losses.values():
-                    losses.pop(slot, None)
-
-            # Cancel the slot's request for a backfill, if the loss that caused it is repaired.
-            loss_to_backfill = min(newest_loss, self.backfillable.get(slot, 0))
-            if loss_to_backfill <= repaired_up_to:
+                self._forget_all_losses_of(slot)
+            elif self.backfillable.get(slot, 0) <= repaired_up_to:
+                # The loss for which a backfill was requested is repaired, so cancel that request.
                 self.backfillable.pop(slot, None)
+
+    def _forget_all_losses_of(self, slot: int) -> None:
+        self.incomplete.remove(slot)
+        self.backfillable.pop(slot, None)
+        self.postponed.pop(slot, None)
+        self._unrecoverable.discard(slot)
+        for losses in self._losses.values():
+            losses.pop(slot, None)
 
     def has_permanent_loss(self, slot: int) -> bool:
         """Return whether the slot may be missing entries that only another holder can restore."""

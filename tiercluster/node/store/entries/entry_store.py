@@ -359,25 +359,25 @@ class EntryStore(Job):
         """
 
         result = self._find_in_tiers(key, slot, now, fetched, may_unpack)
+        ledger = self.ledger_index
         # Hot path: a tuple is a `Found` or a `NeedsFetch`, so some tier has the key.
-        if not self.ledger_index.is_used or isinstance(result, tuple):
+        if not ledger.is_used or isinstance(result, tuple):
             return result
 
         # Try the ledger. After a restart, its index may not have been loaded for this slot yet.
-        if slot in self.ledger_index.unloaded_slots:
-            self.ledger_index.request_loading((slot,))
-            return TIER_OUT_OF_SERVICE if self.tier_health.live[COLD] == NOT_LIVE else TRY_LATER
+        if slot in ledger.unloaded_slots:
+            ledger.request_loading((slot,))
+            return self._result_while_ledger_is_not_ready()
 
-        row = self.ledger_index.find(key, slot)
+        row = ledger.find(key, slot)
         if row is None:
             return result
 
         row_id, expires = row
         # The expiry UNCHECKED hides a row that may have become outdated while this node was away.
-        # If the slot's rows are about to be checked, move it to the front of that queue.
-        if expires == UNCHECKED and slot in self.ledger_index.restoring_slots:
-            self.ledger_index.restore_next(slot)
-            return TIER_OUT_OF_SERVICE if self.tier_health.live[COLD] == NOT_LIVE else TRY_LATER
+        if expires == UNCHECKED and slot in ledger.restoring_slots:
+            ledger.restore_next(slot)  # check this slot's rows before those of other slots
+            return self._result_while_ledger_is_not_ready()
         if expires <= now:
             return result
 
@@ -385,6 +385,9 @@ class EntryStore(Job):
         return self._find_packed(
             key, slot, address_of_row(row_id), expires, now, fetched, may_unpack
         )
+
+    def _result_while_ledger_is_not_ready(self) -> Unknown:
+        return TIER_OUT_OF_SERVICE if self.is_out_of_service(COLD) else TRY_LATER
 
     def find_all_in_hot(self, keys: Keys, now: float) -> list[Found] | None:
         """Look up a batch of keys quickly, for the common case that all are in the hot tier.
@@ -580,21 +583,23 @@ class EntryStore(Job):
                 if expires > now:
                     tier_index, _, _ = self.packed.locate(address)
 
-        if tier_index != GONE or not self.ledger_index.is_used:
-            return tier_index
+        if tier_index == GONE and self.ledger_index.is_used:
+            return COLD if self._is_only_in_ledger(key, slot, now) else GONE
+        return tier_index
 
-        if slot in self.ledger_index.unloaded_slots:
+    def _is_only_in_ledger(self, key: bytes, slot: int, now: float) -> bool:
+        """Return whether the key has an unexpired ledger row, and no copy in the hot tier."""
+        ledger = self.ledger_index
+        if slot in ledger.unloaded_slots:
             # The slot's index is not loaded yet, so the ledger may or may not have the key. If
             # the disk has failed, assume that it does. Otherwise a lookup will wait for the index.
-            return COLD if self.tier_health.live[COLD] == NOT_LIVE else GONE
+            return self.is_out_of_service(COLD)
 
-        row = self.ledger_index.find(key, slot)
+        row = ledger.find(key, slot)
         if row is None:
-            return GONE
+            return False
         row_id, expires = row
-        # If the row has a copy in the hot tier, that copy has already been judged above.
-        is_only_in_ledger = expires > now and not self.ledger_index.has_hot_copy(row_id)
-        return COLD if is_only_in_ledger else GONE
+        return expires > now and not ledger.has_hot_copy(row_id)
 
     def has_expired_entry(self, key: bytes, slot: int, now: float) -> bool:
         """Return whether the key has an expired entry that still takes space in a lower tier."""
@@ -1036,16 +1041,22 @@ class EntryStore(Job):
                 self._generations[tier_index] = generation
                 self._abandon_entries(tier_index)
 
-            # While a tier with entries is out of service, any slot may be missing some of them.
-            live_generation = self.tier_health.live[tier_index]  # NOT_LIVE while out of service
-            was_in_service = self._live_generations[tier_index] != NOT_LIVE
-            is_in_service = live_generation != NOT_LIVE
-            self._live_generations[tier_index] = live_generation
-            if is_in_service and not was_in_service:
-                self.completeness.end_outage(tier_index, is_kept=True)
-                self.tombstones.scan_again()  # prefix deletes can now reach the tier's entries
-            elif was_in_service and not is_in_service and self.count(tier_index):
-                self.completeness.mark_incomplete(self.kept_slots, tier_index)
+            self._track_outage(tier_index)
+
+    def _track_outage(self, tier_index: TierIndex) -> None:
+        """Notice that a tier has gone out of service or has returned, and update the slots."""
+        was_in_service = self._live_generations[tier_index] != NOT_LIVE
+        is_in_service = not self.is_out_of_service(tier_index)
+        self._live_generations[tier_index] = self.tier_health.live[tier_index]
+        if is_in_service == was_in_service:
+            return
+
+        if is_in_service:
+            self.completeness.end_outage(tier_index, is_kept=True)
+            self.tombstones.scan_again()  # prefix deletes can now reach the tier's entries
+        elif self.count(tier_index):
+            # The tier's entries cannot be read now, so any slot may be missing some.
+            self.completeness.mark_incomplete(self.kept_slots, tier_index)
 
     def keep_disk(self) -> None:
         """Keep the disk's entries although the tier was reset, which would normally discard them.

@@ -180,32 +180,31 @@ class Lookup(Job):
         selects the keys that were neither found nor certainly absent.
         """
         query.attempts_left -= 1
-        replica_answers = query.from_replicas
 
         # First choice: read this node's own blocks, unless a replica has already sent the entry.
-        # A `NeedsFetch` result is the location of the entry to read.
         keys_by_location = {}
         for index in unresolved_indexes:
             result = results[index]
             key, slot = query.keys[index]
-            if type(result) is NeedsFetch and not isinstance(replica_answers.get(key), Found):
-                keys_by_location[result] = key, slot
+            if type(result) is NeedsFetch and not isinstance(query.from_replicas.get(key), Found):
+                keys_by_location[result] = key, slot  # a `NeedsFetch` says where the entry is
         if keys_by_location:
             self._read_from_blocks(query, keys_by_location, now)
             return True
 
-        # Otherwise ask the replicas, once for each key. TRY_LATER means that this node only had no
-        # room or time to read the entry, so the replicas are not asked for it.
-        slots_to_ask_by_key = {}
-        for index in unresolved_indexes:
-            key, slot = query.keys[index]
-            if results[index] is not TRY_LATER and key not in replica_answers:
-                slots_to_ask_by_key[key] = slot
-        if not slots_to_ask_by_key:
-            return False
+        # Second choice: ask the replicas. They are not asked for an entry that this node has merely
+        # had no memory or time to read (TRY_LATER).
+        missing_keys = [
+            query.keys[index] for index in unresolved_indexes if results[index] is not TRY_LATER
+        ]
+        return self._ask_replicas_once(query, missing_keys, now)
 
-        unasked_keys = list(slots_to_ask_by_key.items())
-        return self.replicas.get(unasked_keys, query, self._begin_wait(query), now)
+    def _ask_replicas_once(self, query: Query, keys: Keys, now: float) -> bool:
+        """Request the keys that no replica has answered yet. Return whether a fetch has begun."""
+        slots_by_key = {key: slot for key, slot in keys if key not in query.from_replicas}
+        if not slots_by_key:
+            return False
+        return self.replicas.get(list(slots_by_key.items()), query, self._begin_wait(query), now)
 
     def _read_from_blocks(
         self, query: Query, keys_in_blocks: dict[NeedsFetch, tuple[bytes, int]], now: float
@@ -215,29 +214,30 @@ class Lookup(Job):
         If the disk is already responding slowly, the replicas are asked first. Otherwise they are
         asked only if the disk misses its deadline.
         """
-        origin = query.origin  # None for background work, which simply waits for the disk
-        have_replicas_answered = query.from_replicas
-        may_ask_replicas = origin and query.attempts_left and not have_replicas_answered
+        is_for_client = query.origin is not None  # background work simply waits for the disk
+        may_ask_replicas = is_for_client and query.attempts_left and not query.from_replicas
+        replicated_keys = []
         if may_ask_replicas:
             replicated_keys = [
                 (key, slot) for key, slot in keys_in_blocks.values() if self.replicas.exist(slot)
             ]
-            if replicated_keys and self.cold_queue.is_late(now):
+
+        if replicated_keys:
+            if self.cold_queue.is_late(now):
                 self._ask_replicas_instead_of_disk(query, replicated_keys, now)
                 return
-            if replicated_keys:
-                # Try the disk first, and the replicas if it has not answered by this time.
-                self._waiting_for_disk[query] = now + self.cold_queue.deadline_s, replicated_keys
+            ask_replicas_at = now + self.cold_queue.deadline_s
+            self._waiting_for_disk[query] = ask_replicas_at, replicated_keys
 
         reading = Reading(
-            locations=[*keys_in_blocks],
+            locations=list(keys_in_blocks),
             fetched=query.fetched,
             on_done=self._begin_wait(query),
             until=query.until,
             metadata_only=query.metadata_only,
             max_bytes=query.max_bytes,
             # A write is refused after its deadline, so it must not wait behind reads.
-            is_urgent=_is_write(origin),
+            is_urgent=_is_write(query.origin),
         )
         self.block_reads.start(reading, now)
 
@@ -311,25 +311,28 @@ class Lookup(Job):
         is one. The outcome None means that the key is absent, and TRY_LATER that the client should
         ask again.
         """
-        # This node may have the entry, but has run out of time or memory to read it.
+        # Ask for a retry if this node may have the entry, but had no time or memory to read it.
         was_left_unread = type(result) is NeedsFetch or result is TRY_LATER
-        if was_left_unread and not isinstance(query.from_replicas.get(key), Found):
+        has_replica_sent_entry = isinstance(query.from_replicas.get(key), Found)
+        if was_left_unread and not has_replica_sent_entry:
             return TRY_LATER
 
-        # Prefer the replicas' answer. If they have not answered yet, the client must ask again.
-        replica_entry = None
         if self.replicas.exist(slot):
-            replica_entry = query.from_replicas.get(key, TRY_LATER)
-        is_expired = isinstance(replica_entry, Found) and replica_entry.expires <= now
-        if replica_entry is not None and not is_expired:
-            return replica_entry
+            if key not in query.from_replicas:  # they have not answered yet
+                return TRY_LATER
+            replica_outcome = query.from_replicas[key]
+            is_expired = isinstance(replica_outcome, Found) and replica_outcome.expires <= now
+            if replica_outcome is not None and not is_expired:
+                return replica_outcome
 
-        # No replica has the key, so the result on this node decides.
-        if result is TIER_OUT_OF_SERVICE and query.reports_out_of_service:
-            return TIER_OUT_OF_SERVICE
+        # No replica has a live entry, so the result on this node decides.
         if was_left_unread:
             return TRY_LATER
-        return READ_FAILED if result is READ_FAILED else None
+        if result is READ_FAILED:
+            return READ_FAILED
+        if result is TIER_OUT_OF_SERVICE and query.reports_out_of_service:
+            return TIER_OUT_OF_SERVICE
+        return None
 
 
 class Replicas(Protocol):

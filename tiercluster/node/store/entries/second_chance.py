@@ -125,30 +125,34 @@ class SecondChance(Job):
         if self._bytes_to_scan <= 0 or self.is_reading or not self._store.is_disk_writable:
             return
 
-        # If not all live entries fit on the disk, rewrites must not crowd out new writes. So each
-        # entry that is written allows a fraction of one rewrite.
+        self._earn_rewrites()
+        if self._log.must_evict_live_entries and not self._may_rewrite_on_full_disk:
+            return
+
+        locations, end_serial, size_bytes = self._choose_entries()
+        if not locations:  # the scanned blocks have nothing to save
+            self._log.advance_rescue_scan(end_serial)
+            return
+
+        block_serials, positions_in_blocks = zip(*locations, strict=True)
+        self.is_reading = self._queue.read(
+            block_serials,
+            positions_in_blocks,
+            deliver=partial(self._repack_read_entries, locations, end_serial),
+            now=now,
+            until=now + DEFAULT_READ_TIMEOUT_S,
+            size_bytes=size_bytes,
+        )
+
+    def _earn_rewrites(self) -> None:
+        """Allow a fraction of one rewrite for each entry that has been written since the last call.
+
+        If not all live entries fit on the disk, this keeps rewrites from crowding out new writes.
+        """
         newly_written = self._writer.written - self._counted_writes
         self._counted_writes = self._writer.written
         earned_rewrites = CREDIT_PER_WRITTEN_ENTRY * newly_written
         self._allowed_rewrites = min(self._allowed_rewrites + earned_rewrites, MAX_CREDIT)
-        if self._log.must_evict_live_entries and not self._may_rewrite_on_full_disk:
-            return
-
-        locations_to_save, end_serial, size_bytes = self._choose_entries()
-        if not locations_to_save:
-            self._log.advance_rescue_scan(end_serial)
-            return
-
-        serials, ordinals = zip(*locations_to_save, strict=True)
-        on_read = partial(self._repack_read_entries, locations_to_save, end_serial)
-        self.is_reading = self._queue.read(
-            serials,
-            ordinals,
-            on_read,
-            now,
-            until=now + DEFAULT_READ_TIMEOUT_S,
-            size_bytes=size_bytes,
-        )
 
     @property
     def _may_rewrite_on_full_disk(self) -> bool:
@@ -223,14 +227,13 @@ class SecondChance(Job):
 
         must_evict_live_entries = log.must_evict_live_entries
         for (serial, ordinal), record in zip(locations, map(record_of, answer), strict=True):
-            # Skip an entry that was deleted or overwritten while the disk was reading it. Rewriting
-            # it would bring the old value back.
+            # Skip an entry that was evicted, deleted or overwritten while the disk was reading it.
+            # Rewriting it would bring the old value back.
+            if serial < log.oldest_serial:
+                continue
+            block_position = serial - log.first_serial
             entry_bit = 1 << ordinal
-            is_alive = (
-                serial >= log.oldest_serial
-                and log.live_masks[serial - log.first_serial] & entry_bit
-            )
-            if not is_alive:
+            if not log.live_masks[block_position] & entry_bit:
                 continue
 
             if record is None:  # the entry is corrupt
@@ -252,7 +255,11 @@ class SecondChance(Job):
         """
         store = self._store
         slot = slot_of(record.key)
-        address, expires = store.packed.index.find(record.key, slot) or (0, 0.0)  # 0: no entry
+        index_entry = store.packed.index.find(record.key, slot)
+        if index_entry is None:
+            return
+
+        address, expires = index_entry
         _, current_serial, _ = store.packed.locate(address)
         is_current_entry = current_serial == serial and address % MAX_ENTRIES == ordinal
         if not is_current_entry:

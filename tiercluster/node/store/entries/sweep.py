@@ -70,13 +70,18 @@ class ExpirySweep(Job):
             self._tidy_at = now + TIDY_INTERVAL_S
             tidy_large_slots(self._store.hot_index.positions, self._store.hashes.hash_of, now)
 
-        # Remove expired entries from the hot tier. Each step delays the next by its amount of work.
+        self._sweep_hot_tier(now)
+        self._clean_index(now)
+
+    def _sweep_hot_tier(self, now: float) -> None:
+        """Remove expired entries in steps. The more work a step does, the later the next is due."""
         self._next_sweep_at = max(self._next_sweep_at, now - MAX_CATCH_UP_S)
         while now >= self._next_sweep_at:
             checked_count = self.sweep_slot(now)
             self._next_sweep_at += max(MIN_PAUSE_S, checked_count * PAUSE_PER_ENTRY_S)
 
-        # Clean the index in the same way. First free the entries of slots that were discarded.
+    def _clean_index(self, now: float) -> None:
+        """Do the due steps of freeing the entries of discarded slots, and then of pruning."""
         self._next_prune_at = max(self._next_prune_at, now - MAX_CATCH_UP_S)
         while now >= self._next_prune_at:
             cost = self._release_discarded_leaf()
@@ -265,34 +270,43 @@ class Purge(Job):
         A tombstone is a record of the delete. It hides the entries up to ``version`` at once, and
         they are removed in the background. ``by`` is the application that has asked for the delete.
         """
-        index = self._store.packed.index
-        ledger = self._store.ledger_index
+        store = self._store
         prefix = prefix_of(selector)
-        key_hashes = self._store.hashes.hash_range_of(prefix)
-
-        # The indexes are sorted by hash, and the keys of a namespace have adjacent hashes. So a
-        # whole namespace can be cut out of the indexes at once, without reading its keys.
-        is_whole_namespace = selector == namespace_of(prefix) and self._store.may_delete_by_hash
         covered_slots = bytearray(SLOTS)  # by slot, 1 if the delete applies to it
-        detached_leaves = []
         for slot in slots:
             covered_slots[slot] = 1
-            if is_whole_namespace and slot in index.leaves:
-                detached_leaves += index.cut(slot, key_hashes)
+
+        # A whole namespace can be detached from the indexes at once, without reading its keys.
+        is_whole_namespace = selector == namespace_of(prefix) and store.may_delete_by_hash
+        detached_leaves = self._detach_namespace(prefix, slots) if is_whole_namespace else []
+        ledger = store.ledger_index
         detached_rows = ledger.clear(selector, slots, is_whole_namespace) if ledger.is_used else []
 
         tombstone = Tombstone(
             selector, covered_slots, version, detached_leaves, detached_rows, application=by
         )
-        self._store.tombstones.add(tombstone)
+        store.tombstones.add(tombstone)
         # Earlier tombstones that hide nothing beyond the new one are no longer needed.
-        superseded = set(self._store.tombstones.superseded_by(tombstone))
+        superseded = set(store.tombstones.superseded_by(tombstone))
         if superseded:
-            self._store.tombstones.remove(superseded)
+            store.tombstones.remove(superseded)
 
-        self._store.note_cleared(selector, slots, version)
+        store.note_cleared(selector, slots, version)
         self._start_due_tasks(now)
         return tombstone
+
+    def _detach_namespace(self, prefix: bytes, slots: Sequence[int]) -> list[Leaf]:
+        """Cut a namespace out of the index of compressed entries, and return the cut sections.
+
+        The index is sorted by hash, and the keys of a namespace have adjacent hashes.
+        """
+        index = self._store.packed.index
+        key_hashes = self._store.hashes.hash_range_of(prefix)
+        detached_leaves = []
+        for slot in slots:
+            if slot in index.leaves:
+                detached_leaves += index.cut(slot, key_hashes)
+        return detached_leaves
 
     @property
     def _should_discard_unreadable(self) -> bool:
@@ -343,8 +357,12 @@ class Purge(Job):
                 self._notify_waiters(now)
                 return
 
-        # Otherwise read the next page of keys. For several tombstones, use their common prefix.
+        self._read_next_page(scope, task, now)
+
+    def _read_next_page(self, scope: _Scope, task: _PurgeTask, now: float) -> None:
+        """Start reading a task's next page of keys, to remove those that its tombstones hide."""
         self._is_reading = True
+        # For several tombstones, scan their common prefix.
         prefix = task.tombstones[0].prefix if len(task.tombstones) == 1 else scope.prefix
         # List the disk's copies of hot entries too, as an entry may leave the hot tier meanwhile.
         listing = Listing(
@@ -395,7 +413,7 @@ class Purge(Job):
         task = self._tasks[scope]
 
         # The page has entries from the hot tier, and entries that were read from the lower tiers.
-        for slot, entry in listing.hot:
+        for slot, entry in listing.hot_entries_with_slots():
             if store.is_hidden_by_tombstone(entry.key, slot, entry.version):
                 store.remove_if_invalid(entry.key, slot, now)
 

@@ -374,14 +374,7 @@ class Tiering(Job):
         Normally the key's owner evicts the entry, and tells the replicas to do so too. If the entry
         must be kept, it is moved to a lower tier (demoted) after all.
         """
-        store = self.store
-        # If only this node's disk is short of space, the replicas should not lose the entry.
-        is_disk_short = self.sender.has_replicas and store.budget.is_short_of_space
-        must_keep = is_disk_short or entry.flags & PERSISTENT
-        # A replica does not see the reads, so it cannot judge the entry.
-        may_evict = store.owned[slot] and not must_keep
-        should_evict = may_evict and store.is_visible(entry.key, slot, now)
-        if not should_evict:
+        if not self._may_evict(entry, slot, now):
             self.demote(entry, slot, now)
             return
 
@@ -389,6 +382,17 @@ class Tiering(Job):
         self.store.removed_counts["not_admitted"] += 1
         if self.sender.has_replicas:
             self.sender.drop(slot, entry.key)
+
+    def _may_evict(self, entry: Entry, slot: int, now: float) -> bool:
+        """Return whether this node may evict a hot-tier entry, here and on the replicas."""
+        store = self.store
+        if entry.flags & PERSISTENT:
+            return False
+        if not store.owned[slot]:
+            return False  # a replica does not see the reads, so it cannot judge the entry
+        if self.sender.has_replicas and store.budget.is_short_of_space:
+            return False  # the replicas' disks may still have room for the entry
+        return store.is_visible(entry.key, slot, now)
 
     def move(
         self,
@@ -504,7 +508,8 @@ class Tiering(Job):
         if self.store.tombstones.weight >= 2 * MAX_TOMBSTONES:
             flags |= Pressure.TOMBSTONES  # too many prefix deletes are unfinished
 
-        backlog_bytes = 0  # in memory, waiting to move down a tier
+        # The backlog is the data that waits in memory to move down a tier. First the hot tier's.
+        backlog_bytes = 0
         if self.is_overfull:
             backlog_bytes = self.store.hot.size_bytes - self.room_bytes[HOT]
         ledger = self.store.ledger_index
@@ -512,10 +517,11 @@ class Tiering(Job):
         if backlog_bytes > 0 or is_ledger_lagging:
             flags |= Pressure.BUSY
 
+        # Then the compressed blocks that wait for the disk.
         if COLD in self._tier_health.writable:
             warm_excess_bytes = self._warm_excess_bytes(WARM_BUFFER_DIVISOR)
             queued_bytes = self._packed.queued_for_disk.size_bytes
-            if warm_excess_bytes > 0 or queued_bytes:  # blocks are waiting for the disk
+            if warm_excess_bytes > 0 or queued_bytes:
                 if self._is_disk_buffer_filling(warm_excess_bytes, queued_bytes):
                     flags |= Pressure.BUSY
                 backlog_bytes += max(0, self._warm_excess_bytes()) + queued_bytes
@@ -551,11 +557,13 @@ class Tiering(Job):
         if health.are_copies_kept and has_entries_on_failed_disk:
             return False
 
-        # Once other nodes have taken over (the disk is excluded), nobody depends on this node. So
-        # it does not fetch entries again that it has already had to drop for lack of memory.
-        has_dropped_entries = store.completeness.postponed
-        has_dropped_while_excluded = health.is_disk_excluded and has_dropped_entries
-        return self._has_memory_room() and not has_dropped_while_excluded
+        # An excluded disk is one whose entries other nodes have taken over. Nobody depends on this
+        # node then, so it does not fetch entries again that it has had to drop for lack of room.
+        has_dropped_entries = bool(store.completeness.postponed)
+        if health.is_disk_excluded and has_dropped_entries:
+            return False
+
+        return self._has_memory_room()
 
     def _has_memory_room(self, size_bytes: int = 0) -> bool:
         """Return whether a memory tier is under half full, and so can take a copied entry.

@@ -470,6 +470,7 @@ class Verbs:
         if args.attached_keys and slots_of(args.attached_keys) != list(slots):
             return _MISPLACED
 
+        keys = list(zip(args.keys, slots, strict=True))
         # A claim is an entry which says that a client is computing the key's value.
         is_claim_request = args.mode == Mode.ADD and bool(slots) and is_claim(body, args.flags[0])
         # Only a single old entry may move to the hot tier, as a whole batch might not fit there.
@@ -477,17 +478,11 @@ class Verbs:
 
         def store_if_allowed(old_entries: list[Found | None], now: float) -> Answer | None:
             """Write the values whose conditions hold, given the keys' current entries."""
-            if is_claim_request:
-                for index, entry in enumerate(old_entries):
-                    # The key is taken, so the ADD will fail and its client will rely on the
-                    # existing entry. Protect that entry from eviction.
-                    is_readable = entry is not _UNREADABLE
-                    if entry and is_readable and (may_promote or entry.tier_index == HOT):
-                        self.tiering.pin_claimed(args.keys[index], slots[index], entry, now)
+            if is_claim_request and any(old_entries):
+                self._pin_existing_entries(keys, old_entries, now, may_promote=may_promote)
             batch = self._build_batch(args, slots, body, now)
             return self._store_conditionally(args, batch, old_entries, origin, now)
 
-        keys = list(zip(args.keys, slots, strict=True))
         # `is_fill` marks the result of a cached function. If the disk hangs, store it without
         # reading the old entry. Otherwise the client would time out, and stop using this node.
         needs_only_existence = args.is_fill and self.tiering.is_disk_silent
@@ -499,6 +494,20 @@ class Verbs:
             metadata_only=not may_promote,
             needs_only_existence=needs_only_existence,
         )
+
+    def _pin_existing_entries(
+        self, keys: Keys, entries: list[Found | None], now: float, *, may_promote: bool
+    ) -> None:
+        """Protect from eviction the entries that a client has found when it tried to claim keys.
+
+        The claim of a key that exists fails, and its client then relies on the existing entry. Only
+        the hot tier protects entries. With ``may_promote``, an entry is moved there if necessary.
+        """
+        for (key, slot), entry in zip(keys, entries, strict=True):
+            if entry is None or entry is _UNREADABLE:
+                continue
+            if entry.tier_index == HOT or may_promote:
+                self.tiering.pin_claimed(key, slot, entry, now)
 
     def is_disk_behind(self, slots: Sequence[int]) -> bool:
         """Return whether writes to these slots must be refused until a disk catches up.
@@ -677,49 +686,52 @@ class Verbs:
         ``tier_indexes`` has the tier that took each entry, or GONE if none did. ``build_answer``
         makes the answer from the entries' versions. Return None if the answer is sent later.
         """
-        store = self.store
-        tiering = self.tiering
-        replication = self.sender
+        # The entries that have gone to the cold tier are still in memory, in queued blocks.
+        cold_indexes = [
+            index for index, tier_index in enumerate(tier_indexes) if tier_index == COLD
+        ]
+        last_awaited_block = self.store.packed.block_numbers.last if cold_indexes else None
+        must_wait = partial(self._must_wait_for_disks, batch.slots, last_awaited_block)
+
         versions = [
             NOT_STORED if tier_index == GONE else batch.versions[index]
             for index, tier_index in enumerate(tier_indexes)
         ]
-        cold_indexes = [
-            index for index, tier_index in enumerate(tier_indexes) if tier_index == COLD
-        ]
-        keys = batch.keys
-        slots = batch.slots
-        newest_block = store.packed.block_numbers.last
-
-        def is_blocked() -> bool:
-            """Return whether this node's disk, or that of a replica, has yet to catch up."""
-            if tiering.is_full and not tiering.is_disk_silent:
-                return True
-            # Blocks are written in order, so ours are on the disk once only newer ones are queued.
-            is_still_in_memory = cold_indexes and store.packed.queued_for_disk.first <= newest_block
-            if is_still_in_memory:
-                return True
-            return bool(replication.pressure(slots) & Pressure.BEHIND)
 
         def final_answer() -> Answer:
-            if store.is_disk_writable:
-                return build_answer(versions)
-
-            # The disk has failed. A value that was meant for it is lost, unless a replica keeps it.
-            for index in cold_indexes:
-                is_gone = store.tier_of(keys[index], slots[index], now) == GONE
-                if is_gone and not replication.can_keep(slots[index], needs_disk=False):
-                    versions[index] = NOT_STORED
+            if not self.store.is_disk_writable:  # the disk may have failed during the wait
+                for index in cold_indexes:
+                    if self._is_lost_everywhere(batch.keys[index], batch.slots[index], now):
+                        versions[index] = NOT_STORED
             return build_answer(versions)
-
-        if not any(versions) or not is_blocked():
-            return final_answer()
 
         def send_answer() -> None:
             self.outbox.answer(origin, final_answer())
 
-        tiering.hold_writer(is_blocked, send_answer, origin.deadline, now)
-        return None
+        if any(versions) and must_wait():
+            self.tiering.hold_writer(must_wait, send_answer, origin.deadline, now)
+            return None
+        return final_answer()
+
+    def _must_wait_for_disks(self, slots: Sequence[int], last_awaited_block: int | None) -> bool:
+        """Return whether this node's disk, or that of a replica of these slots, is behind.
+
+        ``last_awaited_block`` is the number of the last block that must reach the disk, if any.
+        """
+        if self.tiering.is_full and not self.tiering.is_disk_silent:
+            return True
+
+        # Blocks are written in order, so a block is on the disk once only newer ones are queued.
+        queued_blocks = self.store.packed.queued_for_disk
+        if last_awaited_block is not None and queued_blocks.first <= last_awaited_block:
+            return True
+
+        return bool(self.sender.pressure(slots) & Pressure.BEHIND)
+
+    def _is_lost_everywhere(self, key: bytes, slot: int, now: float) -> bool:
+        """Return whether no tier has a key that was just written, and no replica can keep it."""
+        is_gone_here = self.store.tier_of(key, slot, now) == GONE
+        return is_gone_here and not self.sender.can_keep(slot, needs_disk=False)
 
     def _change(
         self,
@@ -746,14 +758,11 @@ class Verbs:
             unreadable_keys = [
                 key for key, entry in zip(keys, entries, strict=True) if entry is _UNREADABLE
             ]
-            if unreadable_keys:
-                if not needs_only_existence:
-                    return RETRY_LATER_ANSWER
-                # The content is not needed, but each entry must be known to exist in some tier.
-                tier_indexes = [self.store.tier_of(key, slot, now) for key, slot in unreadable_keys]
-                if GONE in tier_indexes:
-                    return RETRY_LATER_ANSWER
-            return change(entries, now)
+            if not unreadable_keys:
+                return change(entries, now)
+            if needs_only_existence and self._are_all_in_some_tier(unreadable_keys, now):
+                return change(entries, now)
+            return RETRY_LATER_ANSWER
 
         store = self.store
         # After a restart, changes are buffered until the disk's index is loaded. Refuse this one if
@@ -763,6 +772,9 @@ class Verbs:
 
         query = Query(keys, apply_change, origin, deadline_of(origin, now), metadata_only)
         return self.lookup.run(query, now)
+
+    def _are_all_in_some_tier(self, keys: Keys, now: float) -> bool:
+        return all(self.store.tier_of(key, slot, now) != GONE for key, slot in keys)
 
     def _remove(
         self,
@@ -852,14 +864,19 @@ class Verbs:
         keys = list(zip(args.keys, slots, strict=True))
 
         def retire_entries(entries: list[Found | None], now: float) -> Answer:
+            """Store each persistent entry again with an expiry, and answer which were changed."""
             retired = [False] * len(keys)
             for index, (entry, (key, slot)) in enumerate(zip(entries, keys, strict=True)):
-                if entry and entry.version == args.versions[index] and entry.flags & PERSISTENT:
-                    ordinary_flags = entry.flags & ENCODING  # without PERSISTENT
-                    record = Record(key, entry.version, ordinary_flags, entry.value)
-                    expires = min(entry.expires, expires_at(args.ttls[index], now))
-                    self._put_one(record, slot, expires, now)
-                    retired[index] = True
+                if entry is None or not entry.flags & PERSISTENT:
+                    continue
+                if entry.version != args.versions[index]:  # it has been overwritten meanwhile
+                    continue
+
+                ordinary_flags = entry.flags & ENCODING  # without PERSISTENT
+                record = Record(key, entry.version, ordinary_flags, entry.value)
+                expires = min(entry.expires, expires_at(args.ttls[index], now))
+                self._put_one(record, slot, expires, now)
+                retired[index] = True
 
             self.tiering.make_room(now)
             return OK, Flags(tuple(retired)), b""

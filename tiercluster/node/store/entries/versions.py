@@ -89,11 +89,15 @@ class Versions(Job):
             then(end, now)
             return
 
-        # Ask for the metadata of every entry in each block. An entry is identified by its block's
-        # serial number and its ordinal in that block, so list one such pair for each entry.
-        serials = [serial for serial, count in entry_counts.items() for _ in range(count)]
-        ordinals = [ordinal for count in entry_counts.values() for ordinal in range(count)]
-        deliver = partial(self._remember_versions, entry_counts, partial(then, end))
+        # Ask for the metadata of every entry in the chosen blocks.
+        serials: list[int] = []  # for each entry, the serial number of its block
+        ordinals: list[int] = []  # and its position in that block
+        for serial, entry_count in entry_counts.items():
+            serials += [serial] * entry_count
+            ordinals += range(entry_count)
+
+        on_done = partial(then, end)
+        deliver = partial(self._remember_versions, entry_counts, on_done)
         is_queued = self._queue.read(
             serials,
             ordinals,

@@ -54,7 +54,7 @@ class Listing:
         max_entries: The page ends at this many entries, or at ``max_bytes``, even within a slot.
         target_entries: It also ends after the slot in which it reaches this many entries.
         end: The position at which it has ended.
-        in_hot: The page's entries in the hot tier at one moment, including expired and hidden ones.
+        hot_snapshot: The page's entries in the hot tier at one moment, even expired or hidden ones.
         hot_slots: The slot of each of these.
         lower_tiers: Its entries in the other tiers at that moment.
         fetched: What was read of ``lower_tiers``.
@@ -76,17 +76,16 @@ class Listing:
     include_hot_copies: bool = False
     end: int = END_OF_SCAN
     attempts_left: int = MAX_ROUNDS
-    in_hot: Snapshot = field(default_factory=Snapshot)
+    hot_snapshot: Snapshot = field(default_factory=Snapshot)
     hot_slots: list[int] = field(default_factory=list)
     lower_tiers: list[NeedsFetch] = field(default_factory=list)
     fetched: Fetched = field(default_factory=dict)
     unloaded_slots: list[int] = field(default_factory=list)  # their ledger rows are unknown
     unreadable_slots: set[int] = field(default_factory=set)  # some of their entries cannot be read
 
-    @property
-    def hot(self) -> Iterator[tuple[int, Entry]]:
-        """The page's entries in the hot tier, each with its slot."""
-        return zip(self.hot_slots, self.in_hot.entries(), strict=True)
+    def hot_entries_with_slots(self) -> Iterator[tuple[int, Entry]]:
+        """Return the slot and the entry for each of the page's entries in the hot tier."""
+        return zip(self.hot_slots, self.hot_snapshot.entries(), strict=True)
 
     def stem_filter(self) -> StemFilter | None:
         """Return the test that spares reading most unwanted entries, if there is one."""
@@ -121,7 +120,7 @@ class Walk:
 
         # Choose the page's entries. The hot ones are copied at once, and the others must be read.
         hot_positions = self._choose_entries(listing, now)
-        listing.in_hot = self._store.hot.snapshot(hot_positions)
+        listing.hot_snapshot = self._store.hot.snapshot(hot_positions)
         listing.end = min(listing.end, listing.until)
 
         unread = [
@@ -386,18 +385,24 @@ class Walk:
         ``incomplete_slots`` has the slots in which this node was missing keys during the listing.
         ``page`` is None if the listing has failed.
         """
+        if page is None:
+            then(None, now)
+            return
+
         is_for_peers_backfill = not listing.prefix  # clients always give a prefix
-        if page is not None and is_for_peers_backfill:
+        if is_for_peers_backfill:
             self._note_skipped_by_backfill(listing.unreadable_slots)
 
-        # If this node has just finished copying its own missing keys, list the page again:
+        has_become_complete = incomplete_slots and not self._store.completeness.incomplete
+        if not has_become_complete:
+            then(page, now)
+            return
+
+        # This node has just finished copying its missing keys, so the page may lack one:
         # 1. This node lists its own keys, and then receives another key from a replica.
         # 2. That completes the copy, so a replica that is being drained drops the key.
         # 3. The replica lists its keys. Now neither list has the key.
-        has_become_complete = incomplete_slots and not self._store.completeness.incomplete
-        if page is None or not has_become_complete:
-            then(page, now)
-        elif listing.attempts_left:
+        if listing.attempts_left:
             self.keys(listing, then, now)
         else:
             then(None, now)
@@ -457,36 +462,47 @@ class Walk:
         If a tier is out of service and the scan may skip it, its entries are left out, and their
         slots are added to ``listing.unreadable_slots``.
         """
-        store = self._store
-        may_skip_failed_tiers = listing.may_skip_failed_tiers
-        if not may_skip_failed_tiers:
-            is_hot_tier_unreadable = bool(listing.hot_slots) and store.is_out_of_service(HOT)
-            if is_hot_tier_unreadable or TIER_OUT_OF_SERVICE in listing.fetched.values():
-                return None
+        if not listing.may_skip_failed_tiers and self._has_entries_in_failed_tier(listing):
+            return None
 
         # After a restart, the index of some slots' persistent entries may not be loaded yet.
-        may_skip_unloaded = may_skip_failed_tiers and store.is_out_of_service(COLD)
-        if listing.unloaded_slots and not may_skip_unloaded:
-            store.ledger_index.request_loading(
-                store.ledger_index.unloaded_slots.intersection(listing.unloaded_slots)
-            )
+        may_skip_disk = listing.may_skip_failed_tiers and self._store.is_out_of_service(COLD)
+        if listing.unloaded_slots and not may_skip_disk:
+            ledger = self._store.ledger_index
+            ledger.request_loading(ledger.unloaded_slots.intersection(listing.unloaded_slots))
             return None
         listing.unreadable_slots.update(listing.unloaded_slots)
 
-        keys = self._existing_hot_keys(listing, now)
+        hot_keys = self._existing_hot_keys(listing, now)
+        if not listing.lower_tiers:
+            return hot_keys
+
+        lower_tier_keys = self._existing_lower_tier_keys(listing, now)
+        if lower_tier_keys is None:
+            return None
+        # Remove duplicates, because a persistent entry may be both in the hot tier and on disk.
+        return list(dict.fromkeys(hot_keys + lower_tier_keys))
+
+    def _has_entries_in_failed_tier(self, listing: Listing) -> bool:
+        if listing.hot_slots and self._store.is_out_of_service(HOT):
+            return True
+        return TIER_OUT_OF_SERVICE in listing.fetched.values()
+
+    def _existing_lower_tier_keys(self, listing: Listing, now: float) -> list[bytes] | None:
+        """Return the page's keys from below the hot tier, or None if reading one has failed.
+
+        If an entry's tier is out of service, its slot is added to ``listing.unreadable_slots``.
+        """
+        keys = []
         for slot, address in listing.lower_tiers:
             record = listing.fetched[address]
             if record is TIER_OUT_OF_SERVICE:
                 listing.unreadable_slots.add(slot)
-            elif record is None or isinstance(record, Unknown):  # the read has failed
+            elif record is None or isinstance(record, Unknown):
                 return None
             elif record.key.startswith(listing.prefix) and self._is_still_stored(record, slot, now):
                 keys.append(record.key)
-
-        if not listing.lower_tiers:
-            return keys
-        # Remove duplicates, because a persistent entry may be both in the hot tier and on disk.
-        return list(dict.fromkeys(keys))
+        return keys
 
     def _existing_hot_keys(self, listing: Listing, now: float) -> list[bytes]:
         """Return the keys that were in the hot tier when the page was chosen, and still exist.
@@ -494,22 +510,25 @@ class Walk:
         If the hot tier is out of service, its slots are added to ``listing.unreadable_slots``.
         """
         store = self._store
-        # A key's position is 0 if it can no longer be read from the hot tier.
-        positions = store.visible_positions(listing.in_hot.keys, listing.hot_slots, now)
-        keys = list(compress(listing.in_hot.keys, positions))
-        if len(keys) == len(positions):
+        listed_keys = listing.hot_snapshot.keys
+        # Each key's position in the hot tier, or 0 if it can no longer be read from there.
+        positions = store.visible_positions(listed_keys, listing.hot_slots, now)
+        keys = list(compress(listed_keys, positions))
+        if len(keys) == len(listed_keys):
             return keys
 
-        # The other entries may have moved to a lower tier while the page was being read.
-        is_hot_out = store.is_out_of_service(HOT)
-        for (slot, entry), position in zip(listing.hot, positions, strict=True):
+        # Find out what has become of the other entries.
+        for (slot, entry), position in zip(
+            listing.hot_entries_with_slots(), positions, strict=True
+        ):
             if position:
                 continue
-            if store.tier_of(entry.key, slot, now) != HOT:
-                if self._is_still_stored(entry.record, slot, now):
-                    keys.append(entry.key)
-            elif is_hot_out:
+
+            is_still_in_hot = store.tier_of(entry.key, slot, now) == HOT
+            if is_still_in_hot and store.is_out_of_service(HOT):
                 listing.unreadable_slots.add(slot)
+            elif not is_still_in_hot and self._is_still_stored(entry.record, slot, now):
+                keys.append(entry.key)  # it has moved to a lower tier while the page was being read
         return keys
 
     def _is_still_stored(self, record: Record, slot: int, now: float) -> bool:

@@ -486,19 +486,28 @@ class LedgerTable:
         # A row's "worth" is one integer that packs its size, computing time and hit count.
         row = self.find(key, slot)
         row_id = row[0] if row else 0  # no row has the id 0
-        old_worth = self.worths.get(row_id)  # 0 if there is no row
-        known_hits = hits_of_worth(old_worth) if old_worth else self.unpersisted_keys.get(key, 0)
+        old_worth = self.worths.get(row_id)
+        if not old_worth:  # the entry has no row
+            self._note_hits_of_unpersisted(key, hits, is_read=is_read)
+            return
+
+        known_hits = hits_of_worth(old_worth)
         if is_read:
             known_hits += 1
         new_worth = with_hits(old_worth, max(hits, known_hits))
-
-        # An entry that still waits for its row keeps the count until it gets one.
-        if not old_worth:
-            if key in self.unpersisted_keys:
-                self.unpersisted_keys[key] = hits_of_worth(new_worth)
-            return
-        if new_worth != old_worth or is_read:
+        if is_read or new_worth != old_worth:
             self._update_worth(key, row_id, new_worth)
+
+    def _note_hits_of_unpersisted(self, key: bytes, hits: int, *, is_read: bool) -> None:
+        """If the entry is waiting for a row, keep its hit count until it gets one."""
+        known_hits = self.unpersisted_keys.get(key)
+        if known_hits is None:
+            return
+
+        if is_read:
+            known_hits += 1
+        worth = with_hits(0, max(hits, known_hits))  # limits the count to what a row can store
+        self.unpersisted_keys[key] = hits_of_worth(worth)
 
     def _update_worth(self, key: bytes, row_id: int, worth: int) -> None:
         """Give a row that was read its new worth (size, cost and hits), and a new priority."""
@@ -536,35 +545,35 @@ class LedgerTable:
         """
         self.is_used = True
         if len(record.value) > self._budget.largest:
-            self.counts["not_persisted"] += 1
-            if len(self.too_large) < MAX_TOO_LARGE:
-                self.too_large[record.key] = slot
+            self._note_too_large(record.key, slot)
             return False
 
+        # Use the key's row, unless that may be outdated (expiry UNCHECKED). Otherwise add a row.
         row = self.find(record.key, slot) if may_have_row else None
         row_id, row_expiry = row or (None, UNCHECKED)
-
-        # Add a row if the key has none, or only one that may be outdated (expiry UNCHECKED).
-        needs_new_row = row_expiry == UNCHECKED
-        if needs_new_row:
+        if row_expiry == UNCHECKED:
             accepts_rows = self.is_open and slot not in self.unloaded_slots
             has_room = self.pending_bytes < MAX_PENDING_BYTES
             if row_id is not None:
                 self.forget(record.key, slot)
             row_id = self._add_row(record, slot, expires) if accepts_rows and has_room else None
 
-        # Remember which rows have a copy in the hot tier.
-        if row_id is not None and is_in_hot:
+        # Only the hot tier can serve an entry while the ledger is closed.
+        can_be_served = is_in_hot or self.is_open
+        if row_id is None or not can_be_served:
+            self.persist_later(record.key)
+            return False
+
+        if is_in_hot:
             if row_id not in self._hot_copies[slot]:
                 self._hot_copy_count += 1
             self._hot_copies[slot][row_id] = record.key
-            return True
-
-        # If the ledger cannot take or serve the entry now, remember its key for a later attempt.
-        if row_id is None or not self.is_open:
-            self.persist_later(record.key)
-            return False
         return True
+
+    def _note_too_large(self, key: bytes, slot: int) -> None:
+        self.counts["not_persisted"] += 1
+        if len(self.too_large) < MAX_TOO_LARGE:
+            self.too_large[key] = slot
 
     def _add_row(self, record: Record, slot: int, expires: float) -> int:
         """Add a new row to the index, queue it for the next commit, and return its id."""
@@ -1191,19 +1200,20 @@ class LedgerTable:
         that has failed are always sent again, whatever the limits, because the disk may have them.
         """
         puts: list[Put] = []
-        remaining_bytes = max_bytes
+        size_bytes = 0
         for put in self.pending_rows.values():
-            is_full = remaining_bytes <= 0 or len(puts) >= max_rows
+            is_full = size_bytes >= max_bytes or len(puts) >= max_rows
             # Rows are numbered in the order in which they are sent.
             if is_full and _row_number(put.id) > self.last_sent_row:  # this row has never been sent
-                if puts:
-                    self.last_sent_row = max(self.last_sent_row, _row_number(puts[-1].id))
-                return puts
-
+                break
             puts.append(put)
-            remaining_bytes -= len(put.key) + len(put.value) + PENDING_OVERHEAD_BYTES
+            size_bytes += len(put.key) + len(put.value) + PENDING_OVERHEAD_BYTES
 
-        self.last_sent_row = self.last_row
+        are_all_sent = len(puts) == len(self.pending_rows)
+        if are_all_sent:
+            self.last_sent_row = self.last_row
+        elif puts:
+            self.last_sent_row = max(self.last_sent_row, _row_number(puts[-1].id))
         return puts
 
     def note_commit_sent(self, read_count: int, *, may_evict: bool) -> None:

@@ -477,32 +477,33 @@ class LedgerWriter(Job):
         if origin.has_awaited_ledger:  # an answer waits only once
             return False
 
-        commit = self._needed_commit(origin)  # 0 if the keys' changes are all durable
+        needed_commit = self._needed_commit(origin)  # 0 if the keys' changes are all durable
         # A crash cannot bring old values back from a ledger that no restart would trust.
-        is_needed_for_safety = commit > 0 and self._rules.is_trusted
+        is_for_safety = needed_commit > 0 and self._rules.is_trusted
         is_write = origin.client  # only writes record their client
-        must_wait = is_needed_for_safety or (is_write and self._must_slow_down(origin, now))
-        if not must_wait:
+        deadline = origin.deadline or now + DEFAULT_HOLD_S
+
+        if is_for_safety:
+            commit = needed_commit
+            wait_until = deadline
+        elif is_write and self._must_slow_down(origin, now):
+            commit = self._table.next_commit
+            wait_until = (now + deadline) / 2  # use at most half of the writer's remaining time
+        else:
             return False
 
-        wait_until = origin.deadline or now + DEFAULT_HOLD_S
-        if not is_needed_for_safety:
-            # The delay only slows the writer down, so use at most half of its remaining time.
-            commit = self._table.next_commit
-            wait_until = (now + wait_until) / 2
-
         _, _, body = answer
-        held_answer = _HeldAnswer(
-            origin, answer, commit, is_needed_for_safety, wait_until, len(body)
-        )
-        origin.has_awaited_ledger = True
+        self._hold(_HeldAnswer(origin, answer, commit, is_for_safety, wait_until, len(body)))
+        return True
 
+    def _hold(self, held_answer: _HeldAnswer) -> None:
+        """Queue an answer until its commit, unless too many answers are waiting already."""
+        held_answer.origin.has_awaited_ledger = True
         if len(self._held_answers) < MAX_HELD and self._held_bytes < MAX_HELD_BYTES:
             self._held_answers.append(held_answer)
             self._held_bytes += held_answer.size_bytes
         else:
-            self._stop_holding(held_answer)  # too many answers are waiting already
-        return True
+            self._stop_holding(held_answer)
 
     def _needed_commit(self, origin: Origin) -> int:
         """Return the commit that makes the changes of the request's keys durable; 0 if they are."""
@@ -598,28 +599,39 @@ class LedgerWriter(Job):
         if table.is_used:
             self._enforce_limits()
 
-        # Open or close the ledger for new rows, depending on the health of the disk.
         may_use_disk = not (self.is_starting() or self._is_stopped)
-        table.set_open(is_open=may_use_disk and self._rules.takes_rows)
-        if self.commits and not table.is_open:  # the ledger has worked before, so this is an outage
-            self._commits_at_last_outage = self.commits
+        self._open_or_close(takes_rows=may_use_disk and self._rules.takes_rows)
         if not table.is_used:
             return
 
-        # Retry the persistent entries that the ledger could not take at first.
-        if table.unpersisted_keys and not self._is_fetching and now >= self._fetch_at:
-            if table.is_open:
-                self._fetch_unpersisted(now)
-            else:
-                self._prune_unpersisted(now)
-
+        if table.unpersisted_keys:
+            self._retry_unpersisted(now)
         if self._held_answers:
             self._release_answers(now)
-
-        is_awaiting_invalidation = table.discarded_rows is not None  # by the cluster
-        must_wait = self._is_command_running or now < self._pause_until or is_awaiting_invalidation
-        if may_use_disk and not must_wait:
+        if may_use_disk and not self._must_delay_next_command(now):
             self._send_next_command(now)
+
+    def _open_or_close(self, *, takes_rows: bool) -> None:
+        """Open or close the ledger for new rows, and take note of an outage."""
+        self._table.set_open(is_open=takes_rows)
+        has_worked_before = self.commits > 0
+        if has_worked_before and not self._table.is_open:
+            self._commits_at_last_outage = self.commits
+
+    def _retry_unpersisted(self, now: float) -> None:
+        """Go on with the persistent entries that the ledger could not take at first."""
+        if self._is_fetching or now < self._fetch_at:
+            return
+        if self._table.is_open:
+            self._fetch_unpersisted(now)
+        else:
+            self._prune_unpersisted(now)
+
+    def _must_delay_next_command(self, now: float) -> bool:
+        if self._is_command_running or now < self._pause_until:
+            return True
+        # After discarding a ledger, wait until the cluster has recorded that it is invalid.
+        return self._table.discarded_rows is not None
 
     def _send_next_command(self, now: float) -> None:
         """Give the disk its next command, if one is due: a commit, or a load of the index.
@@ -628,23 +640,28 @@ class LedgerWriter(Job):
         to the other slots are *deferred* until their index has been loaded.
         """
         table = self._table
-        health = self.store.tier_health
+        may_load = bool(table.unloaded_slots) and self.store.tier_health.tiers[COLD].is_readable
 
-        # A disk that takes no writes because it is full still needs a commit, in order to evict.
-        must_evict = self._budget.excess_bytes > 0 and self._is_too_large(now)
-        # A commit without the deferred changes would declare outdated rows to be current.
-        may_commit = (COLD in health.writable or must_evict) and not table.deferred_changes
-        may_load = bool(table.unloaded_slots) and health.tiers[COLD].is_readable
-
-        is_commit_next = may_commit and not (may_load and self._should_load_first)
-        if is_commit_next and self._is_commit_due(now):
-            self._commit(now)
-            return
+        if self._may_commit(now):
+            must_load_first = may_load and self._should_load_first
+            if not must_load_first and self._is_commit_due(now):
+                self._commit(now)
+                return
 
         # A node that is stopping loads only the slots for which a change or a request is waiting.
+        is_stopping = self.store.is_frozen_for_shutdown
         is_load_awaited = table.deferred_changes or table.wanted_slots
-        if may_load and (is_load_awaited or not self.store.is_frozen_for_shutdown):
+        if may_load and (is_load_awaited or not is_stopping):
             self._load(now)
+
+    def _may_commit(self, now: float) -> bool:
+        """Return whether the disk can take a commit, and the commit would be complete."""
+        # A disk that takes no writes because it is full still needs a commit, in order to evict.
+        must_evict = self._budget.excess_bytes > 0 and self._is_too_large(now)
+        can_disk_commit = COLD in self.store.tier_health.writable or must_evict
+
+        # A commit without the deferred changes would declare outdated rows to be current.
+        return can_disk_commit and not self._table.deferred_changes
 
     @property
     def _should_load_first(self) -> bool:
@@ -959,16 +976,20 @@ class LedgerWriter(Job):
         self._failure_count += 1
         self._pause_until = now + PAUSE_S
 
-        is_broken = (
-            self._failure_count >= MAX_COMMIT_FAILURES or failure.kind is FailureKind.CORRUPT
-        )
-        is_in_service = self.store.is_disk_readable
-        has_remedy = failure.kind in _FAILURES_WITH_REMEDY  # a full or read-only disk
-        is_disk_at_fault = failure.counts  # as opposed to an overloaded queue, for example
-        if is_broken and is_in_service and is_disk_at_fault and not has_remedy:
+        if self._is_disk_broken(failure):
             self.store.tier_health.trip(COLD, failure, now)
         else:
             self.recovery.failed(COLD, failure, now, operation)
+
+    def _is_disk_broken(self, failure: Failure) -> bool:
+        """Return whether this failure of a commit or load must take the disk out of service."""
+        if not self.store.is_disk_readable:
+            return False  # it is out of service already
+        if not failure.counts:
+            return False  # the disk is not at fault: a queue was overloaded, for example
+        if failure.kind in _FAILURES_WITH_REMEDY:
+            return False  # the disk is only full or read-only
+        return failure.kind is FailureKind.CORRUPT or self._failure_count >= MAX_COMMIT_FAILURES
 
     def _handle_committed(self, commit_number: int, result: Committed, now: float) -> None:
         """Record a successful commit, and remove from the index the rows that it has deleted.
@@ -1044,25 +1065,29 @@ class LedgerWriter(Job):
         expires, key_in_hot = self._table.note_removed_by_disk(row_id, key_hash)
         is_live = expires > now
 
+        # The hot tier may have a copy of the entry, which usually goes too.
         position_in_hot = store.hot_index.positions[slot].get(key_in_hot)
-        if position_in_hot and self._keep_hot_copy(key_in_hot, position_in_hot, is_extra_copy):
-            return False
-        if not (is_live or position_in_hot):  # the row was already dead, so nothing is lost
-            return False
-
+        if position_in_hot:
+            if self._keep_hot_copy(key_in_hot, position_in_hot, is_extra_copy):
+                return False
+        elif not is_live:
+            return False  # the row was already dead, so nothing is lost
         store.hot_index.remove(key_in_hot, slot)
         store.note_evicted(1, now, (slot,))
-        # The key was read from the disk, so it may be damaged.
-        is_key_intact = bool(key) and store.hashes.hash_of(key) == key_hash and slot_of(key) == slot
-        if not (is_key_intact and is_live):
+
+        if not is_live or not self._is_key_intact(key, key_hash, slot):
             return False
 
         # Check later whether this was the last copy. For a large value, the row only lists its
         # files, and those are checked instead.
         is_manifest = row_id & MANIFEST_BIT
-        if not (is_manifest or is_extra_copy):
+        if not is_manifest and not is_extra_copy:
             store.missing.note_evicted(key, worth, expires, now)
         return True
+
+    def _is_key_intact(self, key: bytes, key_hash: int, slot: int) -> bool:
+        """Return whether a key that was read from the disk has the expected hash and slot."""
+        return bool(key) and self.store.hashes.hash_of(key) == key_hash and slot_of(key) == slot
 
     def _keep_hot_copy(self, key: bytes, position: int, is_extra_copy: bool) -> bool:
         """Keep an entry in the hot tier although its row was evicted, if there is reason to.
@@ -1132,32 +1157,33 @@ class LedgerWriter(Job):
     def _persist_fetched(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
         """Queue persistent entries that were waiting in other tiers for the next commit.
 
-        ``outcomes`` has the result of reading each of the ``keys``. An entry that is gone, or no
-        longer persistent, is skipped.
+        The ledger could not take these entries when they were written. Now they have been read
+        again, and ``outcomes`` has the result for each of the ``keys``.
         """
-        table = self._table
+        waiting_keys = self._table.unpersisted_keys  # each with its hit count
         self._is_fetching = False
 
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
-            hits = table.unpersisted_keys.pop(key)
-            if isinstance(outcome, Unknown):  # the entry could not be read, so try again later
-                table.unpersisted_keys[key] = hits
-                continue
-            if not (isinstance(outcome, Found) and outcome.flags & PERSISTENT):
-                continue
+            hits = waiting_keys.pop(key)
+            if isinstance(outcome, Unknown):  # it could not be read, so it goes back into the queue
+                waiting_keys[key] = hits
+            elif outcome is not None and outcome.flags & PERSISTENT:
+                self._move_to_ledger(key, slot, outcome, hits, now)
 
-            if self._has_backlog:
-                self._unpersisted_throttle.spend(
-                    estimate_work_s(len(outcome.value), entries=1), now
-                )
-            is_in_hot = outcome.tier_index == HOT
-            is_in_ledger = table.persist(outcome.record(key), slot, outcome.expires, is_in_hot)
-            if is_in_ledger:
-                self.store.packed.forget(key, slot)  # warm and the log no longer need the entry
-            table.note_hits(key, slot, hits)  # the reads that it had while it was waiting
-
-        if not table.unpersisted_keys:
+        if not waiting_keys:
             self._has_backlog = False
-        made_no_progress = all(key in table.unpersisted_keys for key, _ in keys)
-        if made_no_progress:
+
+        are_all_still_waiting = all(key in waiting_keys for key, _ in keys)
+        if are_all_still_waiting:  # pause before the next attempt
             self._fetch_at = now + PAUSE_S
+
+    def _move_to_ledger(self, key: bytes, slot: int, entry: Found, hits: int, now: float) -> None:
+        """Give a row to a persistent entry that was waiting in another tier, with its ``hits``."""
+        if self._has_backlog:  # catching up after an outage is throttled
+            self._unpersisted_throttle.spend(estimate_work_s(len(entry.value), entries=1), now)
+
+        is_in_hot = entry.tier_index == HOT
+        was_accepted = self._table.persist(entry.record(key), slot, entry.expires, is_in_hot)
+        if was_accepted:
+            self.store.packed.forget(key, slot)  # its compressed copy is no longer needed
+        self._table.note_hits(key, slot, hits)

@@ -208,36 +208,50 @@ class PartFiles:
 
         ``done`` gets None if the disk has failed, or if the part was removed meanwhile.
         """
-        is_write = command.is_write
         if command.creates:
-            self.unlink(now)  # the new file may need the space of removed ones
-        operation = self.recovery.operation(COLD, is_write=is_write, had_room=command.creates)
+            self.unlink(now)  # delete the files of removed parts, whose space the new file may need
+        # If the transfer fails, this record of its circumstances decides how the disk recovers.
+        operation = self.recovery.operation(
+            COLD, is_write=command.is_write, had_room=command.creates
+        )
 
         def finish(outcome: ColdResult, now: float) -> None:
-            """Record the transfer's outcome, and pass it to ``done`` if it was a success."""
-            del self.running_transfers[request_id]
-            if is_write:
-                held_part.end_write(now, has_succeeded=isinstance(outcome, ColdPartDone))
+            del self.running_transfers[request_id]  # the id that the queue returns below
+            done(self._end_transfer(held_part, command, outcome, operation, now), now)
 
-            is_still_held = held_part in self._table  # it may have been removed meanwhile
-            if is_still_held and isinstance(outcome, ColdPartDone):
-                self._handle_success(held_part, command, outcome, operation, now)
-                done(outcome, now)
-                return
-            if is_still_held and isinstance(outcome, Failure):
-                self._handle_failure(held_part, outcome, operation, now)
-            done(None, now)
-
-        if is_write:
+        if command.is_write:
             held_part.begin_write()
-        uses_channel = bool(command.ticket)  # a direct connection to the disk process
-        if uses_channel:
-            self._has_channels = True
 
-        patience_s = SLOW_COMMAND_TIMEOUT_S if uses_channel else MAX_DISK_SILENCE_S
+        # With a ticket, the bytes go over a direct connection (channel), which may take longer.
+        patience_s = MAX_DISK_SILENCE_S
+        if command.ticket:
+            self._has_channels = True
+            patience_s = SLOW_COMMAND_TIMEOUT_S
+
         request_id = self.cold_queue.transfer(command, finish, now, patience_s)
-        needed_right = Right.WRITE if is_write else Right.READ
+        needed_right = Right.WRITE if command.is_write else Right.READ
         self.running_transfers[request_id] = RunningTransfer(sender, needed_right, held_part.part)
+
+    def _end_transfer(
+        self,
+        held_part: HeldPart,
+        command: ColdMovePart,
+        outcome: ColdResult,
+        operation: FailedOperation,
+        now: float,
+    ) -> ColdPartDone | None:
+        """Record how a read or write of a part has ended. Return the outcome if it is a success."""
+        if command.is_write:
+            held_part.end_write(now, has_succeeded=isinstance(outcome, ColdPartDone))
+        if held_part not in self._table:  # it was removed meanwhile
+            return None
+
+        if isinstance(outcome, ColdPartDone):
+            self._handle_success(held_part, command, outcome, operation, now)
+            return outcome
+        if isinstance(outcome, Failure):
+            self._handle_failure(held_part, outcome, operation, now)
+        return None
 
     def _handle_success(
         self,
@@ -315,13 +329,22 @@ class PartFiles:
 
         self.unlink(now)
         self._sync_files(now)
+        self._look_for_strays(now)
 
-        # To find unknown (stray) files, list the directory, and then go through it in batches.
+    def _look_for_strays(self, now: float) -> None:
+        """Do one step of the search for *strays*: files that belong to no known part.
+
+        The search first lists the directory, and then goes through the names in batches.
+        """
+        table = self._table
         if not self.is_readable:
             # Anything may happen to the files meanwhile, so list them again when the disk is back.
             self._listed_names = None
             table.request_listing()
-        elif table.needs_listing and now >= self._next_listing_at and not self.is_starting():
+            return
+
+        is_listing_due = table.needs_listing and now >= self._next_listing_at
+        if is_listing_due and not self.is_starting():
             table.begin_listing()
             self._next_listing_at = now + LISTING_INTERVAL_S
             self._list_directory(now)

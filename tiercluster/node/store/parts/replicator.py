@@ -564,31 +564,30 @@ class Replicator:
         ``states`` has what each node has reported about the part. A part has a *retry state* if an
         earlier copy of it has found no room.
         """
-        table = self.table
         retry_state = self._retry_state_of(held_part)
         if retry_state.stage is _SearchStage.STRANDED:
             # No node took the part last time. Try again, and insist that the receivers make room.
             self._set_retry_state(
                 held_part, _RetryState(_SearchStage.INSISTING, retry_state.full_nodes)
             )
-        was_out_of_room = held_part in self._retry_states and not self._is_leaving
+        # Nodes that were out of room may stay so. If the part stayed in the queue of unverified
+        # parts, a drain or repair would wait forever for that queue to become empty.
+        may_check_again = self._is_leaving or held_part not in self._retry_states
 
         self._record_copy_count(held_part, placement, states)
         is_stored_for_absent_node = slot_of_part(held_part.part) in self.copy_rules.extra_slots
         if is_stored_for_absent_node:
-            table.extra_copies[held_part] = None
+            self.table.extra_copies[held_part] = None
 
-        if table.is_dead(held_part.part.id):  # a dead value needs no copies
+        if self.table.is_dead(held_part.part.id):  # a dead value needs no copies
             is_done = True
         else:
             is_done = self._queue_copies(held_part, placement, states)
 
         if is_done:
             self._mark_verified(held_part, was_refused=bool(retry_state.full_nodes))
-        elif not was_out_of_room:
-            # Check the part again later. But if the other nodes were out of room, they may stay
-            # so, and a drain or repair would wait forever for the queue to become empty.
-            table.unverified[held_part] = None
+        elif may_check_again:
+            self.table.unverified[held_part] = None
 
     def _mark_verified(self, held_part: HeldPart, *, was_refused: bool) -> None:
         """Take a part off the queue of unverified parts, because it needs no more work for now.
@@ -696,23 +695,22 @@ class Replicator:
         targets = self._target_nodes(held_part, placement, states)
         receivers = [node for node in targets if states[node, part] != PartState.STORED]
 
-        # A node that is leaving must hand over the parts that no other node has.
-        is_on_no_target = receivers == targets
-        is_last_copy = self._is_leaving and is_on_no_target
-        if is_last_copy:
-            return self._queue_last_copy(held_part, targets, states)
-        if self._is_leaving and not self._waits_for_all_replicas:
-            return True  # one copy that stays is enough: its node makes the others
+        if self._is_leaving:
+            has_copy_on_a_target = len(receivers) < len(targets)
+            if not has_copy_on_a_target:  # the part must be handed over before this node goes
+                return self._queue_last_copy(held_part, targets, states)
+            if not self._waits_for_all_replicas:
+                return True  # one copy that stays is enough: its node makes the others
 
         is_fully_replicated_elsewhere = not receivers and len(targets) >= placement.map.copies
         if is_fully_replicated_elsewhere and self._is_surplus(part, placement):
             self.table.remove(held_part)
 
-        # Queue the copies, with a limit on what each receiver may evict to make room. Skip the
-        # nodes that only stand in for another one during its restart.
+        # Skip the nodes that only stand in for another one during its restart.
         due_receivers = [node for node in receivers if not self._postpone_copy(node, part)]
         for node in due_receivers:
             if self._can_send(states[node, part]):
+                # Each copy has a limit on what its receiver may evict to make room.
                 eviction_limit = self.copy_rules.evicts(node, slot_of_part(part), self._task.now)
                 self._queued_copies[node, held_part] = eviction_limit
         return not due_receivers
@@ -891,24 +889,30 @@ class Replicator:
         member = self.view.members.get(node)
         is_worth_a_channel = not _is_small(held_part.part)
         if member and is_worth_a_channel and not self._detours.is_needed(node, task.now):
-            idle_channel = self._channels.take(member, task.now) or b""
-            answer = yield from self._request_write(
-                upload,
-                start=0,
-                end=held_part.part.size_bytes,
-                via=Via.CHANNEL,
-                channel=idle_channel,
-            )
-            if answer.state != PartState.READY:
-                return answer.state
-
-            state = yield from self._send_over_channel(
-                task, member, held_part, answer.ticket, idle_channel
-            )
+            state = yield from self._upload_over_channel(upload, member)
             if state is not None:
                 return state
 
         return (yield from self._relay(upload))
+
+    def _upload_over_channel(self, upload: _Upload, member: Member) -> Steps[int | None]:
+        """Ask a node for permission to send a part over a direct connection, and then send it.
+
+        Return the part's `PartState` on that node, or None if no connection could be opened.
+        """
+        task = upload.task
+        held_part = upload.held_part
+        idle_channel = self._channels.take(member, task.now) or b""  # an open connection to reuse
+
+        answer = yield from self._request_write(
+            upload, start=0, end=held_part.part.size_bytes, via=Via.CHANNEL, channel=idle_channel
+        )
+        if answer.state != PartState.READY:
+            return answer.state
+
+        return (
+            yield from self._send_over_channel(task, member, held_part, answer.ticket, idle_channel)
+        )
 
     def _relay(self, upload: _Upload) -> Steps[int]:
         """Send a part to a node in ordinary requests, a piece at a time.
@@ -923,9 +927,13 @@ class Replicator:
         if not _is_small(held_part.part) or held_part in self._retry_states:
             answer = yield from self._request_write(upload, start=0, end=0, via=Via.RELAY)
 
-        # Each answer says how many bytes the receiver has. Stop if it has lost some, or has all.
+        # Each answer says how many bytes the receiver has written, and so where to continue.
         sent_bytes = 0
-        while answer.state == PartState.READY and sent_bytes <= answer.written < size_bytes:
+        while answer.state == PartState.READY and answer.written < size_bytes:
+            has_receiver_lost_bytes = answer.written < sent_bytes
+            if has_receiver_lost_bytes:
+                break
+
             # Read the next piece from the local file, and send it.
             start = answer.written
             end = min(start + bytes_of(piece_count=1), size_bytes)

@@ -118,13 +118,10 @@ class Room:
         if value.size_bytes > room_bytes - min_ledger_bytes:
             return PartState.NO_ROOM  # the value would not fit even if it were the only one
 
-        # A discarded ledger still takes space until the cluster has agreed to its removal.
-        old_ledger = self.store.ledger_index.discarded_rows
-        if old_ledger:
-            total_bytes = budget.used_bytes + old_ledger.leftover_bytes + needed_bytes
-            if total_bytes > budget.limit:
-                return PartState.BUSY
+        if self._must_wait_for_discarded_ledger(needed_bytes):
+            return PartState.BUSY
 
+        # Evict within the namespace's quota first, and then from the disk as a whole.
         account = self.store.accounts.get(value.namespace)
         if account:
             refusal = self._make_room_in_quota(account, value, part, eviction_limit, now)
@@ -136,16 +133,28 @@ class Room:
         if refusal is not None:
             return refusal
 
-        if budget.part_bytes > max_file_bytes or budget.used_bytes + needed_bytes > budget.limit:
-            # The ledger or the log must shrink first, so ask them for the space.
-            budget.request_space(needed_bytes, value.size_bytes + needed_bytes)
-            self._reserved_until = now + WRITER_POLL_INTERVAL_S
-            return PartState.BUSY
+        do_files_fit = budget.part_bytes <= max_file_bytes
+        does_everything_fit = budget.used_bytes + needed_bytes <= budget.limit
+        if do_files_fit and does_everything_fit:
+            self._requests_for_room.pop(part, None)
+            budget.request_space(0, 0)  # withdraws any earlier request
+            return PartState.READY
 
-        # The part fits, so withdraw any earlier request for space.
-        self._requests_for_room.pop(part, None)
-        budget.request_space(0, 0)
-        return PartState.READY
+        # The other data on the disk (the ledger or the log) must shrink first.
+        budget.request_space(needed_bytes, value.size_bytes + needed_bytes)
+        self._reserved_until = now + WRITER_POLL_INTERVAL_S
+        return PartState.BUSY
+
+    def _must_wait_for_discarded_ledger(self, needed_bytes: int) -> bool:
+        """Return whether a discarded ledger leaves no room for ``needed_bytes`` more.
+
+        Its file takes space until the cluster has agreed to its removal.
+        """
+        old_ledger = self.store.ledger_index.discarded_rows
+        if not old_ledger:
+            return False
+        total_bytes = self._budget.used_bytes + old_ledger.leftover_bytes + needed_bytes
+        return total_bytes > self._budget.limit
 
     def _shrink_files(
         self, value: LargeValue, part: Part, max_total_bytes: int, eviction_limit: int, now: float
@@ -184,27 +193,29 @@ class Room:
             budget.request_space(0, 0)
 
         max_file_bytes = budget.max_kept_bytes() - budget.ledger_bytes
-        is_urgent = budget.is_short_of_space or self.store.is_frozen_for_shutdown
 
-        # Garbage goes first. Unless the space is urgent, give the collector time to find more.
+        # 1. Remove garbage. Unless the space is urgent, give the collector time to find more.
+        is_urgent = budget.is_short_of_space or self.store.is_frozen_for_shutdown
         fits_without_dead_values = self._remove_dead_values(max_file_bytes)
         if fits_without_dead_values or not self._table.values:
-            self._requests_for_room.pop(None, None)  # stop waiting for the collector
+            self._requests_for_room.pop(None, None)  # the key None stands for this method's wait
             return
         if not is_urgent:
             is_collection_over = self._poll_garbage_collection(part=None, now=now)
             if not is_collection_over:
                 return
 
-        # Extra copies, which are stored for absent nodes, go before this node's own values.
+        # 2. Evict the extra copies, which this node stores only for absent nodes.
         self.extras.evict_to_make_room()
-        if self.extras.has_pending_evictions or budget.part_bytes <= max_file_bytes:
+        excess_bytes = budget.part_bytes - max_file_bytes
+        if self.extras.has_pending_evictions or excess_bytes <= 0:
             return
 
-        # Large values and the ledger's rows share one order of eviction. Evict the values that come
-        # before the first row, and leave the rest to the ledger.
-        victims = self._table.choose_victims(budget.part_bytes - max_file_bytes, now)
-        self._evict_and_announce(self._take_ranked_below(self._lowest_row_rank, victims), now)
+        # 3. Evict live values, but only those that rank below all persistent entries (rows). The
+        # ledger frees the rest, by evicting rows.
+        candidates = self._table.choose_victims(excess_bytes, now)
+        victims = self._take_ranked_below(self._lowest_row_rank, candidates)
+        self._evict_and_announce(victims, now)
 
     @property
     def _lowest_row_rank(self) -> Rank:
@@ -266,14 +277,19 @@ class Room:
         if part is None:
             # A disk that is too full must not wait anew after each eviction. So count from the
             # start of the running collection, which an unresponsive peer may be holding up.
-            waiting_since = min(waiting_since, now - self.collector.urgent_round_duration_s(now))
-
-        # The time spent waiting for the keys to load does not count, up to MAX_LOADING_WAIT_S.
-        latest_start = waiting_since + MAX_LOADING_WAIT_S
-        waiting_since = min(max(waiting_since, self._last_loading_wait_at), latest_start)
+            collection_began_at = now - self.collector.urgent_round_duration_s(now)
+            waiting_since = min(waiting_since, collection_began_at)
+        waiting_since = self._skip_loading_time(waiting_since)
 
         is_garbage_gone = self.collector.collect_until_clean(waiting_since, now)
-        return is_garbage_gone or now >= waiting_since + MAX_COLLECTION_WAIT_S
+        has_timed_out = now >= waiting_since + MAX_COLLECTION_WAIT_S
+        return is_garbage_gone or has_timed_out
+
+    def _skip_loading_time(self, waiting_since: float) -> float:
+        """Return a later start for a wait, so that the time of loading the keys does not count."""
+        if self._last_loading_wait_at <= waiting_since:
+            return waiting_since
+        return min(self._last_loading_wait_at, waiting_since + MAX_LOADING_WAIT_S)
 
     def _note_request_for_room(self, part: Part | None, now: float) -> float:
         """Record that room is wanted for a part, and return when that was first requested.
@@ -362,16 +378,10 @@ class Room:
         """
         excess_bytes = self._budget.part_bytes - max_bytes
         value_bytes = value.size_bytes + needed_bytes
-        # Other running uploads are normally spared. Add up the space that each writer has reserved.
-        other_uploads = [
-            upload
-            for upload in self._table.unfinished_uploads
-            if upload is not value and upload.is_being_written(now)
-        ]
-        reserved_by_writer = Counter[int]()
-        for upload in other_uploads:
-            reserved_by_writer[upload.writer] += upload.size_bytes
+        other_uploads = self._running_uploads_except(value, now)
+        reserved_by_writer = _reserved_bytes_by_writer(other_uploads)
 
+        # Normally, evict in the usual order, and spare the running uploads.
         victims = self._table.choose_victims(
             excess_bytes, now, spares_uploads=True, incoming_value=value, more_bytes=needed_bytes
         )
@@ -382,13 +392,21 @@ class Room:
         if not may_take(reserved_by_writer, value.writer, capacity_bytes, value_bytes):
             victims = [victim for victim in victims if victim.writer == value.writer]
             row_rank = LAST
-        if _size_of(victims) >= excess_bytes or row_rank != LAST:
+
+        can_ledger_evict = row_rank != LAST
+        if _size_of(victims) >= excess_bytes or can_ledger_evict:
             return victims, row_rank
 
         # As a last resort, abort the newest uploads of writers that have reserved more.
         larger_writers = holding_more(reserved_by_writer, value.writer, value_bytes)
         their_uploads = _newest_uploads_of(larger_writers, other_uploads)
         return _take_enough(their_uploads + victims, excess_bytes), LAST
+
+    def _running_uploads_except(self, value: LargeValue, now: float) -> list[LargeValue]:
+        uploads = self._table.unfinished_uploads
+        return [
+            upload for upload in uploads if upload is not value and upload.is_being_written(now)
+        ]
 
     def _evict_and_announce(self, victims: list[LargeValue], now: float) -> None:
         """Evict these values, and tell the other nodes, which may drop their parts too."""
@@ -408,16 +426,19 @@ class Room:
         extra_ids = [victim.id for victim in victims if self._is_extra(victim)]
         self.request_new_copies(extra_ids)
         self._evict(victims)
+        self._announce_evictions(own_ids)
 
+    def _announce_evictions(self, value_ids: list[bytes]) -> None:
+        """Tell the other nodes that this node has evicted these large values."""
         if self.view.map.copies == 1:
             # Without replicas, the values' parts on other nodes are useless now.
-            self._drop_everywhere(own_ids)
+            self._drop_everywhere(value_ids)
         elif is_new(self.view, self.view.node):
             # The peers must not repeat a joining node's evictions, so ask for the values again.
-            self._announce_drop(own_ids, RESEND_VALUE, is_final=False)
+            self._announce_drop(value_ids, RESEND_VALUE, is_final=False)
         else:
             # Each peer compares our disk's limit with its own, to decide whether to evict too.
-            self._announce_drop(own_ids, self._budget.reported_limit, is_final=False)
+            self._announce_drop(value_ids, self._budget.reported_limit, is_final=False)
 
     def _is_extra(self, value: LargeValue) -> bool:
         return all(self.extras.includes(held_part.part) for held_part in value.parts)
@@ -543,20 +564,15 @@ class Room:
         )
         charged_bytes = self._bytes_charged_to_quota(values, exempt_until=inf)
         total_bytes = sum(charged_bytes.values())
-
-        # Large values share the quota with small entries, but get more of it if a single value
-        # would not fit otherwise. So the limit depends on the largest value that can fit at all.
-        fitting_sizes = [
-            size for size in charged_bytes.values() if size <= account.max_part_bytes(size)
-        ]
-        excess_bytes = total_bytes - account.max_part_bytes(max(fitting_sizes, default=0))
+        excess_bytes = total_bytes - _quota_for_large_values(account, charged_bytes.values())
 
         # Dead values must go before live ones, so give the garbage collector some time first.
-        over_since = min(account.over_since, now)
         if excess_bytes > 0:
-            is_garbage_gone = self.collector.collect_until_clean(over_since, now)
-            if not is_garbage_gone and now <= over_since + MAX_COLLECTION_WAIT_S:
-                account.note_over(over_since)
+            over_quota_since = min(account.over_since, now)
+            is_garbage_gone = self.collector.collect_until_clean(over_quota_since, now)
+            has_timed_out = now > over_quota_since + MAX_COLLECTION_WAIT_S
+            if not is_garbage_gone and not has_timed_out:
+                account.note_over(over_quota_since)
                 return total_bytes - excess_bytes
 
         account.note_over(inf)  # no longer over its quota, once the excess is evicted
@@ -624,6 +640,23 @@ def _newest_uploads_of(writers: Iterable[int], uploads: list[LargeValue]) -> lis
 
 def _size_of(values: list[LargeValue]) -> int:
     return sum([value.size_bytes for value in values])
+
+
+def _quota_for_large_values(account: Account, sizes: Iterable[int]) -> float:
+    """Return how many bytes a namespace's large values, which have these sizes, may take.
+
+    They share the quota with small entries, but get more of it if a single value would not fit
+    otherwise. So the limit depends on the largest value that can fit at all.
+    """
+    fitting_sizes = [size for size in sizes if size <= account.max_part_bytes(size)]
+    return account.max_part_bytes(max(fitting_sizes, default=0))
+
+
+def _reserved_bytes_by_writer(uploads: list[LargeValue]) -> Counter[int]:
+    reserved_bytes = Counter[int]()
+    for upload in uploads:
+        reserved_bytes[upload.writer] += upload.size_bytes
+    return reserved_bytes
 
 
 def _take_enough(values: list[LargeValue], size_bytes: int) -> list[LargeValue]:

@@ -443,25 +443,36 @@ class PartService(Job):
             self._background.note_request(now, estimate_work_s(args.end - args.start))
 
         held_part = self._table.held_parts.get(request.part)  # None if this node lacks the part
-        if args.is_write and held_part is None:
-            may_write = self._replace_oversized_reservation(request, now)
-            if not may_write:
-                return _answer_with_state(PartState.BUSY)
-
-        if args.is_write:
-            state = self._state_for_writer(args, request.part, request.origin, now)
-            can_transfer = state in (PartState.ABSENT, PartState.ARRIVING)
-        else:
-            state = self._state_for_reader(request.part, request.origin, now)
-            can_transfer = state == PartState.STORED
-        if not can_transfer:
-            return _answer_with_state(state, held_part)
+        refusal = self._refusal_of_transfer(request, held_part, now)
+        if refusal is not None:
+            return refusal
 
         if not self._may_start_transfer(request.sender, now):
             return self._defer_transfer(now)
         if held_part is None:
             return self._reserve_and_transfer(request, now)
         return self._transfer(request, held_part, now)
+
+    def _refusal_of_transfer(
+        self, request: _TransferRequest, held_part: HeldPart | None, now: float
+    ) -> Answer | None:
+        """Return the answer if the part's state rules out the read or write, or else None.
+
+        ``held_part`` is this node's record of the part, if it has one.
+        """
+        if not request.args.is_write:
+            state = self._state_for_reader(request.part, request.origin, now)
+            can_read = state == PartState.STORED
+            return None if can_read else _answer_with_state(state, held_part)
+
+        if held_part is None:
+            may_write = self._replace_oversized_reservation(request, now)
+            if not may_write:
+                return _answer_with_state(PartState.BUSY)
+
+        state = self._state_for_writer(request.args, request.part, request.origin, now)
+        can_write = state in (PartState.ABSENT, PartState.ARRIVING)
+        return None if can_write else _answer_with_state(state, held_part)
 
     def _replace_oversized_reservation(self, request: _TransferRequest, now: float) -> bool:
         """Remove an unfinished version of a part before writing it. Return False to wait instead.
@@ -508,14 +519,16 @@ class PartService(Job):
         compute_time_s = args.cost * args.value_bytes
         patience_s = deadline_of(origin, now) - now
         unresponsive_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
-        if unresponsive_state is not None and state in (PartState.ABSENT, PartState.ARRIVING):
-            should_wait = unresponsive_state is PartState.BUSY and args.is_patient
-            return PartState.BUSY if should_wait else PartState.NO_DISK
+        needs_writing = state in (PartState.ABSENT, PartState.ARRIVING)
+        if needs_writing and unresponsive_state is not None:
+            is_worth_waiting = unresponsive_state is PartState.BUSY
+            return PartState.BUSY if is_worth_waiting and args.is_patient else PartState.NO_DISK
 
-        held_part = self._table.held_parts.get(part)
-        if held_part is None or state is not PartState.ARRIVING:
-            return state
-        return PartState.BUSY if _must_wait_for_other_writer(args, held_part, now) else state
+        if state is PartState.ARRIVING:
+            held_part = self._table.held_parts.get(part)
+            if held_part is not None and _must_wait_for_other_writer(args, held_part, now):
+                return PartState.BUSY
+        return state
 
     def _reserve_and_transfer(self, request: _TransferRequest, now: float) -> Answer | None:
         """Make room for a new part, and begin to write it. Return None to answer later."""
@@ -532,13 +545,7 @@ class PartService(Job):
         if refusal is not None:
             return _answer_with_state(refusal)
 
-        # Make room. The answer tells the writer how many values were evicted for its part.
-        evictions_before = self._table.counts["large_values_evicted"]
-        if args.is_copy and self._copy_rules.is_repair(args.evicts):
-            # What a repair evicts may be lost because of a fault, and has to be reported.
-            self._store.missing.note_copy(part.size_bytes, now, is_offer=True)
-        state = self.room.make_room(value, part, args.evicts, now)
-        evicted_count = self._table.counts["large_values_evicted"] - evictions_before
+        state, evicted_count = self._make_room_for(request, value, now)
         if state is not PartState.READY:
             return _add_evictions_and_pause(_answer_with_state(state), evicted_count)
 
@@ -555,6 +562,19 @@ class PartService(Job):
         if answer is None:
             return None
         return _add_evictions_and_pause(answer, evicted_count, pause_ms)
+
+    def _make_room_for(
+        self, request: _TransferRequest, value: LargeValue, now: float
+    ) -> tuple[PartState, int]:
+        """Make room for a new part. Return its state, and how many values were evicted for it."""
+        args = request.args
+        evictions_before = self._table.counts["large_values_evicted"]
+        if args.is_copy and self._copy_rules.is_repair(args.evicts):
+            # What a repair evicts may be lost because of a fault, and has to be reported.
+            self._store.missing.note_copy(request.part.size_bytes, now, is_offer=True)
+
+        state = self.room.make_room(value, request.part, args.evicts, now)
+        return state, self._table.counts["large_values_evicted"] - evictions_before
 
     def _check_admission(
         self, request: _TransferRequest, value: LargeValue, *, is_extra_copy: bool
@@ -603,13 +623,22 @@ class PartService(Job):
                 self._issue_ticket(args, held_part, command, request.sender, now)
             )
 
+        return self._relay(request, held_part, command, now)
+
+    def _relay(
+        self, request: _TransferRequest, held_part: HeldPart, command: ColdMovePart, now: float
+    ) -> Answer | None:
+        """Have the disk read or write bytes that travel inside the request or its answer.
+
+        The answer is sent when the disk has finished. Only a failure to start is returned at once.
+        """
+
         def on_done(outcome: ColdPartDone | None, now: float) -> None:
             if outcome:
-                self._answer_late(
-                    request.origin, _answer_with_progress(args, held_part, outcome.data)
-                )
+                answer = _answer_with_progress(request.args, held_part, outcome.data)
             else:
-                self._answer_late(request.origin, _answer_with_state(PartState.FAILED))
+                answer = _answer_with_state(PartState.FAILED)
+            self._answer_late(request.origin, answer)
 
         has_begun = self._files.start_transfer(held_part, command, on_done, now, request.sender)
         return None if has_begun else _answer_with_state(PartState.FAILED)

@@ -175,17 +175,23 @@ class LogTable:
         self.large_masks[position] = block.large
         self.large_shares[position] = block.large_share
         self._update_live_totals(position, block.live, sign=1)
+        self._map_number_to_serial(number, serial)
 
-        # Map the number to the serial. That mapping is stored as *runs* of blocks in which both
-        # are consecutive, so extend the previous block's run if possible, or else start a new one.
-        run = bisect_right(self.run_numbers, number)
-        continues_run = run and position and self.position_of(number - 1) == position - 1
-        if continues_run:
-            self.run_sizes[run - 1] += 1
+    def _map_number_to_serial(self, number: int, serial: int) -> None:
+        """Remember which serial the block with this number has on the disk.
+
+        The mapping is stored as *runs*. One run says, for example, that the 50 blocks from number
+        200 on have the serials from 170 on.
+        """
+        position = serial - self.first_serial
+        next_run = bisect_right(self.run_numbers, number)
+        has_predecessor = next_run > 0 and position > 0
+        if has_predecessor and self.position_of(number - 1) == position - 1:
+            self.run_sizes[next_run - 1] += 1  # the block continues the previous block's run
         else:
-            self.run_numbers.insert(run, number)
-            self.run_serials.insert(run, serial)
-            self.run_sizes.insert(run, 1)
+            self.run_numbers.insert(next_run, number)
+            self.run_serials.insert(next_run, serial)
+            self.run_sizes.insert(next_run, 1)
 
     def knows_versions(self, serial: int) -> bool:
         """Return whether the versions of all entries in this block are known without a read."""

@@ -146,6 +146,15 @@ class LeafMatches(NamedTuple):
     entries: Iterator[tuple[int, int, float]]
 
 
+def _split_leaf(leaves: list[Leaf], leaf: Leaf, key_hash: int) -> None:
+    """Split a full leaf, which has ``key_hash``, in the middle. Equal hashes stay together."""
+    length = len(leaf.key_hashes)
+    middle = bisect_left(leaf.key_hashes, leaf.key_hashes[length // 2])
+    if middle > 0:
+        next_leaf_index = bisect_right(leaves, key_hash, key=_first_hash_of)
+        leaves.insert(next_leaf_index, leaf.cut(middle, length))
+
+
 class PackedIndex:
     """Maps the hashes of keys to the addresses and expiries of their entries.
 
@@ -236,13 +245,8 @@ class PackedIndex:
         leaf.stems.insert(position, _hash_stem(stem_of(key)))
         self.count += 1
 
-        # Split a full leaf in the middle, but never between entries with the same hash.
-        length = len(leaf.key_hashes)
-        if length > MAX_LEAF_ENTRIES:
-            middle = bisect_left(leaf.key_hashes, leaf.key_hashes[length // 2])
-            if middle > 0:
-                next_leaf_index = bisect_right(leaves, key_hash, key=_first_hash_of)
-                leaves.insert(next_leaf_index, leaf.cut(middle, length))
+        if len(leaf.key_hashes) > MAX_LEAF_ENTRIES:
+            _split_leaf(leaves, leaf, key_hash)
 
     def learn_stem(self, key: bytes, slot: int, address: int) -> None:
         """Note the stem of the entry at this address, whose key has just been read."""
@@ -495,7 +499,12 @@ class PackedIndex:
                 dead_positions.append(position)
 
         addresses = [self.address(leaf.locations[position]) for position in dead_positions]
-        for position in reversed(dead_positions):
+        self._remove_positions(slot, leaf, dead_positions)
+        return addresses
+
+    def _remove_positions(self, slot: int, leaf: Leaf, positions: list[int]) -> None:
+        """Remove the index entries at these positions of a leaf, which are in ascending order."""
+        for position in reversed(positions):
             del (
                 leaf.key_hashes[position],
                 leaf.locations[position],
@@ -503,10 +512,9 @@ class PackedIndex:
                 leaf.sizes[position],
                 leaf.stems[position],
             )
-        self.count -= len(dead_positions)
+        self.count -= len(positions)
         leaf.earliest = min(leaf.expiries, default=math.inf)
 
         # An empty leaf is removed, except for the slot's first one, which begins at hash 0.
         if leaf.first != 0 and not leaf.key_hashes:
             self.leaves[slot].remove(leaf)
-        return addresses
