@@ -224,7 +224,8 @@ def _shrink_tiers(
 
     # If one tier has become too small, enlarge it at the other's expense.
     if min(hot_mib, warm_mib) < min_tier_mib:
-        hot_mib = min(max(hot_mib, min_tier_mib), total_mib - min_tier_mib)
+        max_tier_mib = total_mib - min_tier_mib  # leaves the minimum for the other tier
+        hot_mib = min(max(hot_mib, min_tier_mib), max_tier_mib)
         warm_mib = total_mib - hot_mib
     return hot_mib, warm_mib
 

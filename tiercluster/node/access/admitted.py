@@ -33,17 +33,7 @@ class Admitted:
         self._rights_by_application = {
             credential.application: credential.rights for credential in credentials.values()
         }
-
-        # In a key rotation, an application's old and new keys overlap. If none of its old keys is
-        # left, it was replaced instead, and loses whatever it has acquired with the old keys.
-        old_applications = {credential.application for credential in before.values()}
-        surviving_applications = old_applications.intersection(self._rights_by_application)
-        applications_with_old_key = {
-            credential.application for key, credential in before.items() if key in credentials
-        }
-        replaced_applications = surviving_applications - applications_with_old_key
-        # TRUSTED stands for the nodes and operators, who keep everything.
-        self._replaced = frozenset(replaced_applications - {TRUSTED})
+        self._replaced = _find_replaced_applications(credentials, before)
 
     def knows(self, application: int) -> bool:
         """Return whether this application is still accepted after the reload."""
@@ -66,3 +56,21 @@ class Admitted:
 
         credential = self._credentials.get(sender.public_key)
         return credential is not None and credential.rights.allows(needed, key)
+
+
+def _find_replaced_applications(
+    credentials: Mapping[bytes, Credential], before: Mapping[bytes, Credential]
+) -> frozenset[int]:
+    """Return the applications that still exist after a reload, but have none of their old keys.
+
+    In a key rotation, the old and the new keys overlap. Without an overlap, the application was
+    replaced instead, and loses whatever it has acquired with the old keys.
+    """
+    old_applications = {credential.application for credential in before.values()}
+    new_applications = {credential.application for credential in credentials.values()}
+    kept_keys = before.keys() & credentials.keys()
+    applications_with_old_key = {before[key].application for key in kept_keys}
+
+    replaced = (old_applications & new_applications) - applications_with_old_key
+    replaced.discard(TRUSTED)  # It stands for the nodes and operators, who keep everything.
+    return frozenset(replaced)

@@ -106,7 +106,7 @@ class Output:
         last_piece = memoryview(pieces[last_index])
         taken = [*pieces[:last_index], last_piece[:bytes_from_last]]
         remainder = [last_piece[bytes_from_last:]] if len(last_piece) > bytes_from_last else []
-        pieces[: last_index + 1] = remainder
+        pieces[: last_index + 1] = remainder  # replaces the pieces that were taken
 
         self.size_bytes -= size_bytes
         self.is_full = self.size_bytes > MAX_OUTPUT_BYTES
@@ -214,9 +214,10 @@ class ConnectionLimits(Generic[C]):
             return
 
         for victim in self._connections_to_drop_first():
-            # Also stop once the connection that caused the excess has itself been dropped.
-            if self._total_bytes <= limit_bytes or connection not in self._open:
+            if self._total_bytes <= limit_bytes:
                 return
+            if connection not in self._open:
+                return  # The connection that caused the excess has itself been dropped.
             if victim in self._open:
                 self._drop(victim, "memory")
 
@@ -431,20 +432,22 @@ class UnreadAnswers:
         """
         bytes_since_last_receipt = size + self._untracked_bytes.pop(identity, 0)
 
-        if receipt is not None:
+        if receipt is not None:  # Count all those bytes, until the receipt reports them sent.
             queue = self._queues.setdefault(identity, _Answers(now, self._application_of(identity)))
             queue.receipts.append(_TrackedAnswers(receipt, bytes_since_last_receipt))
             queue.size_bytes += bytes_since_last_receipt
             self.add(queue.application, bytes_since_last_receipt)
             return
 
-        self._untracked_bytes[identity] = bytes_since_last_receipt
-        if len(self._untracked_bytes) > 2 * len(self._identities):
-            # Most of these counts belong to closed connections, so keep only the open ones.
-            open_clients = self._identities.values()
-            self._untracked_bytes = {
-                client: self._untracked_bytes.get(client, 0) for client in open_clients
-            }
+        self._untracked_bytes[identity] = bytes_since_last_receipt  # for the next receipt
+        are_most_clients_gone = len(self._untracked_bytes) > 2 * len(self._identities)
+        if are_most_clients_gone:
+            self._forget_closed_connections()
+
+    def _forget_closed_connections(self) -> None:
+        self._untracked_bytes = {
+            client: self._untracked_bytes.get(client, 0) for client in self._identities.values()
+        }
 
     def is_clogged(self, identity: bytes) -> bool:
         """Return whether to delay a client's read requests because too many answers are unsent.

@@ -33,18 +33,15 @@ def may_take(usage: Mapping[int, int], application: int, limit: int, amount: int
         limit: The total amount of the resource.
         amount: How much more the application wants.
     """
-    # The most that a lone application can get under that rule.
+    # Another application may have overshot, as with one large answer. Count it only up to the most
+    # that the rule allows (8/9 of the limit), or it would lock everybody else out.
     largest_share = (MAX_USED_TO_FREE_RATIO * limit + 1) // (MAX_USED_TO_FREE_RATIO + 1)
-
-    free_afterwards = limit - amount
+    used = 0
     for holder, held_amount in usage.items():
-        if holder in (application, TRUSTED):
-            free_afterwards -= held_amount
-        else:
-            # Another application may have overshot, as with one large answer. Ignore its excess, or
-            # it would lock everybody else out.
-            free_afterwards -= min(held_amount, largest_share)
+        is_counted_in_full = holder in (application, TRUSTED)
+        used += held_amount if is_counted_in_full else min(held_amount, largest_share)
 
+    free_afterwards = limit - used - amount
     if application == TRUSTED:
         return free_afterwards >= 0
     return usage.get(application, 0) <= MAX_USED_TO_FREE_RATIO * free_afterwards

@@ -37,6 +37,15 @@ class Activity(NamedTuple):
     commands_at_network: int
     operations: frozenset[object]
 
+    @property
+    def is_idle(self) -> bool:
+        return self.commands == 0 and not self.operations
+
+    @property
+    def is_waiting_for_disk(self) -> bool:
+        """Whether any work needs the disk. A command waits either for that or for the network."""
+        return bool(self.operations) or self.commands > self.commands_at_network
+
 
 class ActivityReporter:
     """Sends a `ColdActivity` every REPORT_S while there is work, unless the disk hangs.
@@ -87,22 +96,18 @@ class ActivityReporter:
 
         # A busy node sends many short commands, so this process may look idle at any single moment.
         # Commands that came and went during the interval therefore count as work too.
-        is_busy_now = activity.commands > 0 or bool(activity.operations)
-        if not is_busy_now and not self._command_arrived.is_set():
+        if activity.is_idle and not self._command_arrived.is_set():
             return False
 
         self._read_from_disk()  # If the disk hangs, this blocks, and the reports stop.
         traffic = disk_traffic(self._directory).since(traffic_before)
 
-        # A command that is not waiting for the network is waiting for the disk.
-        has_command_at_disk = activity.commands > activity.commands_at_network
-        is_waiting_for_disk = bool(activity.operations) or has_command_at_disk
         self.reports += 1
         report = ColdActivity(
             took_s=monotonic() - started_at,
             reads=traffic.reads,
             moved_bytes=traffic.moved_bytes,
-            is_awaited=is_waiting_for_disk,
+            is_awaited=activity.is_waiting_for_disk,
             longest_s=max(self._age_s_by_operation.values(), default=0.0),
         )
         self._send(report)

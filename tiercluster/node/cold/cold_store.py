@@ -154,11 +154,12 @@ class ColdStore:
             self._start_empty(directory)
             return Opened()
 
-        damage_notes: list[str] = []  # The next two calls append to this.
-        last_close = self._read_last_close(directory, damage_notes)
-        ledger = self._open_existing_ledger(process, damage_notes)
-        note = "; ".join(damage_notes) if damage_notes else None
-        if last_close is None:
+        last_close, marker_damage = self._read_last_close(directory)
+        ledger, ledger_damage = self._open_existing_ledger(process)
+        damages = [damage for damage in (marker_damage, ledger_damage) if damage is not None]
+        note = "; ".join(damages) if damages else None
+
+        if last_close is None:  # The shutdown was not clean, so start a new log.
             self._start_empty(directory)
             return Opened(note=note, ledger=ledger)
 
@@ -180,41 +181,40 @@ class ColdStore:
         """Make each later open or probe of this closed store fail, as either could empty it."""
         self._may_open = False
 
-    def _open_existing_ledger(self, process: str, damage_notes: list[str]) -> FoundLedger | None:
-        """Open the ledger and return its summary, or None if there is no usable ledger.
+    def _open_existing_ledger(self, process: str) -> tuple[FoundLedger | None, str | None]:
+        """Open the ledger's database if there is one. A damaged database is removed.
 
-        A damaged ledger is removed, and described in ``damage_notes``.
+        Returns:
+            The ledger's summary, or None; and a description of any damage, or None.
         """
         if not self.has_ledger:
-            return None
+            return None, None
 
         try:
             self._ledger = _retry_once_if_damaged(partial(LedgerFile, self._path))
-            return _retry_once_if_damaged(partial(self._ledger.open, process))
+            summary = _retry_once_if_damaged(partial(self._ledger.open, process))
         except Damaged as damage:
             self._remove_ledger()
-            damage_notes.append(str(damage))
-            return None
+            return None, str(damage)
+        return summary, None
 
-    def _read_last_close(
-        self, directory: ColdDirectory, damage_notes: list[str]
-    ) -> CleanClose | None:
-        """Read the marker file that a clean shutdown leaves; None if it is missing or unusable.
+    def _read_last_close(self, directory: ColdDirectory) -> tuple[CleanClose | None, str | None]:
+        """Read the marker file that a clean shutdown leaves. A damaged marker is renamed.
 
-        An unusable marker is renamed, and a line about it is appended to ``damage_notes``.
+        Returns:
+            The file's content, or None; and a description of any damage, or None.
         """
         try:
             last_close = self._read_marker(directory)
             if last_close is None:
-                return None
+                return None, None
             if not directory.has_identity(last_close.store, last_close.session):
                 raise Damaged("the marker file belongs to another cold tier")
             check_files(self._path, last_close.segments)  # the log's files, which the marker lists
         except Damaged as damage:
             new_name = set_aside(self._path, MARKER_NAME)
-            damage_notes.append(f"{new_name}: {damage}")
-            return None
-        return last_close
+            return None, f"{new_name}: {damage}"
+        return last_close, None
 
     def _read_marker(self, directory: ColdDirectory) -> CleanClose | None:
         """Read the marker of the last clean close, if there is one.
@@ -381,12 +381,12 @@ class ColdStore:
         blocks, first_damage = log.read(
             block_numbers, check_disk=self._check_identity, metadata_only=metadata_only
         )
-        if len(block_numbers) == len(numbers):
+        if len(block_numbers) == len(numbers):  # No rows of the ledger are wanted.
             return blocks, first_damage
 
         data_by_number = dict(zip(block_numbers, blocks, strict=True))
-        negative_numbers = set(numbers).difference(block_numbers)
-        for number in negative_numbers:
+        row_numbers = {number for number in numbers if number < 0}
+        for number in row_numbers:
             try:
                 data_by_number[number] = self._read_row(id=-number, metadata_only=metadata_only)
             except Damaged as error:

@@ -74,6 +74,7 @@ class ColdDirectory:
         data_path = Path(data) if data else store_path.parent
 
         # Change nothing before we know that this is the right disk.
+        _check_disk_is_mounted(store_path, data_path)
         separate_disk = _find_separate_disk(store_path, data_path)
         check_formats(directory)  # raises if this release cannot read the files
         check_member(directory, node)  # raises if the disk belongs to another node
@@ -241,27 +242,30 @@ class _MountedDisk(NamedTuple):
         )
 
 
-def _find_separate_disk(store_path: Path, data_path: Path) -> _MountedDisk | None:
-    """Return the store's own disk, or None if it shares a disk with the node's data directory.
+def _check_disk_is_mounted(store_path: Path, data_path: Path) -> None:
+    """Raise `FileNotFoundError` if the store had a disk of its own, and that disk is missing.
 
-    The data directory remembers which disk the store was last on. If that disk is missing now,
-    the node must not write to the bare mount point in its place.
-
-    Raises:
-        FileNotFoundError: The previous disk is not mounted, and neither is a new one.
+    The node would otherwise write to the bare mount point. The node's data directory remembers
+    which disk the store was last on. A new disk in its place is accepted too.
     """
     previous_disk = _MountedDisk.recorded_in(data_path)
-    if previous_disk is not None and not store_path.is_relative_to(previous_disk.mount_point):
-        previous_disk = None  # The store has been moved to another path since.
+    if previous_disk is None:
+        return
+    if not store_path.is_relative_to(previous_disk.mount_point):
+        return  # The store has been moved to another path since.
+    if _is_same_or_new_disk(previous_disk, store_path):
+        return
 
-    if previous_disk is not None and not _is_same_or_new_disk(previous_disk, store_path):
-        problem = "is not mounted"
-        if is_mounted(str(previous_disk.mount_point)):
-            problem += ", and another directory is in its place"
-        raise gone(
-            f"its disk {problem}; to run without that disk, remove {data_path / MOUNT_RECORD_FILE}"
-        )
+    problem = "is not mounted"
+    if is_mounted(str(previous_disk.mount_point)):
+        problem += ", and another directory is in its place"
+    raise gone(
+        f"its disk {problem}; to run without that disk, remove {data_path / MOUNT_RECORD_FILE}"
+    )
 
+
+def _find_separate_disk(store_path: Path, data_path: Path) -> _MountedDisk | None:
+    """Return the store's own disk, or None if it shares a disk with the node's data directory."""
     # Look for the nearest mount point that does not also contain the data directory.
     for path in (store_path, *store_path.parents):
         if not data_path.is_relative_to(path) and is_mounted(str(path)):
@@ -311,17 +315,21 @@ def _record_disk(disk: _MountedDisk, store_path: Path, data_path: Path) -> None:
     directory. A new or moved store gets a new label, so that no older copy is mistaken for it.
     """
     previous = _MountedDisk.recorded_in(data_path)
-    if disk.label and disk == previous:
-        return  # Nothing has changed.
-
-    # If the disk has a label that this node has not recorded, only record it. The disk may belong
-    # to another node, as after a start with the wrong --data, and that node would not accept it
-    # with a new label.
-    is_label_unknown = previous is None or previous.label not in (b"", disk.label)
-    if disk.label and is_label_unknown:
+    if not disk.label:  # The store is new, or its label is damaged.
+        _give_new_label(disk, store_path, data_path)
+    elif disk == previous:
+        pass  # Nothing has changed.
+    elif previous is not None and previous.label in (disk.label, b""):
+        # This node's store has moved, or has been recorded without a label so far.
+        _give_new_label(disk, store_path, data_path)
+    else:
+        # The label is unknown. Keep it, because the disk may belong to another node (as after a
+        # start with the wrong --data), which would no longer recognize it.
         disk.record_in(data_path)
-        return
 
+
+def _give_new_label(disk: _MountedDisk, store_path: Path, data_path: Path) -> None:
+    """Write a new random label to the store's disk, and record it in the data directory."""
     # The label's two copies cannot be written atomically. So first record the disk without a label.
     # After a crash between the writes, the disk is then still recognized by how it is mounted.
     disk._replace(label=b"").record_in(data_path)

@@ -111,6 +111,7 @@ _SLOT_WORTHS = f"""
     FROM entries WHERE {_IN_SLOT} ORDER BY id"""
 
 _IndexRow = tuple[int, int, float, int]  # a result of _SLOT_INDEX
+_RowToRemove = tuple[int, int, bytes, Rank]  # id, key hash, key, rank
 
 
 class _Columns(NamedTuple):
@@ -279,29 +280,26 @@ class LedgerTables:
         all_rows = self._run(_SLOT_INDEX, parameters).fetchall()
         current_rows, replaced_ids = _drop_replaced_rows(slot, all_rows)  # one row for each key
 
-        # The index has one array for each column, so transpose the rows. (`strict` is off because
-        # an empty slot has no columns at all.)
-        columns = zip(*current_rows, strict=False)
-        packed_columns = [
-            array(typecode, column).tobytes()
-            for typecode, column in zip(_INDEX_TYPECODES, columns, strict=False)
-        ]
-
-        # A row's "worth" is its computing cost and its number of hits, packed into an integer.
-        versions = array("q")
-        worths = array("q")
+        versions = b""
+        worths = b""
         if current_rows:
-            versions.extend(chain.from_iterable(self._run(_SLOT_VERSIONS, parameters)))
-            worths.extend(chain.from_iterable(self._run(_SLOT_WORTHS, parameters)))
+            versions = self._query_packed_ints(_SLOT_VERSIONS, parameters)
+            # A row's "worth" is its computing cost and its number of hits, in one integer.
+            worths = self._query_packed_ints(_SLOT_WORTHS, parameters)
 
         slot_rows = SlotRows(
             slot=slot,
-            columns=packed_columns,
-            versions=versions.tobytes(),
+            columns=_pack_columns(current_rows),
+            versions=versions,
             replaced=replaced_ids,
-            worths=worths.tobytes(),
+            worths=worths,
         )
         return slot_rows, len(current_rows)
+
+    def _query_packed_ints(self, query: str, parameters: dict[str, int]) -> bytes:
+        """Run a query that selects one column of integers, and return them as an array's bytes."""
+        rows = self._run(query, parameters)
+        return array("q", chain.from_iterable(rows)).tobytes()
 
     # --- writing ----------------------------------------------------------------------------------
 
@@ -313,36 +311,46 @@ class LedgerTables:
         """
         blocks = [self._encode_columns(put) for put in commit.puts]
         new_bytes = sum(_stored_bytes(block) for block in blocks)
-
-        # Limit what this commit may remove, so that it stays quick. Making room for the new rows is
-        # always allowed.
-        max_removed_rows, max_removed_bytes = commit.removals
-        self._removable_rows = min(max_removed_rows, commit.max_rows) + len(blocks)
-        self._removable_bytes = max_removed_bytes + new_bytes
+        self._set_removal_limits(commit, new_bytes)
 
         with self._connection:
             self._run("BEGIN")
-            # The table `removed` collects the rows to report to the node as evicted or expired. On
-            # a retry it is kept, because the node never got the previous report.
-            if not commit.is_retry:
-                self._run("DELETE FROM removed WHERE true")  # writes nothing if it is empty
+            if not commit.is_retry:  # On a retry, the node has missed the previous result.
+                self._forget_previously_removed_rows()
 
             # The entries that store the versions of tags are evicted in the order of their use.
             newest_tag_priority = self._newest_tag_priority
             puts = _with_tag_priorities(commit.puts, newest_tag_priority)
 
+            # Update the existing rows.
             self._record_missed_writes(commit)
             self._apply_deletes_and_expiries(commit)
             self._update_eviction_order(commit, newest_tag_priority)
+
+            # Make room.
             self._remove_expired_rows(commit)
             self._remove_unconfirmed_rows(commit)
             base_priority = self._evict(commit, puts, max_bytes=commit.max_bytes - new_bytes)
 
+            # Add the new rows.
             self._insert_entries(puts, blocks, commit)
             self._record_parts(commit)
             self._save_state(commit, puts, base_priority)
 
         return self._summarize_commit(base_priority)
+
+    def _set_removal_limits(self, commit: Commit, new_bytes: int) -> None:
+        """Limit what a commit may remove, so that it stays quick.
+
+        Making room for the commit's new rows is always allowed.
+        """
+        max_removed_rows, max_removed_bytes = commit.removals
+        self._removable_rows = min(max_removed_rows, commit.max_rows) + len(commit.puts)
+        self._removable_bytes = max_removed_bytes + new_bytes
+
+    def _forget_previously_removed_rows(self) -> None:
+        """Empty the table of the rows to report to the node as evicted or expired."""
+        self._run("DELETE FROM removed WHERE true")  # writes nothing if it is empty
 
     def _summarize_commit(self, base_priority: float) -> Committed:
         """Return what the node must know after a commit: the removed rows, and the new state."""
@@ -456,12 +464,13 @@ class LedgerTables:
 
         The table ``entries`` has only the metadata, so that a restart can read it quickly.
         """
+        oldest_protected_stamp = commit.oldest_newcomer
         entry_rows = []
         block_rows = []
         for put, block in zip(puts, blocks, strict=True):
-            # A row's stamp gives its place in the order of all writes. Rows with a stamp above 0
-            # are evicted last, so only recent writes keep theirs.
-            is_recent_write = put.stamp >= commit.oldest_newcomer
+            # A stamp is a row's place in the order of all writes. It protects the row from
+            # eviction, so older writes get 0 instead.
+            is_recent_write = put.stamp >= oldest_protected_stamp
             stamp = put.stamp if is_recent_write else 0
             entry_rows.append(
                 (
@@ -520,22 +529,29 @@ class LedgerTables:
         The table ``gaps`` lists those slots. Rows that have since been confirmed as current stay.
         One commit may remove only so much, so the work may take several commits.
         """
-        # Each removal is charged to `_removable_bytes`. If this step has a lower limit of its own,
-        # set the rest of that budget aside until the step is done.
-        reserved_bytes = 0
-        if commit.max_swept_bytes is not None:
-            reserved_bytes = max(self._removable_bytes - commit.max_swept_bytes, 0)
-        self._removable_bytes -= reserved_bytes
-
         protected_slots = set(commit.protected_slots)
-        for (slot,) in self._run("SELECT slot FROM gaps").fetchall():
-            if slot in protected_slots or not self._may_remove:
-                continue
-            self._remove_rows(f"WHERE {_IN_SLOT} AND {_IS_UNCONFIRMED}", slot=slot)
-            is_slot_finished = self._may_remove  # The rows ran out before the budget did.
-            if is_slot_finished:
-                self._run("DELETE FROM gaps WHERE slot = ?", (slot,))
+        slots_with_gaps = [slot for (slot,) in self._run("SELECT slot FROM gaps")]
 
+        with self._removing_at_most(commit.max_swept_bytes):
+            for slot in slots_with_gaps:
+                if not self._may_remove:
+                    break
+                if slot in protected_slots:
+                    continue
+
+                self._remove_rows(f"WHERE {_IN_SLOT} AND {_IS_UNCONFIRMED}", slot=slot)
+                if self._may_remove:  # The limit was not reached, so the slot is finished.
+                    self._run("DELETE FROM gaps WHERE slot = ?", (slot,))
+
+    @contextmanager
+    def _removing_at_most(self, max_bytes: int | None) -> Iterator[None]:
+        """Let the block use only ``max_bytes`` of what the commit may remove; None for all."""
+        reserved_bytes = 0
+        if max_bytes is not None:
+            reserved_bytes = max(self._removable_bytes - max_bytes, 0)
+
+        self._removable_bytes -= reserved_bytes
+        yield
         self._removable_bytes += reserved_bytes
 
     def _evict(self, commit: Commit, puts: list[Put], max_bytes: int) -> float:
@@ -593,31 +609,34 @@ class LedgerTables:
             parameters: The values for the clause's placeholders.
         """
         is_eviction = evict_bytes is not None
-        bytes_to_free = inf if evict_bytes is None else evict_bytes
         key_column = _KEY_OF_ROW if is_eviction else _EMPTY_BLOB  # Only evictions report keys.
         columns = f"id, word AS key_hash, {key_column}, bytes, stamp, priority"
         query = f"SELECT {columns} FROM entries {clause}"
 
-        removed_rows = []
-        ranks = []
+        bytes_to_free = inf if evict_bytes is None else evict_bytes
         with closing(self._run(query, parameters)) as cursor:
-            while bytes_to_free > 0 and self._may_remove:
-                row = cursor.fetchone()
-                if row is None:
-                    break
-                id, key_hash, key, size_bytes, stamp, priority = row
-                if type(key) is not bytes:  # the row's block is missing or damaged
-                    key = b""
-                removed_rows.append((id, key_hash, key, is_eviction))
-                ranks.append(Rank(stamp, priority))
+            rows = self._take_removable(cursor, bytes_to_free)
 
-                bytes_to_free -= size_bytes
-                self._removable_bytes -= size_bytes
-                self._removable_rows -= 1
+        self._delete([id for id, _, _, _ in rows])
+        self._insert("removed", [(id, key_hash, key, is_eviction) for id, key_hash, key, _ in rows])
+        return [rank for _, _, _, rank in rows]
 
-        self._delete([id for id, _, _, _ in removed_rows])
-        self._insert("removed", removed_rows)
-        return ranks
+    def _take_removable(self, cursor: sqlite3.Cursor, bytes_to_free: float) -> list[_RowToRemove]:
+        """Fetch rows until they add up to ``bytes_to_free``, or the commit may remove no more."""
+        rows = []
+        while bytes_to_free > 0 and self._may_remove:
+            columns = cursor.fetchone()
+            if columns is None:
+                break
+            id, key_hash, key, size_bytes, stamp, priority = columns
+            if type(key) is not bytes:  # The row's key is missing or damaged.
+                key = b""
+            rows.append((id, key_hash, key, Rank(stamp, priority)))
+
+            bytes_to_free -= size_bytes
+            self._removable_bytes -= size_bytes
+            self._removable_rows -= 1
+        return rows
 
     def _delete(self, ids: Sequence[int]) -> None:
         self._execute_in_bulk("DELETE FROM entries WHERE id IN ({})", [(id,) for id in ids])
@@ -915,6 +934,16 @@ def _drop_replaced_rows(slot: int, rows: list[_IndexRow]) -> tuple[list[_IndexRo
         row_number = check_and_number & ROW_MASK
         replaced_ids.append((slot << ROW_BITS) | row_number)
     return newest_rows, replaced_ids
+
+
+def _pack_columns(rows: list[_IndexRow]) -> list[bytes]:
+    """Transpose rows of the index into the bytes of one array for each column."""
+    columns = zip(*rows, strict=False)
+    return [
+        array(typecode, column).tobytes()
+        # `strict` is off because an empty slot has no columns at all.
+        for typecode, column in zip(_INDEX_TYPECODES, columns, strict=False)
+    ]
 
 
 def _next_base_priority(commit: Commit, puts: list[Put], evicted_ranks: list[Rank]) -> float:

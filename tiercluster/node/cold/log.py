@@ -89,6 +89,11 @@ def _verify_and_unwrap(stored: Buffer, number: int, size_bytes: int, seed: int) 
     return content
 
 
+def _max_segment_bytes(capacity_bytes: int) -> int:
+    """Return a file size that gives a full log about SEGMENTS files, within the size limits."""
+    return min(max(capacity_bytes // SEGMENTS, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES)
+
+
 def _start_checksum(number: int, content: Buffer, seed: int) -> int:
     return _checksum(number, memoryview(content)[:MAX_PREAMBLE_BYTES], seed) % 2**32
 
@@ -327,11 +332,7 @@ class BlockLog:
 
         first_number, _ = blocks[0]
         last_number, _ = blocks[-1]
-        # A full log has about SEGMENTS files, unless that would make them too small or too large.
-        max_segment_bytes = min(
-            max(capacity_bytes // SEGMENTS, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES
-        )
-        is_within_size_limit = newest.end + size_bytes <= max_segment_bytes
+        is_within_size_limit = newest.end + size_bytes <= _max_segment_bytes(capacity_bytes)
         has_room = is_within_size_limit and newest.fits(last_number, size_bytes)
         keeps_numbers_ascending = newest.last < first_number
         is_writable = newest.serial >= self._first_writable_serial  # Older files are finished.
@@ -384,23 +385,23 @@ class BlockLog:
         locations = [self.find(number) for number in numbers]
         cached_blocks: list[Buffer | None] = [None] * len(numbers)
         if len(numbers) > 1:
-            # First try a non-blocking read of each block. It returns the blocks that are in the
-            # page cache, and makes the kernel start to fetch all the others in parallel.
-            cached_blocks = [self._read_cached(location, metadata_only) for location in locations]
+            cached_blocks = self._prefetch(locations, metadata_only)
 
         blocks: list[Buffer | None] = []
         first_damage = None
         for number, location, cached in zip(numbers, locations, cached_blocks, strict=True):
-            block = None
+            if location is None:
+                blocks.append(None)
+                continue
+
             try:
-                if location is not None:
-                    block = self._read(number, location, cached, metadata_only)
+                blocks.append(self._read(number, location, cached, metadata_only))
             except (Damaged, OSError) as error:
                 if isinstance(error, OSError):
                     check_disk()
+                blocks.append(None)
                 if first_damage is None:
                     first_damage = f"block {number}: {error}"
-            blocks.append(block)
         return blocks, first_damage
 
     def find(self, number: int) -> Located | None:
@@ -418,6 +419,15 @@ class BlockLog:
                 offset, size_bytes = extent
                 return segment, offset, size_bytes
         return None
+
+    def _prefetch(
+        self, locations: list[Located | None], metadata_only: bool
+    ) -> list[Buffer | None]:
+        """Make the kernel start to fetch several blocks in parallel, without waiting for them.
+
+        Return the raw bytes of each block that is already in the page cache, and None for the rest.
+        """
+        return [self._read_cached(location, metadata_only) for location in locations]
 
     def _read_cached(self, location: Located | None, metadata_only: bool) -> Buffer | None:
         """Return a stored block if it is in the page cache, and otherwise start its readahead.

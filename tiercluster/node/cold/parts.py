@@ -17,6 +17,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -271,34 +272,33 @@ class PartWorkers:
             os.unlink(os.path.join(self.directory, name))
 
     def _run_watchdog(self) -> None:
-        """Watch the running transfers for stalls, every WATCHDOG_INTERVAL_S, forever.
-
-        Each transfer is told whether the disk and its queue have made progress, and decides whether
-        to keep waiting. Time is counted in checks, not by the clock, so that a pause of the whole
-        process does not look like a stall.
-        """
+        """Watch for stalled transfers forever, and sleep while no transfer is running."""
         while self._transfer_started.wait():
             self._transfer_started.clear()
-            disk_silent_s = 0.0
+            self._watch_running_transfers()
 
-            while True:
-                transfers = self._running_transfers()
-                if not transfers:
-                    break
-                signs_of_life_before = self._signs_of_life()
-                queue_progress_before = [transfer.finished_queue_items for transfer in transfers]
-                time.sleep(WATCHDOG_INTERVAL_S)
+    def _watch_running_transfers(self) -> None:
+        """Tell each transfer regularly whether the disk makes progress, until all have ended.
 
-                if self._signs_of_life() > signs_of_life_before:
-                    disk_silent_s = 0.0
-                else:
-                    disk_silent_s += WATCHDOG_INTERVAL_S
+        Each transfer then decides whether to keep waiting. Time is counted in checks, not by the
+        clock, so that a pause of the whole process does not look like a stall.
+        """
+        disk_silent_s = 0.0
+        while transfers := self._running_transfers():
+            signs_of_life_before = self._signs_of_life()
+            finished_before = {transfer: transfer.finished_queue_items for transfer in transfers}
+            time.sleep(WATCHDOG_INTERVAL_S)
 
-                for transfer, progress_before in zip(transfers, queue_progress_before, strict=True):
-                    transfer.watch(
-                        has_queue_moved=transfer.finished_queue_items > progress_before,
-                        is_disk_working=disk_silent_s < MAX_DISK_SILENCE_S,
-                    )
+            if self._signs_of_life() > signs_of_life_before:
+                disk_silent_s = 0.0
+            else:
+                disk_silent_s += WATCHDOG_INTERVAL_S
+
+            for transfer in transfers:
+                transfer.watch(
+                    has_queue_moved=transfer.finished_queue_items > finished_before[transfer],
+                    is_disk_working=disk_silent_s < MAX_DISK_SILENCE_S,
+                )
 
     def _delay(self, seconds: float) -> None:
         """Sleep for an injected delay, but wake early if the fault ends or is replaced."""
@@ -413,11 +413,11 @@ class _Transfer:
 
         if step is _Step.IN_QUEUE and has_queue_moved:  # Moving up in the queue is progress.
             self._waited_s = 0.0
-        else:
-            self._waited_s += WATCHDOG_INTERVAL_S
+            return
 
+        self._waited_s += WATCHDOG_INTERVAL_S
         if self._waited_s > PIECE_TIMEOUT_S:
-            if is_waiting_for_disk:
+            if is_waiting_for_disk:  # Report a slow disk to the node, but not a slow network.
                 self._answer(_TIMED_OUT)
             self.interrupt()
 
@@ -488,12 +488,12 @@ class _Transfer:
             except OSError:
                 pass  # The connection has broken off.
             finally:
-                # `_answer` ignores all but the first report, so this one is only a fallback.
-                incomplete = ColdPartDone(
-                    self.request_id, is_complete=False, was_opened=was_connected
-                )
-                self._answer(incomplete)
+                self._answer_incomplete_if_unanswered(was_connected)
                 self._close()
+
+    def _answer_incomplete_if_unanswered(self, was_connected: bool) -> None:
+        # `_answer` ignores all but the first report.
+        self._answer(ColdPartDone(self.request_id, is_complete=False, was_opened=was_connected))
 
     def _carry_out(self, cleanup: ExitStack) -> None:
         """Move bytes between the file and a network connection (a channel), or only verify them.
@@ -525,8 +525,7 @@ class _Transfer:
             return
         ticket = read_ticket(command.ticket)
 
-        is_reused = bool(command.channel)  # The command may name an idle connection.
-        if is_reused:
+        if command.channel:  # The command names an idle connection to reuse.
             self._channel = self._workers.take_idle(command.channel)
         if self._is_interrupted:
             raise ConnectionAbortedError
@@ -535,11 +534,16 @@ class _Transfer:
         if peer_address:  # This node copies the file to another node.
             self._channel = connect(peer_address, ticket, Timeouts(IDLE_S), self._channel)
         elif self._channel is not None:  # A client or another node has connected to this node.
-            certificate = command.identity
-            must_start_tls = bool(certificate) and not is_reused
-            tls = _server_context(certificate) if must_start_tls else None
-            self._channel.accept(tls, ticket.secret, IDLE_S)
+            self._channel.accept(self._tls_to_start(), ticket.secret, IDLE_S)
         self.secret = ticket.secret
+
+    def _tls_to_start(self) -> ssl.SSLContext | None:
+        """Return the TLS context for an incoming connection; None if TLS is off or already on."""
+        certificate = self._command.identity
+        is_reused = bool(self._command.channel)
+        if not certificate or is_reused:
+            return None
+        return _server_context(certificate)
 
     def _await_file(self) -> None:
         """Wait until another thread has created the part's file, if this transfer creates it."""

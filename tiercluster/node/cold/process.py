@@ -152,7 +152,7 @@ class ColdWorker:
     def _serve_next_command(self) -> bool:
         """Wait briefly for a command and carry it out. Return False if it says to stop."""
         is_readable = self._wait_until_readable(self._command_socket, DIRECTORY_CHECK_INTERVAL_S)
-        self._check_directory()
+        self._run_periodic_checks()
         if self._ledger_work and self._ledger_work.done():
             self._ledger_work.result()  # raises any unexpected error of the ledger's thread
 
@@ -282,15 +282,13 @@ class ColdWorker:
         """
         failure = self._check_store()
 
-        # The node may pass along a client's connection, as a file descriptor on a separate socket.
-        # Take it even if the command will fail, or the next command would get the wrong one.
+        # The node may pass along a client's connection, on a separate socket. Take it even if the
+        # command will fail, or the next command would get the wrong connection.
         connection = None
-        if isinstance(command, ColdMovePart) and command.descriptor >= 0:
-            assert self._connections is not None
-            _, descriptors, _, _ = recv_fds(self._connections, bufsize=1, maxfds=1)
-            if descriptors:
-                connection = socket(fileno=descriptors[0])
-            else:
+        has_connection = isinstance(command, ColdMovePart) and command.descriptor >= 0
+        if has_connection:
+            connection = self._receive_connection()
+            if connection is None:
                 failure = Failure(FailureKind.SHED, "the cold process has too many open files")
 
         if failure is None:
@@ -300,6 +298,12 @@ class ColdWorker:
         self._send_outcome(command.request_id, failure, started_at)
         if connection is not None:
             connection.close()
+
+    def _receive_connection(self) -> socket | None:
+        """Receive a client's connection from the node; None if no file descriptor is free."""
+        assert self._connections is not None
+        _, descriptors, _, _ = recv_fds(self._connections, bufsize=1, maxfds=1)
+        return socket(fileno=descriptors[0]) if descriptors else None
 
     def _pass_to_ledger(self, command: ColdLedgerCommand, started_at: float) -> None:
         """Run a database command on the ledger's own thread, and answer the node when it is done.
@@ -315,17 +319,7 @@ class ColdWorker:
             self._send_outcome(command.request_id, failure, started_at)
             return
 
-        # Decode the command here, and leave only the disk's work to the ledger's thread.
-        operation: Callable[[Faults], object]
-        if isinstance(command, ColdCommit):
-            commit = Commit.decode(command.data, command.values)
-            if commit.is_new:
-                # The commit replaces the database. Close the old one here, because this thread
-                # reads from it.
-                self._store.close_ledger()
-            operation = partial(self._store.commit, commit)
-        else:
-            operation = partial(self._store.load, cbor2.loads(command.slots))
+        operation = self._prepare_ledger_operation(command)
 
         def run_operation(faults: Faults) -> ColdAnswer:
             result = operation(faults)
@@ -336,6 +330,17 @@ class ColdWorker:
         injected_faults = self._get_part_workers().faults  # simulated disk errors, for testing
         self._ledger_work = self._ledger_thread.submit(run_operation, injected_faults)
         self._ledger_work.add_done_callback(lambda done: self._send_unless_gone(done.result()))
+
+    def _prepare_ledger_operation(self, command: ColdLedgerCommand) -> Callable[[Faults], object]:
+        """Decode a commit or a load, and return a function that does only its work on the disk."""
+        if not isinstance(command, ColdCommit):
+            return partial(self._store.load, cbor2.loads(command.slots))
+
+        commit = Commit.decode(command.data, command.values)
+        if commit.is_new:
+            # The commit replaces the database. Close the old one in this thread, which reads it.
+            self._store.close_ledger()
+        return partial(self._store.commit, commit)
 
     def _start_speed_test(self, request_id: int, effort: Effort, started_at: float) -> None:
         """Run a speed test on a thread of its own, so that no other command waits for it."""
@@ -514,35 +519,37 @@ class ColdWorker:
 
     # --- the directory --------------------------------------------------------------------------
 
-    def _check_directory(self) -> None:
-        """Run the periodic checks, above all that the store's directory is still in its place.
-
-        If the directory has been unmounted or moved away, the node is told once.
-        """
+    def _run_periodic_checks(self) -> None:
+        """If it is time, close unused connections, and check the disk and its free space."""
         now = monotonic()
         if now < self._next_check_at:
             return
         self._next_check_at = now + DIRECTORY_CHECK_INTERVAL_S
 
         if self._parts is not None:
-            self._parts.idle_channels.expire(now)  # Close connections that have long been unused.
-
-        was_already_reported = self._directory_failure is not None
-        failure = self._store.check()
-        self._directory_failure = failure
-        if failure is not None and not was_already_reported:
-            fields = (
-                ("error", failure.detail),
-                ("effect", "this node cannot use its disk"),
-                ("remedy", "check that the disk is still mounted at the cold directory"),
-            )
-            self._send(ColdNote("error", "cold_store_gone", fields))
-            self._send(ColdFailed(NO_REQUEST_ID, failure, took_s=0.0))
+            self._parts.idle_channels.expire(now)
+        self._check_directory()
 
         is_store_open = self._store.check_open() is None  # None means no failure.
         if is_store_open:
             self._space_gauge.poll()
             self._check_ledger()
+
+    def _check_directory(self) -> None:
+        """Tell the node, once, if the store's directory has been unmounted or moved away."""
+        was_already_reported = self._directory_failure is not None
+        failure = self._store.check()
+        self._directory_failure = failure
+        if failure is None or was_already_reported:
+            return
+
+        fields = (
+            ("error", failure.detail),
+            ("effect", "this node cannot use its disk"),
+            ("remedy", "check that the disk is still mounted at the cold directory"),
+        )
+        self._send(ColdNote("error", "cold_store_gone", fields))
+        self._send(ColdFailed(NO_REQUEST_ID, failure, took_s=0.0))
 
     def _check_ledger(self) -> None:
         """Tell the node, once, if a file of the ledger was deleted.

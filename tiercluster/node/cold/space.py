@@ -84,7 +84,8 @@ class SpaceGauge:
                 self._report(used_bytes + max(free_before, free_after))
 
         # Limit the CPU time spent on measuring: no new measurement starts until this thread ends.
-        time.sleep(PAUSE_FACTOR * time.thread_time())
+        cpu_time_used_s = time.thread_time()
+        time.sleep(PAUSE_FACTOR * cpu_time_used_s)
 
     def _read_free_bytes(self) -> int:
         file_system = os.statvfs(self._directory)

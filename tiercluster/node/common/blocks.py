@@ -36,6 +36,10 @@ _HEAD = Struct("<QBH")
 _HEAD_BYTES = _HEAD.size
 _COUNT = Struct("<B")
 _END_OFFSETS = tuple(Struct(f"<{count}I") for count in range(MAX_ENTRIES + 1))
+_ONE_OFFSET = _END_OFFSETS[1]
+_TWO_OFFSETS = _END_OFFSETS[2]
+_COUNT_BYTES = _COUNT.size
+_OFFSET_BYTES = _ONE_OFFSET.size
 _UNCOMPRESSED = b"\0"
 _COMPRESSED = b"\1"
 _PREAMBLE = b"\2"
@@ -135,7 +139,9 @@ class Packer:
     def cut(
         self, blocks: Iterable[Buffer | None], ordinals: Iterable[int], metadata_only: bool = False
     ) -> tuple[Buffer | None, ...]:
-        """Extract one entry from each block. For ordinals (2, 0), that is entry 2 and then entry 0.
+        """Extract one entry from each block.
+
+        For example, blocks (A, B) with ordinals (2, 0) give entry 2 of A, and entry 0 of B.
 
         Args:
             blocks: The packed blocks, with None for a missing one.
@@ -152,7 +158,7 @@ class Packer:
 
         for block, ordinal in zip_longest(blocks, ordinals):
             if block is None or ordinal is None:
-                results.append(block)
+                results.append(block)  # It is missing, or is wanted whole.
                 continue
 
             # Entries of one block are often read together, so unpack the block only once.
@@ -248,18 +254,18 @@ def _entry_at(plain: Buffer, ordinal: int) -> memoryview | None:
     if ordinal >= entry_count:
         return None
 
-    # Hot path: `_END_OFFSETS[n]` is a precompiled struct that reads n offsets at once. An entry
-    # starts where the previous one ends.
+    # An entry starts where the previous one ends. (Hot path: this uses precompiled structs.)
     try:
         if ordinal == 0:
             start = 0
-            (end,) = _END_OFFSETS[1].unpack_from(plain, 1)
+            (end,) = _ONE_OFFSET.unpack_from(plain, _COUNT_BYTES)
         else:
-            start, end = _END_OFFSETS[2].unpack_from(plain, 1 + 4 * (ordinal - 1))
-    except StructError:
+            previous_end_position = _COUNT_BYTES + _OFFSET_BYTES * (ordinal - 1)
+            start, end = _TWO_OFFSETS.unpack_from(plain, previous_end_position)
+    except StructError:  # The block is truncated.
         return None
 
-    first_entry_offset = 1 + 4 * entry_count
+    first_entry_offset = _COUNT_BYTES + _OFFSET_BYTES * entry_count
     return memoryview(plain)[first_entry_offset + start : first_entry_offset + end]
 
 

@@ -148,17 +148,15 @@ class Proposer:
         """
         wanted = {proposal.subject: proposal for proposal in proposals}
         self._drop_unwanted(wanted)
-        self._cooldowns = {
-            subject: cooldown
-            for subject, cooldown in self._cooldowns.items()
-            if now < cooldown.ends_at
-        }
+        self._drop_ended_cooldowns(now)
 
         # Start the new commands, except those that were decided only a moment ago.
         for subject, proposal in wanted.items():
             if subject not in self._in_flight and not self._is_cooling_down(proposal):
                 command = replace(proposal.command, id=self._new_id(), time=wall)
-                self._in_flight[subject] = _InFlight(proposal.key, command, now, is_new=True)
+                self._in_flight[subject] = _InFlight(
+                    proposal.key, command, send_at=now, is_new=True
+                )
 
         due_commands = []
         for pending in self._in_flight.values():
@@ -167,6 +165,13 @@ class Proposer:
                 pending.is_new = False
                 pending.send_at = now + RESEND_INTERVAL_S
         return due_commands
+
+    def _drop_ended_cooldowns(self, now: float) -> None:
+        self._cooldowns = {
+            subject: cooldown
+            for subject, cooldown in self._cooldowns.items()
+            if now < cooldown.ends_at
+        }
 
     def _drop_unwanted(self, wanted: dict[str, Proposal]) -> None:
         """Stop repeating commands that are no longer wanted, except `ReportUnreachable`."""

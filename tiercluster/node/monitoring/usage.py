@@ -56,16 +56,16 @@ def summarize(
             always named.
         unasked: The nodes that have not been queried yet.
     """
-    # Each report lists, by namespace, the entries that the node stores (`held`). If keys have moved
-    # since it counted them (an older `ring_version`), their new owner counts them too.
+    # If keys have moved since a node counted its entries, their new owner counts them too. So count
+    # entries only in the reports that were made under the current placement of keys (the ring).
     current_reports = [
         report for report in reports.values() if report.ring_version == tier_map.ring_version
     ]
-    usages = [usage for report in current_reports for usage in report.held]
-
-    # The figures about reads, denied requests and quotas are usable in any report.
+    usages: list[Usage] = []
+    for report in current_reports:
+        usages += report.held  # the stored entries, by namespace
     for report in reports.values():
-        usages += report.read + report.denied + report.limited
+        usages += report.read + report.denied + report.limited  # reads, refusals and quotas
 
     # Tell the reader which nodes' figures are missing or incomplete, and why.
     missing_reports = {

@@ -148,7 +148,8 @@ class ClientPort:
             for key in old_credentials.keys() & new_credentials.keys()
             if new_credentials[key].role is old_credentials[key].role
         }
-        if len(unchanged_keys) < len(old_credentials):
+        is_any_revoked_or_changed = len(unchanged_keys) < len(old_credentials)
+        if is_any_revoked_or_changed:
             self.connections.keep_only(unchanged_keys)
 
         if keys.server != self._server_key:  # The cluster's own key has been rotated.
@@ -175,6 +176,7 @@ class ClientPort:
             if self._is_discarding:
                 self._discard_frames()
             else:
+                # A frame's `more` says that its message has further frames.
                 frames = [router.recv(NOBLOCK, copy=False)]
                 while frames[-1].more and len(frames) <= MAX_FRAMES:
                     frames.append(router.recv(NOBLOCK, copy=False))
@@ -184,7 +186,8 @@ class ClientPort:
             pass
 
         if self._is_private:
-            # A reused descriptor is distrusted until its old connection's messages have been read.
+            # The system reuses file descriptors, so a queued message may seem to come from a newer
+            # connection. Trust a reused descriptor again once no such message can be left.
             self.connections.end_doubts()
         if is_readable(router):
             return True
@@ -304,27 +307,29 @@ class ClientPort:
         # 1. A client asks for a value, and disconnects.
         # 2. A client without the right to read it connects with the same routing id.
         # 3. It gets the value.
-        if (self._has_restrictions or self._is_private) and not self._sockets.is_open(identity):
+        is_access_limited = self._has_restrictions or self._is_private
+        if is_access_limited and not self._sockets.is_open(identity):
             return True
 
         routing_id = identity[:-KEY_CHARACTERS] if self._authorizer else identity
         self._poller.sockets_to_recheck.add(self.socket)  # A send may hide new input from the poll.
         size = sum(map(len, frames))
-        unread = self.unread_answers
         try:
-            if size < MIN_COUNTED_BYTES:  # Small answers are not counted.
+            if size < MIN_COUNTED_BYTES:
                 send_frames(self.socket, [routing_id, *frames])
-            elif not unread.has_room_for(identity, size):
+                return True
+            if not self.unread_answers.has_room_for(identity, size):
                 return False
-            elif unread.needs_receipt(identity, size):
-                # A receipt reports when ZeroMQ has sent this message and all earlier ones.
+
+            # A receipt reports when ZeroMQ has sent this message and all earlier ones.
+            receipt = None
+            if self.unread_answers.needs_receipt(identity, size):
                 receipt = self._send_with_receipt(routing_id, frames)
                 if trailer is not None:
                     receipt = self._send_with_receipt(routing_id, trailer)
-                unread.sent(identity, size, receipt, now)
             else:
                 send_frames(self.socket, [routing_id, *frames])
-                unread.sent(identity, size, receipt=None, now=now)
+            self.unread_answers.sent(identity, size, receipt, now)
         except zmq.Again:
             return False
         except zmq.ZMQError as error:
@@ -364,20 +369,24 @@ class ClientPort:
         if not is_first_request:
             return
 
-        # Count the connections that are within the port's limit. They are listed oldest first.
-        application_by_fd = {
-            fd: self._application_of(connections.keys.get(fd, b""))
-            for fd in connections
-            if fd not in connections.without_room
-        }
-        connection_counts = Counter(application_by_fd.values())
-        del connection_counts[TRUSTED]  # The links between nodes are never displaced.
+        descriptors = self._descriptors_by_application()
+        descriptors.pop(TRUSTED, None)  # The links between nodes are never displaced.
+        connection_counts = {application: len(fds) for application, fds in descriptors.items()}
 
         busier_applications = holding_more(connection_counts, sender.application)
         if busier_applications:
             busiest = busier_applications[0]
-            oldest_fd = next(fd for fd, owner in application_by_fd.items() if owner == busiest)
-            connections.displace(oldest_fd, descriptor)
+            connections.displace(old=descriptors[busiest][0], new=descriptor)
+
+    def _descriptors_by_application(self) -> dict[int, list[int]]:
+        """Group the connections that are within the port's limit by application, oldest first."""
+        connections = self.connections
+        descriptors: dict[int, list[int]] = {}
+        for descriptor in connections:
+            if descriptor not in connections.without_room:
+                application = self._application_of(connections.keys.get(descriptor, b""))
+                descriptors.setdefault(application, []).append(descriptor)
+        return descriptors
 
     def count_unread_requests(self, now: float) -> list[bytes]:
         """Measure the requests that ZeroMQ is buffering, to enforce the limits on their memory.

@@ -156,10 +156,10 @@ class ColdProcess:
                         # Free the raw copy first, to make room for that.
                         del frame
                         return_free_pages()
-                        child.count_answer(opened)
+                        child.mark_answered(opened)
                         answers.append(opened)
                     case answer:
-                        child.count_answer(answer)
+                        child.mark_answered(answer)
                         answers.append(answer)
         except EOFError:  # The process has closed its socket.
             if child.has_ended():
@@ -242,10 +242,10 @@ class ColdProcess:
         if self._poller is None or is_unchanged:
             return
 
-        is_polling_old_process = self._polled_descriptor not in (NO_DESCRIPTOR, descriptor)
-        if is_polling_old_process:
+        has_process_changed = descriptor != self._polled_descriptor
+        if has_process_changed and self._polled_descriptor != NO_DESCRIPTOR:
             self._poller.unregister(self._polled_descriptor)
-        if descriptor != NO_DESCRIPTOR:
+        if self._child is not None:
             self._poller.register(descriptor, events)
         self._polled_descriptor = descriptor
         self._polled_events = events
@@ -329,7 +329,7 @@ class _Child:
             self.process.kill()
             return True
         if isinstance(command, ColdPartCommand | ColdLedgerCommand):
-            return self._tell_part_command(command)
+            return self._tell_part_or_ledger_command(command)
 
         if self._is_full() and not isinstance(command, ColdStop):
             return False
@@ -342,7 +342,7 @@ class _Child:
         self.send()
         return True
 
-    def _tell_part_command(self, command: ColdPartCommand | ColdLedgerCommand) -> bool:
+    def _tell_part_or_ledger_command(self, command: ColdPartCommand | ColdLedgerCommand) -> bool:
         """Send the cold process a command about a part of a large value, or about the ledger.
 
         Return False if it cannot be sent. These commands have their own limit, so that they never
@@ -385,7 +385,7 @@ class _Child:
             with contextlib.suppress(OSError):
                 send(self._socket, self.unsent)
 
-    def count_answer(self, answer: ColdAnswer) -> None:
+    def mark_answered(self, answer: ColdAnswer) -> None:
         """Remove an answered command from the count of commands that the cold process has pending.
 
         Commands are answered in the order in which they were sent, except those about parts and

@@ -66,6 +66,8 @@ ACCEPTS_PER_TURN = 16
 READS_PER_TURN = 8  # for one client while a large body arrives; otherwise there is one read
 SENDS_PER_TURN = 2  # for one client
 HOUSEKEEPING_INTERVAL_S = 1.0
+AT_ONCE = 0.0  # a time that has always passed
+NO_EVENTS = 0
 
 Serve = Callable[[bytes, list[bytes], Credential], None]
 
@@ -269,19 +271,17 @@ class DirectPort:
         """
         self._now = now
 
-        # Queue the ready clients. If the node requires authentication, clients that still lack it
-        # get a separate queue with limited time, so that strangers cannot slow the others down.
+        # Queue the clients that are ready. (Hot path, so the loops are not in helper methods.)
         queue = self._ready_clients
-        for client, events in ready.items():
-            if type(client) is not TcpClient:
+        for source, events in ready.items():
+            if type(source) is not TcpClient:
                 continue
-            if self._unauthenticated is None or client.is_authenticated:
-                queue[client] = events
-            elif not client.is_closed:
-                self._watch(client, may_read=False)  # Stop polling it while it is queued.
-                self._unauthenticated_queue[client] = None
+            if self._unauthenticated is None or source.is_authenticated:
+                queue[source] = events
+            else:
+                self._queue_unauthenticated(source)
 
-        # Clients that do not fit into this turn's time slice stay queued for the next turn.
+        # Serve the queue. Clients that do not fit into the time slice wait for the next turn.
         if queue:
             self.time_slice.renew()
             for client in tuple(queue):
@@ -294,25 +294,30 @@ class DirectPort:
         if now >= self._next_housekeeping_at:
             self._do_housekeeping(now)
 
+        next_turn_at = self._next_housekeeping_at
         if self._unauthenticated_queue:
             next_turn_at = self._serve_unauthenticated(now)
-        else:
-            next_turn_at = self._next_housekeeping_at
-        self.due = 0.0 if queue else next_turn_at  # 0.0 means at once.
+        self.due = AT_ONCE if queue else next_turn_at
+
+    def _queue_unauthenticated(self, client: TcpClient) -> None:
+        """Put a client into a queue with limited time, so that strangers cannot slow others."""
+        if not client.is_closed:
+            self._watch(client, may_read=False)  # Stop polling it while it is queued.
+            self._unauthenticated_queue[client] = None
 
     def _on_listener_ready(self) -> None:
         """Accept new connections now or, with keys, in the time for unauthenticated clients."""
         if self._unauthenticated is None:
             self._accept(ACCEPTS_PER_TURN)
         else:
-            self._watch_listener(0)
+            self._watch_listener(NO_EVENTS)
             self._unauthenticated_queue[None] = None
 
     def _serve_unauthenticated(self, now: float) -> float:
         """Serve the clients that have not authenticated yet, and return when to continue.
 
-        Anybody can open such connections, so together they get only a small share of the CPU. Each
-        step is charged to that budget, which postpones the next step until ``unauthenticated.due``.
+        Anybody can open such connections, so together they get only a small share of the CPU. The
+        more CPU time one step takes, the later the next step is due.
         """
         queue = self._unauthenticated_queue
         unauthenticated = self._unauthenticated
@@ -320,14 +325,14 @@ class DirectPort:
 
         while queue and now >= unauthenticated.due:
             cpu_time_before = time.thread_time()  # Unlike the clock, this ignores other processes.
-            client = next(iter(queue))
-            del queue[client]
+            oldest_client = next(iter(queue))
+            del queue[oldest_client]
 
-            if client is None:  # None stands for the listening socket.
+            if oldest_client is None:  # None stands for the listening socket.
                 self._watch_listener(READ)  # Poll it again, now that it has left the queue.
                 self._accept(max_connections=1)
             else:
-                self._continue_handshake(client, unauthenticated)
+                self._continue_handshake(oldest_client, unauthenticated)
 
             unauthenticated.spend(time.thread_time() - cpu_time_before, now)
 
@@ -367,23 +372,18 @@ class DirectPort:
         """Peek at a new connection's first bytes, and return whether to read requests from it.
 
         Clients also use this port for *channels*: extra connections that carry the bytes of large
-        values. A channel begins with MAGIC and the number of its transfer, and goes to
-        `on_channel`.
+        values. A channel begins with the number of its ticket, and is handed to `on_channel`.
         """
         assert self.on_channel is not None
         try:
-            preamble = client.socket.recv(PREAMBLE_BYTES, socket.MSG_PEEK)
-            is_channel = preamble.startswith(MAGIC)
-            if is_channel:
-                client.socket.recv(PREAMBLE_BYTES)  # Consume the bytes that were only peeked at.
+            ticket_number = _read_channel_preamble(client.socket)
         except BlockingIOError:  # Nothing has arrived yet.
             return False
         except OSError:  # The ordinary read will deal with the broken socket.
-            is_channel = False
+            ticket_number = None
 
         client.awaits_first_bytes = False
-        if is_channel:
-            ticket_number = preamble.removeprefix(MAGIC)
+        if ticket_number is not None:
             self.on_channel(ticket_number, client.socket.fileno())
             self._drop(client)  # The callback has passed on a copy of the descriptor.
         return not client.is_closed
@@ -399,7 +399,7 @@ class DirectPort:
     # --- connections ----------------------------------------------------------------------------
 
     def _watch_listener(self, events: int) -> None:
-        """Poll the listening socket for these events; 0 stops polling it."""
+        """Poll the listening socket for these events; NO_EVENTS stops polling it."""
         if self._listener is not None:
             self._poller.watch(self._listener.fileno(), events, self)
 
@@ -417,24 +417,28 @@ class DirectPort:
                     error=str(error),
                     remedy="check the limit on open files (LimitNOFILE= or `ulimit -n`)",
                 )
-                self._watch_listener(events=0)  # Stop accepting for a while, instead of spinning.
+                self._watch_listener(NO_EVENTS)  # Stop accepting for a while, instead of spinning.
                 self._is_accept_paused = True
                 return
 
-            if self._is_private and not is_from_own_user(connection):
-                self._counters["forbidden"] += 1
+            if self._try_to_admit(connection):
+                connection.setblocking(False)  # noqa: FBT003 - positional only
+                host, port = peer_address[:2]
+                self._add_client(connection, join(host, port))
+            else:
                 connection.close()
-                continue
 
-            self._make_room()  # If the port is full, this drops an unauthenticated connection.
-            if len(self._clients) >= self._limit:
-                self._counters["direct_clients_refused"] += 1
-                connection.close()
-                continue
+    def _try_to_admit(self, connection: socket.socket) -> bool:
+        """Return whether to keep a new connection, making room if needed. Count a refusal."""
+        if self._is_private and not is_from_own_user(connection):
+            self._counters["forbidden"] += 1
+            return False
 
-            connection.setblocking(False)  # noqa: FBT003 - positional only
-            host, port = peer_address[:2]
-            self._add_client(connection, join(host, port))
+        self._make_room()  # If the port is full, this drops an unauthenticated connection.
+        if len(self._clients) >= self._limit:
+            self._counters["direct_clients_refused"] += 1
+            return False
+        return True
 
     def _make_room(self) -> None:
         """Drop the oldest unauthenticated connection, if a new one would exceed a limit."""
@@ -482,11 +486,11 @@ class DirectPort:
             self._drop(client)
             return
 
+        # Requests that were held back have already been read, so no socket event will announce
+        # them. Queue the client here, once its answers have room again.
         if client.has_waiting_requests and has_output_room and not client.unsent:
-            # These requests were held back, and can start now. They have already been read, so no
-            # socket event will announce them.
-            self._ready_clients.setdefault(client, 0)  # 0: no poll events
-            self.due = 0.0  # Ask for the next turn at once.
+            self._ready_clients.setdefault(client, NO_EVENTS)
+            self.due = AT_ONCE
 
         self._watch(client, client.may_read())
         self._clients.count_memory(client)
@@ -534,14 +538,14 @@ class DirectPort:
             self._unauthenticated.remove(client)
             self._unauthenticated_queue.pop(client, None)
 
-        self._poller.watch(client.socket.fileno(), events=0, data=None)
+        self._poller.watch(client.socket.fileno(), NO_EVENTS, data=None)
         client.socket.close()
 
     def close(self) -> None:
         """Disconnect all clients, and stop listening."""
         for client in self._clients:
             self._drop(client)
-        self._watch_listener(0)
+        self._watch_listener(NO_EVENTS)
         if self._listener is not None:
             self._listener.close()
             self._listener = None
@@ -633,14 +637,15 @@ class TcpClient(Connection):
             if data or self._large_body is not None:
                 self._data_received(data)
 
-            # Read again only if a large body is still arriving.
-            if self._large_body is None or not self.wants_input or stream.is_over:
+            if self._large_body is None:
+                break  # Only a large body gets further reads.
+            if stream.is_over or not self.wants_input:
                 break
 
     def send(self, now: float) -> None:
         """Send some of the buffered answers. If the socket has failed, discard them instead."""
         for _ in range(SENDS_PER_TURN):
-            # `unsent` is the rest of a portion that the socket has accepted only in part.
+            # If the socket has accepted only a part of the last bytes, send the rest first.
             output = self.unsent or self.output.take()
             if not output:
                 break
@@ -653,9 +658,10 @@ class TcpClient(Connection):
                 self._shut_down()
             self.sent(output, sent_bytes, now)  # This keeps any remainder in `unsent`.
 
-            # Stop if the socket is full, or if nothing is left to send.
-            if self.unsent or not self.output.size_bytes:
-                break
+            if self.unsent:
+                break  # The socket is full.
+            if not self.output.size_bytes:
+                break  # Everything has been sent.
 
     def _shut_down(self) -> None:
         """Shut down a failed socket. Input that the kernel has received can still be read."""
@@ -676,12 +682,12 @@ class TcpClient(Connection):
         self._large_body = reader.body  # The rest of a large body is read directly into this.
         self.start_requests()
 
-        # `held_bytes` is the memory that this client's requests take.
         if self.has_waiting_requests:
-            # This is an upper bound. `start_requests` sets the exact size once none is waiting.
+            # Estimate their memory from above. `start_requests` sets the exact size later.
             self.held_bytes += len(data) + reader.held_bytes
-        elif self.held_bytes:  # A request is only partly received. Keep its client from timing out.
-            self._notify_progress_if_due(monotonic())
+        elif self.held_bytes:
+            # Memory is held although no request waits, so a request is only partly received.
+            self._notify_progress_if_due(monotonic())  # keeps its client from timing out
         else:
             self._next_progress_notice_at = None
 
@@ -731,9 +737,10 @@ class TcpClient(Connection):
         """
         requests = self._requests
         self.is_collecting_answers = True  # The answers are sent together afterwards.
+        # `sender`, the client's credential, is None unless the client has been admitted.
         while requests and self.sender is not None and not self.output.is_full:
             self._port.serve(self.identity, requests.popleft(), self.sender)
-            self.is_authenticated = True  # On a node without keys, any request is enough.
+            self.is_authenticated = True  # Without security keys, a first request is enough.
             if requests and not self._port.time_slice.has_time():
                 break
         self.is_collecting_answers = False
@@ -752,6 +759,18 @@ class TcpClient(Connection):
         self._reader = FrameReader()
         self._large_body = None
         self.held_bytes = 0
+
+
+def _read_channel_preamble(connection: socket.socket) -> bytes | None:
+    """If a connection begins as a channel does, read that preamble and return its ticket number.
+
+    Otherwise return None, and leave the bytes unread.
+    """
+    preamble = connection.recv(PREAMBLE_BYTES, socket.MSG_PEEK)
+    if not preamble.startswith(MAGIC):
+        return None
+    connection.recv(PREAMBLE_BYTES)  # Consume the bytes that were only peeked at.
+    return preamble.removeprefix(MAGIC)
 
 
 def _open_listener(address: str, port: int | None) -> socket.socket:

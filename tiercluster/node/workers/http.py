@@ -56,7 +56,7 @@ from tiercluster.node.monitoring.page.document import (
 from tiercluster.node.monitoring.page.monitoring import OWN_ONLY, liveness, metrics_text, readiness
 from tiercluster.node.monitoring.page.round_robin import RoundRobin
 from tiercluster.platforms.socket_owners import is_from_own_user
-from tiercluster.tiermap import NodeState, TierMap
+from tiercluster.tiermap import Member, NodeState, TierMap
 
 GetView = Callable[[], NodeView]
 METRICS = CONTENT_TYPE_LATEST
@@ -205,6 +205,7 @@ class HttpServer(HttpPort):
         shows_names: bool = False,
         is_private: bool = False,
     ) -> None:
+        """Set up the dashboard and the port. ``view`` returns the node's current state."""
         page = StatusPage(view, MemberReports(view().node, keys))
         self._page = page
         self._shows_names = shows_names
@@ -606,17 +607,28 @@ class MemberReports:
         addresses = {member.id: member.address for member in members[:MAX_MEMBERS]}
 
         # Allow more time if a connection has to be opened first.
-        linked_addresses = {node: link.address for node, link in self._links.items()}
-        is_connected_to_all = addresses.items() <= linked_addresses.items()
-        timeout_s = ANSWER_S if is_connected_to_all else CONNECT_S
-
+        timeout_s = ANSWER_S if self._is_linked_to_all(addresses) else CONNECT_S
         try:
             self._update_links(addresses)
         except (zmq.ZMQError, TierclusterError):  # out of file descriptors
             self.close()
-        # This stores the answers in `_answers`, where those of earlier queries are, too.
-        self._gather(kind, fields, tier_map.cluster_id, deadline=monotonic() + timeout_s)
 
+        self._query_and_store_answers(
+            kind, fields, tier_map.cluster_id, deadline=monotonic() + timeout_s
+        )
+        return self._decode_stored_answers(members, kind, decode, max_age_s)
+
+    def _is_linked_to_all(self, addresses: dict[str, str]) -> bool:
+        """Return whether each of these members already has a link to its address."""
+        return all(
+            node in self._links and self._links[node].address == address
+            for node, address in addresses.items()
+        )
+
+    def _decode_stored_answers(
+        self, members: list[Member], kind: Kind, decode: Callable[[Result], T], max_age_s: float
+    ) -> dict[str, T]:
+        """Return each member's last answer to this kind of query, unless it is too old or bad."""
         cutoff = monotonic() - max_age_s
         decoded = {}
         for member in members:
@@ -638,7 +650,9 @@ class MemberReports:
                 self._context = new_context()
             self._links[node] = Link(self._context, addresses[node], self._keys)
 
-    def _gather(self, kind: Kind, fields: Fields, cluster_id: str, deadline: float) -> None:
+    def _query_and_store_answers(
+        self, kind: Kind, fields: Fields, cluster_id: str, deadline: float
+    ) -> None:
         """Send a query to all linked members, and store their answers until the deadline.
 
         ``cluster_id`` identifies the cluster, so that a node of another cluster does not answer.
@@ -659,9 +673,13 @@ class MemberReports:
 
             for node, link in list(unanswered_links.items()):
                 link.read_monitor(now)  # Update whether the link is connected.
-                if node in unsent_requests and link.send(encode_request(unsent_requests[node])):
-                    del unsent_requests[node]
-                if self._receive(node, link, now):
+                if node in unsent_requests:
+                    is_sent = link.send(encode_request(unsent_requests[node]))
+                    if is_sent:  # Sending fails until the link is connected.
+                        del unsent_requests[node]
+
+                has_answered = self._receive(node, link, now)
+                if has_answered:
                     del unanswered_links[node]
 
             timeout_s = deadline - now

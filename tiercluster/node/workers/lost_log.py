@@ -93,12 +93,14 @@ def _replay(directory: Path) -> MapState:
     with closing(Journal(directory)) as journal:
         entries = journal[:]
     for command, index, _ in entries:
+        if index <= applied_index:
+            continue  # The snapshot already includes this entry.
         if index > applied_index + 1:  # There is a gap between the snapshot and the log.
             raise FileNotFoundError(directory / "snapshot")
-        if index > applied_index:
-            applied_index = index
-            payload = frame_of(command) or b""  # Raft's own entries have none, and change nothing.
-            state = apply_frame(state, payload)
+
+        payload = frame_of(command) or b""  # Raft's own entries have none, and change nothing.
+        state = apply_frame(state, payload)
+        applied_index = index
     return state
 
 

@@ -52,24 +52,30 @@ def machine_handler(
     def respond(path: str, query: str) -> Response:
         """Combine all nodes' answers for metrics and health checks, and forward any other GET."""
         machine = view()
-        needs_all_nodes = path in locks
-        if not needs_all_nodes:
+        if path not in locks:  # Any one node can answer this.
             target = quote(f"{path}?{query}", safe="/?=", errors="replace")
             return _forward_to_healthy_node(machine.ports, target)
 
         with locks[path]:
             if path == "/metrics":
-                answers = _collect_metrics(machine.ports)
-                body = merged_metrics(answers, machine.restarts, counters[REFUSED])
-                return Response(200, body, METRICS)
-            answers = ask_all(machine.ports, path, CHECK_TIMEOUT_S)
-
-        # /readyz fails until the machine has finished starting, whatever its nodes answer.
-        can_succeed = machine.is_ready or path == "/healthz"
-        status, body = verdict(answers, can_succeed)
-        return Response(status, body, TEXT)
+                return _combine_metrics(machine, refused=counters[REFUSED])
+            return _combine_health_checks(machine, path)
 
     return handler_of(respond, counters)
+
+
+def _combine_metrics(machine: MachineView, refused: int) -> Response:
+    answers = _collect_metrics(machine.ports)
+    return Response(200, merged_metrics(answers, machine.restarts, refused), METRICS)
+
+
+def _combine_health_checks(machine: MachineView, path: str) -> Response:
+    """Ask all nodes for /healthz or /readyz, and return the machine's answer."""
+    answers = ask_all(machine.ports, path, CHECK_TIMEOUT_S)
+    # /readyz fails until the machine has finished starting, whatever its nodes answer.
+    can_succeed = machine.is_ready or path == "/healthz"
+    status, body = verdict(answers, can_succeed)
+    return Response(status, body, TEXT)
 
 
 def _collect_metrics(ports: Mapping[str, str]) -> Answers:

@@ -77,17 +77,14 @@ class MemoryWatch:
         ``self.due`` says when to call this again.
         """
         now = self._clock()
-        # If this call is late, the event loop is busy. Work for longer then, to still make
-        # progress.
-        delay_s = max(0.0, now - self.due)
-        slice_ends_at = now + min(SLICE_S + delay_s / 2, MAX_SLICE_S)
+        slice_ends_at = now + self._slice_length_s(now)
 
         if self._remaining_steps is None:
             self._remaining_steps = self._reclaim_if_needed(now)
 
         for _ in self._remaining_steps:  # Each iteration does one short step.
             step_ended_at = self._clock()
-            if step_ended_at >= slice_ends_at:
+            if step_ended_at >= slice_ends_at:  # Continue in a later call.
                 self._defragment_time_s = self._defragment_time_s + step_ended_at - now
                 self.due = step_ended_at + REST_S
                 return
@@ -95,31 +92,41 @@ class MemoryWatch:
         self._remaining_steps = None  # The attempt is complete, or none was needed.
         self.due = now + CHECK_INTERVAL_S
 
+    def _slice_length_s(self, now: float) -> float:
+        """Return how long to work now. A busy event loop calls late, and so gets longer slices."""
+        delay_s = max(0.0, now - self.due)
+        return min(SLICE_S + delay_s / 2, MAX_SLICE_S)
+
     def _reclaim_if_needed(self, now: float) -> Iterator[None]:
         """Give memory back to the system if the process is too large, yielding after each step.
 
         Trimming returns the heap's free pages. Defragmenting moves entries together to free more
         pages, and costs more. After an attempt, each of the two pauses for a while.
         """
-        # End the pauses early if the number of entries has changed a lot. Entries of a different
-        # size have then replaced the old ones, which is what fragments the heap.
-        entry_count = self._store.hot_index.count
-        count_change = abs(entry_count - self._entries_at_last_attempt)
-        max_normal_change = max(
-            LARGE_CHANGE_SHARE * self._entries_at_last_attempt, LARGE_CHANGE_ENTRIES
-        )
-        if count_change > max_normal_change:
-            self._next_trim_at = self._next_defragment_at = now
+        if self._has_entry_count_changed_much():  # End both pauses early.
+            self._next_trim_at = now
+            self._next_defragment_at = now
 
-        if now < self._next_trim_at or self._resident_bytes() <= self._limit_bytes:
+        if now < self._next_trim_at:
+            return
+        if self._resident_bytes() <= self._limit_bytes:
             return
 
-        self._entries_at_last_attempt = entry_count
+        self._entries_at_last_attempt = self._store.hot_index.count
         max_heap_bytes = MAX_HEAP_FACTOR * self._limit_bytes  # A larger heap is not trimmed here.
         yield from self._trim_heap(max_heap_bytes)
         if now >= self._next_defragment_at:
             yield from self._defragment()
         self._next_trim_at = self._clock() + PAUSE_S
+
+    def _has_entry_count_changed_much(self) -> bool:
+        """Return whether the hot tier has far more or fewer entries than at the last attempt.
+
+        Entries of a different size have then replaced the old ones, which fragments the heap.
+        """
+        old_count = self._entries_at_last_attempt
+        change = abs(self._store.hot_index.count - old_count)
+        return change > max(LARGE_CHANGE_SHARE * old_count, LARGE_CHANGE_ENTRIES)
 
     def _defragment(self) -> Iterator[None]:
         """Defragment in rounds, until the process is small enough or a round frees too little."""

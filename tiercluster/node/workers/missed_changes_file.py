@@ -59,23 +59,32 @@ def save_missed_changes(settings: NodeSettings, closed: StoreClosed) -> StoreClo
         The stop's report ``closed``. If the file was essential but could not be written, the
         report's saved entries are counted as lost.
     """
-    path = settings.data / NAME
     if not closed.missed_changes:
         with suppress(OSError):  # An outdated file is harmless, and only takes space.
-            path.unlink()
+            (settings.data / NAME).unlink()
         return closed
 
-    content = seal(MAGIC, closed.missed_changes)
+    # After a clean close of the disk, which leaves a marker, the file is only a precaution.
+    is_essential = not closed.has_marker
+    is_written = _write(settings, closed.missed_changes, may_use_reserve=is_essential)
+    if is_essential and not is_written:
+        return replace(closed, entries=0, lost=closed.lost + closed.entries)
+    return closed
+
+
+def _write(settings: NodeSettings, missed_changes: bytes, *, may_use_reserve: bool) -> bool:
+    """Write the file, and return whether that has worked. A failure is logged.
+
+    ``may_use_reserve`` allows the use of the emergency disk space that is kept for Raft's log.
+    """
+    path = settings.data / NAME
+    content = seal(MAGIC, missed_changes)
 
     def write_file() -> None:
         replace_file(path, content, mode=0o600)
 
-    # After a clean close of the disk, the file is only a precaution. Otherwise it is essential, and
-    # may use the emergency reserve of disk space that is kept for Raft's log.
-    was_disk_closed_cleanly = closed.has_marker
-    is_essential = not was_disk_closed_cleanly
     try:
-        if is_essential:
+        if may_use_reserve:
             with_reserve(largest_reserve(settings.node_data), write_file)
         else:
             write_file()
@@ -87,6 +96,5 @@ def save_missed_changes(settings: NodeSettings, closed: StoreClosed) -> StoreClo
         log.error("missed_changes_not_saved", error=str(error), effect=effect)
         with suppress(OSError):  # Remove the partial file, because Raft needs the space.
             path.with_suffix(".new").unlink()
-        if is_essential:
-            return replace(closed, entries=0, lost=closed.lost + closed.entries)
-    return closed
+        return False
+    return True

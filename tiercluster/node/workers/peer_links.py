@@ -110,8 +110,7 @@ class PeerLinks:
     def use_map(self, tier_map: TierMap) -> None:
         """Open, renew and close connections so that they match the members of a new tier map.
 
-        Each member gets a main connection, and some get a second one for pings. A member's
-        incarnation changes whenever it rejoins the cluster, as after a restart.
+        Each member gets a main connection, and some get a second one for pings.
         """
         self._map = tier_map
         addresses = self._member_addresses()
@@ -119,23 +118,31 @@ class PeerLinks:
         _keep_only(self._links, addresses)
         _keep_only(self._ping_links, ping_addresses)
 
-        old_incarnations = self._incarnations
-        new_incarnations = {member.id: member.incarnation for member in tier_map.members}
-        self._incarnations = new_incarnations
-        this_node_rejoined = _has_rejoined(
-            old_incarnations.get(self._node, ""), new_incarnations.get(self._node, "")
-        )
+        incarnations = {member.id: member.incarnation for member in tier_map.members}
+        nodes_to_reconnect = self._nodes_to_reconnect(incarnations)
+        self._incarnations = incarnations
 
         for node, address in addresses.items():
             if node not in self._links:
                 self._links[node] = self._connect(node, address, for_pings=False)
-            elif this_node_rejoined or old_incarnations[node] != new_incarnations[node]:
-                # One side has just rejoined, so the old connection may be dead. Writes depend on
-                # it, so reconnect now instead of waiting for ZeroMQ's next attempt.
+            elif node in nodes_to_reconnect:
                 self._renew(node)
 
             if node in ping_addresses and node not in self._ping_links:
                 self._ping_links[node] = self._connect(node, address, for_pings=True)
+
+    def _nodes_to_reconnect(self, new_incarnations: dict[str, str]) -> set[str]:
+        """Return the members whose connection may be dead, because they or this node have rejoined.
+
+        A member gets a new incarnation whenever it rejoins the cluster, as after a restart. Writes
+        depend on these connections, so they must not wait for ZeroMQ's own next attempt.
+        """
+        old_incarnations = self._incarnations
+        own_old_incarnation = old_incarnations.get(self._node, "")
+        own_new_incarnation = new_incarnations.get(self._node, "")
+        if _has_rejoined(own_old_incarnation, own_new_incarnation):
+            return set(self._links)
+        return {node for node in self._links if old_incarnations[node] != new_incarnations[node]}
 
     def _choose_ping_addresses(self, addresses: dict[str, str]) -> dict[str, str]:
         """Return the addresses of the members that get a second connection, for pings.
@@ -230,6 +237,7 @@ class PeerLinks:
             return False
 
         request = Request.to_peer((node, self._map.cluster_id), kind, rid, version, fields, body)
+        # A send may hide new input on a socket from the poller.
         self._poller.sockets_to_recheck.update(link.dialer.sockets)
 
         if kind is _PING and node in self._ping_links:

@@ -97,6 +97,7 @@ class Poller(zmq.Poller):
             sockets_to_recheck.update(ready)  # The caller is about to use these.
             self.must_recheck_all = False
 
+        # Poll all descriptors, but do not wait if a socket is ready already.
         timeout = 0 if ready or seconds < 0 else seconds * self._ticks_per_second
         for descriptor, mask in self._poll.poll(timeout):
             source, watched_events = self._watched[descriptor]

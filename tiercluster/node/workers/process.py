@@ -462,8 +462,9 @@ def _make_consensus(
             first=first,
         )
 
-    # `settings.map` is the address of etcd, if that is used. A Raft non-voter gets no worker.
-    worker = _make_etcd_worker(settings, deliver) if settings.map else raft_workers.first()
+    uses_etcd = bool(settings.map)
+    # With Raft, a node that does not vote gets None.
+    worker = _make_etcd_worker(settings, deliver) if uses_etcd else raft_workers.first()
     return Consensus(worker, make_subscriber, raft_workers, settings.id, saved_state)
 
 
@@ -616,22 +617,29 @@ def _refuse_duplicate_id(settings: NodeSettings, saved: TierMap, keys: CurveKeys
             "directory: stop that node first, or give this one an empty --data and another --id"
         )
 
-    # If this node joins through another one (the seed), also look at its address in that node's
-    # tier map. A new voter has no seed, but the other voters refuse a duplicate themselves.
-    seed_address, _, _ = settings.joins_through.partition(",")
-    seed = greet(seed_address, keys) if seed_address else None
-    if seed is None:
-        return
-    member = seed.tier_map.member(settings.id)
-    if member is None or member.state is not NodeState.UP:
-        return
-
-    address = _find_duplicate(seed.tier_map, settings, keys)
+    address = _find_duplicate_through_seed(settings, keys)
     if address:
         raise StartError(
             f"{settings.id} is already running at {address}: stop that one first, or give this one "
             "another --id"
         )
+
+
+def _find_duplicate_through_seed(settings: NodeSettings, keys: CurveKeys | None) -> str | None:
+    """Look for a duplicate of this node in the tier map of the node that it joins (the seed).
+
+    Return the duplicate's address, or None. A new voter has no seed, but the other voters refuse a
+    duplicate themselves.
+    """
+    seed_address, _, _ = settings.joins_through.partition(",")
+    seed = greet(seed_address, keys) if seed_address else None
+    if seed is None:
+        return None
+
+    member = seed.tier_map.member(settings.id)
+    if member is None or member.state is not NodeState.UP:
+        return None
+    return _find_duplicate(seed.tier_map, settings, keys)
 
 
 def _find_duplicate(

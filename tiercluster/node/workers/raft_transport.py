@@ -147,11 +147,12 @@ class ZmqWire:
                 self._update_addresses(peer)
 
     def use_learner(self, node: str, address: str) -> None:
-        """Connect to a node that is about to become a Raft voter, so that it can test the network.
+        """Connect to the learner, a node that tests the network before it becomes a Raft voter.
 
-        The connection to the previous such node is closed. An empty ``node`` only closes it.
+        The connection to the previous learner is closed. ``node`` is empty if there is no new one.
         """
-        if node == self._learner and address == self._peers[node]:
+        is_already_connected = node == self._learner and address == self._peers[node]
+        if is_already_connected:
             return
 
         if self._learner is not None:
@@ -159,7 +160,8 @@ class ZmqWire:
             self._dialers.pop(self._learner).close()
             self._learner = None
 
-        if node and node not in self._peers and _is_address(address):
+        is_new_peer = bool(node) and node not in self._peers
+        if is_new_peer and _is_address(address):
             self._learner = node
             self._peers[node] = address
             self._dialers[node] = Dialer(self._make_opener(), address, self._keys_of(node))
@@ -205,7 +207,8 @@ class ZmqWire:
             else:
                 self._deliver_messages()
 
-        # A reused descriptor is distrusted until its old connection's messages have been read.
+        # The system reuses file descriptors, so a queued message may seem to come from a newer
+        # connection. Trust a reused descriptor again once no such message can be left.
         self._connections.end_doubts()
 
     def wake(self) -> None:

@@ -118,12 +118,7 @@ class MapSaver:
         if not state.map.members or state.map.digest == self._written.map.digest:
             return
 
-        # If the file has vanished, someone may be deleting the data directory, and a new file would
-        # make that fail. So wait for one pause before writing it again, unless the node is
-        # stopping.
-        has_vanished = self._has_written and not self._path.exists()
-        has_already_waited = self._must_retry
-        if has_vanished and not has_already_waited and not self._closing.is_set():
+        if self._should_wait_for_deletion():
             self._must_retry = True
             return
 
@@ -144,3 +139,13 @@ class MapSaver:
             self._written = state
             self._has_written = True
             self._must_retry = False
+
+    def _should_wait_for_deletion(self) -> bool:
+        """Return whether to put off a write for one pause, because the file has vanished.
+
+        Someone may be deleting the data directory, and a new file would make that fail.
+        """
+        has_already_waited = self._must_retry
+        if has_already_waited or self._closing.is_set():
+            return False
+        return self._has_written and not self._path.exists()

@@ -372,14 +372,12 @@ class ShardWorker:
         if reply.kind is _HELLO and type(reply.fields) is Welcome:
             reply = self._with_ticket(identity, reply)
 
-        # ZeroMQ cannot report when a large encrypted reply has left its memory. So send a tiny
-        # message after the reply, which the port tracks instead.
+        # A large encrypted reply is followed by a tiny message, to track when it has been sent.
         trailer = None
         if self._needs_trailers and len(reply.body) >= RECEIPT_BYTES:
-            notice = Reply(Kind.RECEIVING, 0, reply.map_version, reply.clock_ms, Status.OK, Ack())
-            trailer = encode_reply(notice)
+            trailer = _make_trailer(reply)
 
-        now = reply.clock_ms / 1000
+        now = reply.clock_ms / 1000  # The reply has the current time.
         return self._clients.send(identity, encode_reply(reply), now, trailer)
 
     def _with_ticket(self, identity: bytes, welcome: Reply) -> Reply:
@@ -401,3 +399,13 @@ class ShardWorker:
     def link_peers(self, tier_map: TierMap) -> None:
         self._poller.must_recheck_all = True
         self._peers.use_map(tier_map)
+
+
+def _make_trailer(reply: Reply) -> list[bytes]:
+    """Encode a tiny message without effect, to send after a large encrypted reply.
+
+    ZeroMQ cannot report when such a reply has left its memory, so the port tracks this instead.
+    """
+    request_id = 0  # It answers no request.
+    notice = Reply(Kind.RECEIVING, request_id, reply.map_version, reply.clock_ms, Status.OK, Ack())
+    return encode_reply(notice)

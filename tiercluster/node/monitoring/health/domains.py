@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of
@@ -106,24 +106,31 @@ def most_overloaded_machine(tier_map: TierMap) -> Overload | None:
     if are_keys_moving or not are_hosts_known:
         return None
 
-    # Count the copies of slots that each machine gets while all members are up.
+    actual_copies = _copies_by_machine(tier_map)
+    fair_copies = _fair_copies(tier_map, machines=actual_copies.keys())
+    overloads = [
+        Overload(machine, factor=copies / fair_copies[machine])
+        for machine, copies in actual_copies.items()
+        if copies > OVERLOAD_FACTOR * fair_copies[machine] + ROUNDING_SLOTS
+    ]
+    return max(overloads, key=lambda overload: overload.factor, default=None)
+
+
+def _copies_by_machine(tier_map: TierMap) -> Counter[str]:
+    """Count the copies of slots that each machine gets while all members are up."""
     machine_by_node = {member.id: member.machine for member in tier_map.present}
     nodes_by_slot = ring_of(tier_map).best(among=machine_by_node.keys(), count=tier_map.copies)
-    actual_copies = Counter(machine_by_node[node] for nodes in nodes_by_slot for node in nodes)
+    return Counter(machine_by_node[node] for nodes in nodes_by_slot for node in nodes)
 
-    # A machine's fair share is in proportion to the weights of its members.
+
+def _fair_copies(tier_map: TierMap, machines: Iterable[str]) -> dict[str, float]:
+    """Return how many copies of slots each machine would get in proportion to its weight."""
     total_weight = sum(member.weight for member in tier_map.present)
-    fair_copies = dict.fromkeys(actual_copies, 0.0)
+    fair_copies = dict.fromkeys(machines, 0.0)
     for member in tier_map.present:
         if member.machine in fair_copies:
             fair_copies[member.machine] += SLOTS * tier_map.copies * member.weight / total_weight
-
-    overloads = [
-        Overload(machine, factor=actual_copies[machine] / fair_share)
-        for machine, fair_share in fair_copies.items()
-        if actual_copies[machine] > OVERLOAD_FACTOR * fair_share + ROUNDING_SLOTS
-    ]
-    return max(overloads, key=lambda overload: overload.factor, default=None)
+    return fair_copies
 
 
 def shared_votes(tier_map: TierMap) -> SharedVotes | None:
@@ -140,18 +147,29 @@ def shared_votes(tier_map: TierMap) -> SharedVotes | None:
         votes_by_domain = Counter(domain_of(voter) for voter in voters)
         domain, votes = votes_by_domain.most_common(1)[0]
         is_single_point_of_failure = votes > 1 and votes >= total_votes / 2
-        if not is_single_point_of_failure:
-            continue
-
-        # Suggest moving one of these votes elsewhere, unless that only moves the problem.
-        voters_in_domain = [voter for voter in voters if domain_of(voter) == domain]
-        replacement = best_new_voter(tier_map, instead_of=voters_in_domain[-1].id)
-        if replacement is not None:
-            votes_in_new_domain = votes_by_domain[domain_of(replacement)] + 1
-            if votes_in_new_domain >= votes:
-                replacement = None
-        return SharedVotes(domain, voters_in_domain, replacement)
+        if is_single_point_of_failure:
+            voters_in_domain = [voter for voter in voters if domain_of(voter) == domain]
+            replacement = _better_placed_voter(
+                tier_map, voters_in_domain[-1], votes_by_domain, domain_of
+            )
+            return SharedVotes(domain, voters_in_domain, replacement)
     return None
+
+
+def _better_placed_voter(
+    tier_map: TierMap,
+    old_voter: Member,
+    votes_by_domain: Counter[FailureDomain],
+    domain_of: Callable[[Member], FailureDomain],
+) -> Member | None:
+    """Suggest a member to replace a voter; None if that would only move the problem elsewhere."""
+    new_voter = best_new_voter(tier_map, instead_of=old_voter.id)
+    if new_voter is None:
+        return None
+
+    votes_in_old_domain = votes_by_domain[domain_of(old_voter)]
+    votes_in_new_domain = votes_by_domain[domain_of(new_voter)] + 1
+    return new_voter if votes_in_new_domain < votes_in_old_domain else None
 
 
 def shared_host(tier_map: TierMap) -> str | None:
@@ -189,6 +207,7 @@ def best_new_voter(tier_map: TierMap, instead_of: str) -> Member | None:
     votes_by_domain = Counter(voter.domain for voter in remaining_voters)
 
     def nearby_votes(member: Member) -> tuple[bool, int]:
+        """Return a sort key: whether its machine has a voter, and then its zone's votes."""
         return member.machine in machines_with_voter, votes_by_domain[member.domain]
 
     return min(candidates, key=nearby_votes, default=None)

@@ -448,10 +448,7 @@ def _merge(machine: Machine, similar: list[Finding]) -> Finding:
     For example, four findings "... is DOWN" become one about "n1 (all 4 shards)". The finding of
     the first affected member supplies the text and the advice.
     """
-    # Put the findings in the order of the machine's members.
-    ordered = [
-        finding for member in machine.members for finding in similar if member.id in finding.nodes
-    ]
+    ordered = _in_order_of_members(machine, similar)
     first = ordered[0]
 
     # A finding's target is a member, or one tier of a member.
@@ -465,7 +462,8 @@ def _merge(machine: Machine, similar: list[Finding]) -> Finding:
         label = f"{machine_target} (all {all_members})"
     else:
         share = f"{len(targets)} of {all_members}"
-        label = f"{machine_target} ({share}: {listed(_node_of(target) for target in targets)})"
+        affected_nodes = listed(_node_of(target) for target in targets)
+        label = f"{machine_target} ({share}: {affected_nodes})"  # "n1 (1 of 4 shards: n1.2)"
 
     return replace(
         first,
@@ -475,6 +473,12 @@ def _merge(machine: Machine, similar: list[Finding]) -> Finding:
         merged_targets=targets,
         share=share,
     )
+
+
+def _in_order_of_members(machine: Machine, similar: list[Finding]) -> list[Finding]:
+    return [
+        finding for member in machine.members for finding in similar if member.id in finding.nodes
+    ]
 
 
 def _merged_text(similar: Sequence[Finding], label: str) -> str:
@@ -991,24 +995,29 @@ def _check_unfinished_copying(view: View, member: Member) -> Iterator[Finding]:
         yield Finding(FindingKind.NO_ROOM, node, f"{node} {backfill.text}", advice)
         return
 
-    status = view.status_of(node)
-    parts_to_copy = status.count("parts_to_copy")
     if backfill.slots:
         text = f"{node} {backfill.text}"
         # While the member is still syncing, another finding already shows its progress.
         if backfill.waits_for is None and not member.backfilling:
             text += _backfill_progress(view, node)
-    elif parts_to_copy:
-        text = f"{node} is checking or making the replicas of {large_value_parts(parts_to_copy)}"
-    elif status.count("rows_to_copy"):
-        text = (
-            f"{node} is checking or making the replicas of its expensive and frequently read values"
-        )
-    elif status.count("scrub_hurries"):  # 1 during an urgent check of the whole disk
-        text = f"{node} is searching its disk for missing or damaged copies"
-    else:
+        yield Finding(FindingKind.LACKS_COPIES, node, text, _ADVICE_TO_WAIT)
         return
-    yield Finding(FindingKind.LACKS_COPIES, node, text, _ADVICE_TO_WAIT)
+
+    repair = _describe_repair_work(view.status_of(node))
+    if repair is not None:
+        yield Finding(FindingKind.LACKS_COPIES, node, f"{node} {repair}", _ADVICE_TO_WAIT)
+
+
+def _describe_repair_work(status: NodeStatus) -> str | None:
+    """Say which single values a node is copying or checking, as in "is ..."; None if none."""
+    parts_to_copy = status.count("parts_to_copy")
+    if parts_to_copy:
+        return f"is checking or making the replicas of {large_value_parts(parts_to_copy)}"
+    if status.count("rows_to_copy"):
+        return "is checking or making the replicas of its expensive and frequently read values"
+    if status.count("scrub_hurries"):  # 1 during an urgent check of the whole disk
+        return "is searching its disk for missing or damaged copies"
+    return None
 
 
 def _check_disk_size(view: View, member: Member) -> Iterator[Finding]:

@@ -46,15 +46,17 @@ class RoundRobin(Generic[T]):
         self._next_index = start + self._batch_size
         batch = peers[start : self._next_index]
 
-        # Forget what is known about the members in this batch, since they are about to answer anew.
         skipped = {member.id for member in peers} - {member.id for member in batch}
-        self._silent &= skipped  # those that did not answer their last poll
+        self._remember_only(skipped)  # The members in the batch are about to answer anew.
+        return replace(tier_map, members=tuple(batch))
+
+    def _remember_only(self, skipped: set[str]) -> None:
+        """Forget the results of the last polls, except for the members that are skipped now."""
+        self._silent &= skipped
         self.statuses = {node: status for node, status in self.statuses.items() if node in skipped}
 
         # The health checks must not mistake a skipped member for one that does not answer.
         self.unasked = frozenset(skipped - self._silent)
-
-        return replace(tier_map, members=tuple(batch))
 
     def record_answers(self, asked: TierMap, statuses: Mapping[str, T]) -> None:
         """Store the answers of the members that were just polled, and note which did not answer."""
