@@ -245,12 +245,14 @@ class AccessCheck:
         full_prefix = _guarded_prefix(selector)
         namespace_length = full_prefix[0]
         user_prefix_length = len(full_prefix) - 1 - namespace_length
+        deletes_internal_keys = selector != EVERYTHING and is_internal(full_prefix)
+
         self._audit.note(
             "prefix_delete_requested",
             sender.name,
             namespace=_namespace_label(scope_of(full_prefix)),
             prefix_bytes=user_prefix_length,  # The prefix itself may contain a secret.
-            internal=selector != EVERYTHING and is_internal(full_prefix),
+            internal=deletes_internal_keys,
         )
 
 

@@ -169,7 +169,7 @@ class ColdStore:
         # As a second safeguard, each opening ("session") gets a new id, which the marker lacks.
         remove_marker(self._path)
         self._start_session(directory, last_close.store, last_close.segments)
-        return Opened(last_close.marker, last_close.index, note, ledger)
+        return Opened(marker=last_close.marker, index=last_close.index, note=note, ledger=ledger)
 
     def _open_directory(self) -> ColdDirectory:
         if not self._may_open:
@@ -570,6 +570,7 @@ class ColdStore:
         required_directory = self._path if is_in_data_directory else parent
         if not os.path.isdir(required_directory):
             raise gone(f"{required_directory} is missing")
+
         self._reopen(expected_commits)
 
     def _is_open_on_original_disk(self) -> bool:

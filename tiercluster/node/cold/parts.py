@@ -590,7 +590,8 @@ class _Transfer:
         command = self._command
         buffer = self._get_buffer(max_pieces=RELAYED_PIECES)
         for start in pieces(command.start, command.end):  # Files are handled in fixed-size pieces.
-            buffer_offset = len(command.head) + start - command.start
+            bytes_done = start - command.start
+            buffer_offset = len(command.head) + bytes_done
             piece_bytes = min(command.end - start, bytes_of(piece_count=1))
             piece = buffer[buffer_offset : buffer_offset + piece_bytes]
             if command.is_write:

@@ -683,7 +683,7 @@ class TcpClient(Connection):
         self.start_requests()
 
         if self.has_waiting_requests:
-            # Estimate their memory from above. `start_requests` sets the exact size later.
+            # Count an upper bound on their memory. `start_requests` sets the exact size later.
             self.held_bytes += len(data) + reader.held_bytes
         elif self.held_bytes:
             # Memory is held although no request waits, so a request is only partly received.

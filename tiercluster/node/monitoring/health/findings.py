@@ -815,7 +815,8 @@ def _check_member(view: View, member: Member) -> Iterator[Finding]:
         yield Finding(FindingKind.SILENT, node, text, _advice_on_silence(view, member), summary)
 
     yield from _check_member_has_keys(view, member)
-    if member.stopping and member.can_hold_entries and not view.map.is_stopped:
+    is_handing_keys_over = member.stopping and member.can_hold_entries
+    if is_handing_keys_over and not view.map.is_stopped:
         text = f"{node} is stopping, and is still handing its keys over"
         yield Finding(FindingKind.STOPPING, node, text, _ADVICE_TO_WAIT)
 
@@ -1027,8 +1028,10 @@ def _check_disk_size(view: View, member: Member) -> Iterator[Finding]:
     member needs is estimated from what the members with larger disks hold.
     """
     status = view.statuses.get(member.id)
-    if status is None or view.map.copies == 1 or not _has_usable_disk(view, member):
+    if status is None or not _has_usable_disk(view, member):
         return
+    if view.map.copies == 1:
+        return  # The cluster keeps no replicas.
     if view.tier(member.id, Tier.COLD).note is TierNote.SHRUNK:
         return  # `_check_working_tier` already reports the lack of space.
 
