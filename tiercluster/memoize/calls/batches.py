@@ -150,6 +150,33 @@ class _CallState:
     sampled_kind: tuple[Key, bool] | None = None
     sampled_at: float = -inf
 
+    @property
+    def has_more_batches(self) -> bool:
+        return self.started_item_count < len(self.missing_keys)
+
+    def note_finished_run(self, keys: Sequence[Key], elapsed_s: float) -> None:
+        """Allow claiming ahead if the current batch was quick, and its ``keys`` are unchanged."""
+        last_key_at_lookup = self.missing_keys[self.started_item_count - 1]
+        are_keys_unchanged = keys[-1] == last_key_at_lookup
+        self.may_claim_ahead = elapsed_s < QUICK_BATCH_S and are_keys_unchanged
+
+
+class _ReadPace:
+    """Chooses how many values to ask for in one request, so that it ends within the timeout."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self._quick_read_s = QUICK_READ_FRACTION * timeout_s
+        self.keys_per_request = MIN_READ_SIZE
+
+    def adjust(self, hit_count: int, elapsed_s: float) -> None:
+        """Halve the size of requests after a slow read, and double it after a quick one."""
+        # A read that mostly missed says nothing about how long the values take to arrive.
+        has_mostly_hit = hit_count > self.keys_per_request / 2
+        if elapsed_s > self._quick_read_s:
+            self.keys_per_request = max(self.keys_per_request // 2, MIN_READ_SIZE)
+        elif has_mostly_hit:
+            self.keys_per_request = min(self.keys_per_request * 2, MAX_READ_SIZE)
+
 
 def batch_caching(
     function: Any, batch_size: int, progress: bool, options: dict[str, Any]
@@ -316,28 +343,37 @@ class BatchedCalls(CachedCalls):
     def _delete_by_prefixes(self, prefixes: Sequence[str]) -> Procedure[bool]:
         """Delete all results with these key prefixes, and return whether there were any."""
         deleted_keys: list[str] = []
-
-        def delete_each() -> Procedure[None]:
-            last_error = None
-            for prefix in prefixes:
-                try:
-                    keys = yield from scans.delete_group(self._api, prefix)
-                    deleted_keys.extend(keys)
-                except TierclusterError as error:
-                    if not self._api.options.misses_on_error:
-                        raise
-                    # The user has chosen to ignore errors and will not retry, so delete the rest.
-                    last_error = error
-            if last_error is not None:
-                raise last_error
+        delete_results = self._delete_each_prefix(prefixes, on_deleted=deleted_keys.extend)
 
         # Other cached functions may have used these results, so invalidate their results as well.
-        delete_all = self._call_tags.invalidate_after(self._api, delete_each(), prefixes)
+        delete_all = self._call_tags.invalidate_after(self._api, delete_results, prefixes)
         yield from self._api.errors.or_miss(delete_all, fallback=None)
 
         # Record the deletion, so that `explain` can give it as the reason for the next miss.
         yield from self._catalog.invalidate(deleted_keys)
         return bool(deleted_keys)
+
+    def _delete_each_prefix(
+        self, prefixes: Sequence[str], on_deleted: Callable[[list[str]], None]
+    ) -> Procedure[None]:
+        """Delete the keys under each prefix, and pass the deleted keys to ``on_deleted``.
+
+        A user who has chosen to ignore the cache's errors will not retry. For that user, one
+        failure must not stop the other deletions, so the error is raised only at the end.
+        """
+        last_error = None
+        for prefix in prefixes:
+            try:
+                deleted_keys = yield from scans.delete_group(self._api, prefix)
+                on_deleted(deleted_keys)
+            except TierclusterError as error:
+                user_ignores_errors = self._api.options.misses_on_error
+                if not user_ignores_errors:
+                    raise
+                last_error = error
+
+        if last_error is not None:
+            raise last_error
 
     def _custom_keys(self, batch: Batch) -> Procedure[list[Key]]:
         """Return the distinct keys that ``key=`` gives the items. An item may have none."""
@@ -448,17 +484,18 @@ class BatchedCalls(CachedCalls):
         self._payoff.has_slow_keys = shared_call.check_s > NOTICEABLE_CHECK_S
 
         scheme = self._keys.scheme
-        if earlier is not None and isinstance(scheme, DefaultKeys):
+        if not isinstance(scheme, DefaultKeys):  # The user makes the keys, through ``key=``.
+            item_calls = self._derive_item_calls(batch, shared_call, torch_mode())
+            return _BatchKeys(shared_call, item_calls)
+
+        if earlier is not None:
             items = batch.values_to_hash(self.tracking.ignored)
             if scheme.are_item_keys_current(earlier.shared_call, shared_call, items):
                 return _BatchKeys(shared_call, earlier.item_calls)
 
-        derive_item_calls = partial(self._derive_item_calls, batch, shared_call, torch_mode())
-        may_read_files = isinstance(scheme, DefaultKeys)
-        if may_read_files:
-            item_calls = yield FileWork(derive_item_calls)  # an async client uses a thread
-        else:
-            item_calls = derive_item_calls()
+        # Hashing an item that is a path reads its file, which an async client does in a thread.
+        hash_items = partial(self._derive_item_calls, batch, shared_call, torch_mode())
+        item_calls = yield FileWork(hash_items)
         return _BatchKeys(shared_call, item_calls)
 
     def _derive_shared_call(self, batch: Batch) -> Call:
@@ -611,29 +648,40 @@ class BatchedCalls(CachedCalls):
         index_by_key = {key: index for index, key in enumerate(keys)}
         all_rows = dict(lookup.cached_rows)
         missing_indexes = [index for key, index in index_by_key.items() if key not in all_rows]
+        missing_keys = [keys[index] for index in missing_indexes]
 
         # Every item that is not computed counts as a hit, even the repetition of a missing item.
         if mode == switches.ON:
             self._api.lookups.hits += len(keys) - len(missing_indexes)
 
-        missing_keys = [keys[index] for index in missing_indexes]
         call_state = _CallState(mode, missing_keys, EarlyClaims(self._api), Overlap(self.caveats))
 
         def compute_batches() -> Procedure[None]:
-            with self._progress_bar(total=len(index_by_key), cached=len(all_rows)) as advance:
-                for indexes in self._in_batches(missing_indexes):
-                    yield from ignoring_bugs(self._claim_keys_ahead(call_state), self.caveats)
-                    call_state.started_item_count += len(indexes)
-
-                    next_batch = batch.select(indexes)
-                    missed = lookup.select(indexes)
-                    new_rows = yield from self._fill_batch(next_batch, missed, call_state)
-                    for index, row in zip(indexes, new_rows, strict=True):
-                        all_rows[keys[index]] = row
-                    advance(len(indexes))
+            new_rows = yield from self._fill_batches(batch, lookup, missing_indexes, call_state)
+            all_rows.update(zip(missing_keys, new_rows, strict=True))
 
         yield from self._run_and_clean_up(compute_batches(), call_state)
         return all_rows
+
+    def _fill_batches(
+        self, whole_call: Batch, lookup: _Lookup, missing_indexes: list[int], call_state: _CallState
+    ) -> Procedure[list[Row]]:
+        """Compute and store a call's missing items, ``batch_size`` at a time. Return their rows."""
+        cached_count = len(lookup.cached_rows)
+        total_count = cached_count + len(missing_indexes)
+
+        new_rows: list[Row] = []
+        with self._progress_bar(total=total_count, cached=cached_count) as advance_bar:
+            for indexes in self._in_batches(missing_indexes):
+                # Reserve the keys of several batches at once, if that saves time.
+                yield from ignoring_bugs(self._claim_keys_ahead(call_state), self.caveats)
+                call_state.started_item_count += len(indexes)
+
+                batch = whole_call.select(indexes)
+                batch_keys = lookup.select(indexes)
+                new_rows += yield from self._fill_batch(batch, batch_keys, call_state)
+                advance_bar(len(indexes))
+        return new_rows
 
     def _run_and_clean_up(
         self, compute_batches: Procedure[None], call_state: _CallState
@@ -649,9 +697,7 @@ class BatchedCalls(CachedCalls):
 
     def _prepare_next_batch(self, call_state: _CallState) -> Procedure[None]:
         """Before a quick batch is stored, take the claims that would have to wait for that."""
-        if call_state.may_claim_ahead and call_state.started_item_count < len(
-            call_state.missing_keys
-        ):
+        if call_state.may_claim_ahead and call_state.has_more_batches:
             yield from ignoring_bugs(self._claim_keys_ahead(call_state), self.caveats)
 
     def _claim_keys_ahead(self, call_state: _CallState) -> Procedure[None]:
@@ -662,20 +708,21 @@ class BatchedCalls(CachedCalls):
         together. A slow batch claims its own keys when it starts.
         """
         early_claims = call_state.early_claims
-        start = call_state.started_item_count  # the index of the next batch's first item
-
-        unused = early_claims.unused
-        is_next_batch_claimed = bool(unused) and unused[0].key == call_state.missing_keys[start]
-        if call_state.may_claim_ahead and is_next_batch_claimed:
+        if not call_state.may_claim_ahead:  # Leftover claims might expire before they are used.
+            yield from early_claims.withdraw()
             return
 
-        # Release the leftover claims. Either their keys have changed, or the batches have become
-        # so slow that the claims might expire before they are used.
+        start = call_state.started_item_count  # the index of the next batch's first item
+        next_key = call_state.missing_keys[start]
+        if early_claims.unused and early_claims.unused[0].key == next_key:
+            return  # An earlier request has claimed the next batch's keys.
+
+        # Any leftover claims are for keys that have changed since, and so are useless.
         yield from early_claims.withdraw()
 
         batch_size = self._batching.batch_size
         batches_per_request = MAX_BULK_KEYS // batch_size
-        if call_state.may_claim_ahead and batches_per_request > 1:
+        if batches_per_request > 1:
             end = start + batches_per_request * batch_size
             yield from early_claims.take(call_state.missing_keys[start:end])
 
@@ -708,14 +755,7 @@ class BatchedCalls(CachedCalls):
 
         call_by_key = {call.key: call for call in keys.item_calls}
         distinct_calls = list(call_by_key.values())
-
-        # If another cached function is calling this one, its result depends on the same files,
-        # and must be invalidated whenever one of these items is.
-        if is_watched():
-            record_files(keys.shared_call.including(keys.item_calls).keyed_paths)
-        outer_run = current_inheritance()
-        if outer_run is not None:
-            yield from self._pass_dependencies_to(outer_run, distinct_calls)
+        yield from self._report_to_calling_function(keys, distinct_calls)
 
         if mode == switches.ON:
             return (yield from self._read_and_log(batch, keys, distinct_calls, started_at))
@@ -725,6 +765,20 @@ class BatchedCalls(CachedCalls):
         args, kwargs = batch.arguments()
         yield from self._invalidate_under_former_names(args, kwargs)
         return _Lookup(keys.shared_call, keys.item_calls, cached_rows={})
+
+    def _report_to_calling_function(
+        self, keys: _BatchKeys, distinct_calls: list[Call]
+    ) -> Procedure[None]:
+        """If a cached function is calling this one, make its result depend on these items.
+
+        That result depends on the same files, and must be invalidated whenever an item is.
+        """
+        if is_watched():
+            record_files(keys.shared_call.including(keys.item_calls).keyed_paths)
+
+        outer_run = current_inheritance()
+        if outer_run is not None:
+            yield from self._pass_dependencies_to(outer_run, distinct_calls)
 
     def _read_and_log(
         self, batch: Batch, keys: _BatchKeys, distinct_calls: list[Call], started_at: float
@@ -754,23 +808,25 @@ class BatchedCalls(CachedCalls):
         The keys of a script's function contain the name of its project. So after the project is
         renamed, the rows that were stored earlier are under other keys.
         """
+        # Each of these is this same function, as it was under one of the old names.
         former_functions = yield from self._find_under_former_names_after_miss()
         for former in former_functions:
             started_at = monotonic()
-            missing_index_by_key = {
+            index_by_missing_key = {
                 key: index for index, key in enumerate(lookup.keys) if key not in lookup.cached_rows
             }
-            if not missing_index_by_key:
+            if not index_by_missing_key:
                 return
 
-            # ``former`` is this same function under the old name. Derive and read its keys.
-            missing_batch = batch.select(list(missing_index_by_key.values()))
-            former_keys = yield from former._derive_keys(missing_batch)
-            former_rows = yield from former._read_rows(former_keys.item_calls, started_at)
+            # Derive the old keys of the missing items, and read them.
+            missing_items = batch.select(list(index_by_missing_key.values()))
+            old_keys = yield from former._derive_keys(missing_items)
+            rows_by_old_key = yield from former._read_rows(old_keys.item_calls, started_at)
 
-            for key, former_call in zip(missing_index_by_key, former_keys.item_calls, strict=True):
-                if former_call.key in former_rows:
-                    lookup.cached_rows[key] = former_rows[former_call.key]
+            # Add each row that was found under the key that its item has now.
+            for new_key, old_call in zip(index_by_missing_key, old_keys.item_calls, strict=True):
+                if old_call.key in rows_by_old_key:
+                    lookup.cached_rows[new_key] = rows_by_old_key[old_call.key]
 
     def _report_misses(self, lookup: _Lookup) -> None:
         """Warn of changed libraries and secrets, and count the lost time if no item has hit."""
@@ -800,32 +856,40 @@ class BatchedCalls(CachedCalls):
         the number of keys in a request starts small, and grows while values arrive quickly.
         """
         values: dict[Key, Any] = {}
-        read_size = MIN_READ_SIZE
-        expects_misses = False
+        pace = _ReadPace(self._api.options.timeout)
+        has_mostly_missed = False
         position = 0
         while position < len(calls):
-            # Misses do not let ``read_size`` grow, since the next items may have huge values. To
-            # get past many misses quickly, take a larger page, and first ask which keys exist.
-            page_size = MAX_READ_SIZE if expects_misses else read_size
+            # Misses do not let the pace grow, since later items may still have huge values. So take
+            # a large page to get past them quickly. `_read_page` then skips the absent keys.
+            page_size = MAX_READ_SIZE if has_mostly_missed else pace.keys_per_request
             page = calls[position : position + page_size]
             position += len(page)
 
-            unread = page
-            if len(page) > read_size:
-                existing = yield from self._api.errors.or_recompute(self._select_stored(page))
-                unread = existing or []  # if the request has failed, the whole page misses
-
-            hits_in_page = 0
-            while unread:
-                chunk = unread[:read_size]
-                unread = unread[read_size:]
-                started_at = monotonic()
-                hit_count = yield from self._read_chunk(chunk, into=values)
-                read_size = self._next_read_size(read_size, hit_count, monotonic() - started_at)
-                hits_in_page += hit_count
-
-            expects_misses = hits_in_page <= len(page) / 2
+            hit_count = yield from self._read_page(page, pace, into=values)
+            has_mostly_missed = hit_count <= len(page) / 2
         return values
+
+    def _read_page(
+        self, calls: list[Call], pace: _ReadPace, into: dict[Key, Any]
+    ) -> Procedure[int]:
+        """Read the cached values of these calls into a dict, and return how many were found."""
+        # If the calls need several requests, first ask which of them have a value at all.
+        unread = calls
+        if len(calls) > pace.keys_per_request:
+            stored = yield from self._api.errors.or_recompute(self._select_stored(calls))
+            unread = stored or []  # if that request has failed, all the calls miss
+
+        total_hit_count = 0
+        while unread:
+            chunk = unread[: pace.keys_per_request]
+            unread = unread[len(chunk) :]
+
+            started_at = monotonic()
+            hit_count = yield from self._read_chunk(chunk, into=into)
+            pace.adjust(hit_count, elapsed_s=monotonic() - started_at)
+            total_hit_count += hit_count
+        return total_hit_count
 
     def _select_stored(self, calls: list[Call]) -> Procedure[list[Call]]:
         """Return those calls that have an entry under one of the keys that a read would try."""
@@ -840,16 +904,17 @@ class BatchedCalls(CachedCalls):
         return [calls[index] for index in sorted(stored)]
 
     def _read_chunk(self, calls: list[Call], into: dict[Key, Any]) -> Procedure[int]:
-        """Read the cached values of these calls into a dict, and return how many were found."""
+        """Read these calls' values into a dict with one bulk read. Return how many were found."""
         size_before = len(into)
         read = self._api.read_many([call.key for call in calls], into)
         yield from self._api.errors.or_recompute(read, self._variants.on_unreadable_result)
 
-        # A call may have further results ("variants"), computed from other files or settings.
-        # Few functions have any, so they are read only once `detect_variants` has seen some.
-        hit_count = len(into) - size_before
-        if hit_count < len(calls):
-            yield from self._variants.detect_variants(calls)
+        # A call that has missed may have a result under an alternative key (a "variant"), computed
+        # from other files. Few functions have such results, so first find out whether this one has.
+        has_misses = len(into) - size_before < len(calls)
+        if has_misses:
+            yield from self._variants.detect_variants(calls)  # may set `searches_all_variants`
+
         if self._keys.scheme.searches_all_variants:
             missed_calls = [call for call in calls if call.key not in into]
             variant_values = yield from self._read_variants(missed_calls)
@@ -865,15 +930,6 @@ class BatchedCalls(CachedCalls):
             for call, choice in zip(calls, choices, strict=True)
             if choice.cached is not None
         }
-
-    def _next_read_size(self, read_size: int, hit_count: int, elapsed_s: float) -> int:
-        """Halve the number of items per read after a slow read, and double it after a quick one."""
-        if elapsed_s > QUICK_READ_FRACTION * self._api.options.timeout:
-            return max(read_size // 2, MIN_READ_SIZE)
-        # A read that mostly missed says nothing about how long the values take to arrive.
-        if hit_count > read_size / 2:
-            return min(read_size * 2, MAX_READ_SIZE)
-        return read_size
 
     # --- computing rows ---------------------------------------------------------------------------
 
@@ -992,12 +1048,7 @@ class BatchedCalls(CachedCalls):
             for index in sampled_indexes:
                 results[index] = cast(Storable, results[index])._replace(has_record=True)
 
-            # If batches are quick and do not change the keys, one request can reserve (claim) the
-            # keys of the next several batches.
-            was_quick = run.cost_s * len(item_calls) < QUICK_BATCH_S
-            last_key_at_lookup = call_state.missing_keys[call_state.started_item_count - 1]
-            are_keys_unchanged = keys[-1] == last_key_at_lookup
-            call_state.may_claim_ahead = was_quick and are_keys_unchanged
+            call_state.note_finished_run(keys, elapsed_s=run.cost_s * len(item_calls))
             return results
 
         fill = CacheFill(
@@ -1046,17 +1097,13 @@ class BatchedCalls(CachedCalls):
 
         result_rows = call_user_code(self._split_result, result, batch)
 
-        # Each row is stored with a trace: the files and variables that a later hit must check.
-        # Building the traces fails if an input has changed during the run, or cannot be checked.
-        traces: list[bytes] = []
-        reason_not_stored = None
-        try:
-            traces = yield from _build_item_traces(run, whole_call, result, batch.items)
-        except TierclusterError as error:
-            reason_not_stored = yield from self._decorated.context.report_refusal(error)
+        traces, reason_not_stored = yield from self._try_building_traces(
+            run, whole_call, result, batch.items
+        )
         if not are_keys_current:
             reason_not_stored = INPUTS_CHANGED
 
+        # The modules that the function has imported are part of its keys. Let later calls know.
         yield from run.record_imports(self._catalog, item_calls, self._ttl_s)
 
         return _BatchRun(
@@ -1066,6 +1113,22 @@ class BatchedCalls(CachedCalls):
             cost_s=elapsed_s / len(item_calls),
             busy_s=None if busy_s is None else busy_s / len(item_calls),
         )
+
+    def _try_building_traces(
+        self, run: Run, whole_call: Call, result: Any, items: list[Any]
+    ) -> Procedure[tuple[list[bytes], str | None]]:
+        """Return each item's trace: the files and variables that a later hit must check.
+
+        Returns:
+            The traces and None. If an input has changed during the run, or cannot be checked,
+            no traces and the reason.
+        """
+        try:
+            traces = yield from _build_item_traces(run, whole_call, result, items)
+        except TierclusterError as error:
+            reason = yield from self._decorated.context.report_refusal(error)
+            return [], reason
+        return traces, None
 
     def _are_keys_still_valid(self, item_calls: list[Call]) -> bool:
         """Return False if another thread has changed an argument since the keys were derived."""
@@ -1103,29 +1166,13 @@ class BatchedCalls(CachedCalls):
         has_record = not are_many_and_quick
         persist = self._choose_persistence(run.cost_s * len(call_state.missing_keys))
 
-        @cache  # The rows mostly have the same metadata, and the same trace (list of inputs).
-        def with_run_details(metadata: Metadata, trace: bytes) -> Metadata:
-            return metadata._replace(
-                cost_s=run.cost_s,
-                keeps_cost=not has_record,  # statistics normally take the cost from the record
-                busy_s=run.busy_s,
-                persist=persist,
-                trace=trace,
-            )
+        # The rows mostly have the same metadata and trace (list of inputs), so reuse the result.
+        add_details = partial(_with_run_details, run, persist=persist, has_record=has_record)
+        with_run_details = cache(add_details)
 
-        # Hot path: usually all rows are numbers, to which nothing can object, and are alike.
+        # Hot path: usually all rows are alike, and are then built without a loop in Python.
         first_metadata = item_metadata[0]
-        are_all_storable = (
-            run.reason_not_stored is None
-            and self._caching.unless is None
-            and isinstance(run.rows[0], bytes)  # The rows of a batch are all packed, or none is.
-        )
-        if (
-            are_all_storable
-            and first_metadata
-            and _are_equal(item_metadata)
-            and _are_equal(run.traces)
-        ):
+        if first_metadata and self._are_all_storable_alike(run, item_metadata):
             row_metadata = with_run_details(first_metadata, run.traces[0])
             fields = zip(
                 run.rows, item_calls, repeat(row_metadata), repeat(batch_size), repeat(has_record)
@@ -1147,6 +1194,19 @@ class BatchedCalls(CachedCalls):
             results.append(Storable(row, item_calls[index], row_metadata, batch_size, has_record))
         return results
 
+    def _are_all_storable_alike(
+        self, run: _BatchRun, item_metadata: Sequence[Metadata | None]
+    ) -> bool:
+        """Return whether all rows may be stored without further checks, with the same metadata."""
+        if run.reason_not_stored is not None:
+            return False
+
+        # Only ``unless=`` can object to numbers. The rows of a batch are all packed, or none is.
+        are_packed_numbers = isinstance(run.rows[0], bytes)
+        if not are_packed_numbers or self._caching.unless is not None:
+            return False
+        return _are_equal(item_metadata) and _are_equal(run.traces)
+
     def _choose_persistence(self, total_cost_s: float) -> bool | None:
         """Return True if rows are to be kept on disk, and otherwise the user's ``persist`` option.
 
@@ -1160,6 +1220,19 @@ class BatchedCalls(CachedCalls):
         if isinstance(row, bytes) and self._caching.unless is None:
             return None  # Nothing else can object to numbers, so they need not be unpacked.
         return reason_not_to_store(self._decorated, rows.element_of(row))
+
+
+def _with_run_details(
+    run: _BatchRun, metadata: Metadata, trace: bytes, *, persist: bool | None, has_record: bool
+) -> Metadata:
+    """Complete a row's metadata with what is known only after the run."""
+    return metadata._replace(
+        cost_s=run.cost_s,
+        keeps_cost=not has_record,  # statistics normally take the cost from the record
+        busy_s=run.busy_s,
+        persist=persist,
+        trace=trace,
+    )
 
 
 def _have_same_keys(calls: list[Call], others: list[Call]) -> bool:
@@ -1183,19 +1256,23 @@ def _choose_rows_to_record(
     if first_row is None:
         return []
 
-    # An earlier batch may have written the sample for this kind of rows already. That sample is
-    # written again now and then, so that it does not expire before the rows.
     is_persistent = bool(first_row.metadata.persist)
     kind_of_rows = (shared_call.key, is_persistent)
-    is_last_sample_recent = monotonic() < call_state.sampled_at + REWRITE_INTERVAL_S
-    if is_last_sample_recent and call_state.sampled_kind == kind_of_rows:
+
+    # Skip this batch if an earlier one has just supplied a sample for the same kind of rows. An
+    # older sample is renewed, so that it does not expire before the rows that it stands for.
+    has_sample = call_state.sampled_kind == kind_of_rows
+    is_sample_recent = monotonic() < call_state.sampled_at + REWRITE_INTERVAL_S
+    if has_sample and is_sample_recent:
         return []
+
     call_state.sampled_kind = kind_of_rows
     call_state.sampled_at = monotonic()
 
     # Take evenly spaced rows, so that some remain if the user invalidates a range of the items.
     unrecorded = [index for index, result in enumerate(results) if _lacks_record(result)]
-    return unrecorded[:: ceil(len(unrecorded) / SAMPLE_ROWS)]
+    step = ceil(len(unrecorded) / SAMPLE_ROWS)
+    return unrecorded[::step]
 
 
 def _lacks_record(result: Storable | Outcome) -> TypeGuard[Storable]:

@@ -471,7 +471,8 @@ class CachedCalls:
 
         # The option ``stale=60`` keeps a result for 60 extra seconds. A call during those seconds
         # recomputes the result, while other callers still get the old one.
-        if self._stale_s and cached.ttl_s <= self._stale_s and switches.allows_runs():
+        is_stale = self._stale_s and cached.ttl_s <= self._stale_s
+        if is_stale and switches.allows_runs():
             return (yield from self._renew_and_count(call, cached, started_at))
 
         # Count the hit. This repeats `_count_hit`, to save a method call on the hot path.
@@ -573,20 +574,14 @@ class CachedCalls:
             record_files(call_with_imports.keyed_paths)
             return (yield from self._get_or_compute(call_with_imports, started_at))
 
-        # The first read reserves (claims) the key only if the call has no stored results at all.
+        # Our read could reserve (claim) the key only if the call had no stored results at all.
         may_have_other_results = not claim.is_owned
         if may_have_other_results:
             # 2. A call may have several results ("variants"), computed from different input files.
             choice = yield from self._choose_variant(call, claim)
             if choice.cached is not None:
-                is_later_variant = choice.call.variant > call.variant
-                if self._stale_s and is_later_variant:
-                    # Read it again with its TTL, since it may be due for renewal.
-                    return (yield from self._get_or_compute(choice.call, started_at))
-                self._count_hit(choice.call, started_at)
-                self._api.lookups.count(is_hit=True)
-                return choice.cached.value
-            call = choice.call
+                return (yield from self._use_stored_variant(call, choice, started_at))
+            call = choice.call  # None is usable. This has the key under which to store a new one.
 
             # 3. If the stored result came from another random seed, ours has a key of its own.
             call_with_seed = self._trust.with_generator_states(call)
@@ -601,6 +596,21 @@ class CachedCalls:
             return cached.value
 
         return (yield from self._compute_missing(call, claim, started_at, deadline))
+
+    def _use_stored_variant(
+        self, missed_call: Call, choice: Choice, started_at: float
+    ) -> Procedure[Any]:
+        """Return the usable result that a search of the call's variants has found, as a hit."""
+        assert choice.cached is not None
+
+        # With ``stale=``, the result may be due for renewal, so read it again with its TTL.
+        is_later_variant = choice.call.variant > missed_call.variant
+        if self._stale_s and is_later_variant:
+            return (yield from self._get_or_compute(choice.call, started_at))
+
+        self._count_hit(choice.call, started_at)
+        self._api.lookups.count(is_hit=True)
+        return choice.cached.value
 
     def _find_key_with_lazy_imports(self, call: Call) -> Procedure[Call | None]:
         """Return the call with a key that also covers the modules imported inside the function.
@@ -711,9 +721,10 @@ class CachedCalls:
             # instead of each running a function that is failing.
             cache_lock.let_expire()
 
-            # If the result expires meanwhile, callers with ``lock=`` would wait for our lock in
-            # vain. Leave a marker that tells them to compute instead.
-            if self._lock:
+            # With ``lock=``, a caller that misses waits for the lock's holder. If the result
+            # expires meanwhile, it would wait for us in vain, so leave a marker of our failure.
+            do_misses_wait_for_lock = bool(self._lock)
+            if do_misses_wait_for_lock:
                 with suppress(TierclusterError):
                     yield from mark_failure(self._api, loader.encoded_key, cache_lock, lock.ttl_s)
             raise
@@ -768,31 +779,33 @@ class CachedCalls:
     def _recompute(self, call: Call, *, delete_other_versions: bool = False) -> Procedure[Any]:
         """Run the function for a refresh, and replace the call's cached result.
 
-        Another caller may have begun the same call earlier, with data that is now outdated. That
-        result must not survive the refresh. A run can store its result only if the entry under its
-        key has not changed since it began. So overwriting or deleting that entry stops the run.
+        Another caller may be running the same call, with data that is now outdated. Its result
+        must not be stored after ours. Writing or deleting the entry under that caller's key
+        prevents this, because a result is stored only if that entry has stayed unchanged.
         """
         call_with_imports = yield from self._try_deriving_key(self._add_lazy_imports_to_key(call))
         if call_with_imports is not None:
             call = call_with_imports
 
-        # A key can change during a run, as when the function writes one of its own input files.
-        # The other caller may then have begun under any key for these arguments, so delete them.
+        # 1. Delete the other keys for these arguments, if the user wants that. Also do so if the
+        # key depends on files or imports, since the other caller may then have a different key.
         may_key_change = can_key_change(call)
         prefix_for_arguments = call.group_prefix
         if delete_other_versions or may_key_change:
             yield from self._delete_all_versions(prefix_for_arguments, except_key=call.key)
         yield from self._invalidate_under_former_names(call.args, call.kwargs)
 
+        # 2. Run the function, and overwrite the entry under our own key.
         self._log.replacement(call, "bypassed: a refresh was requested")
         loader = self._new_loader(call, mode=switches.REFRESH)
         without_lock = LockState()
         outcome = yield from loader.compute_and_store(without_lock)
         yield from self._delete_unreplaced([call], [outcome])
 
-        # If our result was not stored, the other caller may have begun under our key, finished
-        # first, and stored its outdated result under a changed key. Delete that result, too.
-        if may_key_change and outcome.status is not Status.STORED:
+        # 3. If that has failed, the other caller may have finished first. Its run may have changed
+        # the key, so its outdated result can be under any key for these arguments.
+        was_stored = outcome.status is Status.STORED
+        if may_key_change and not was_stored:
             yield from self._delete_all_versions(prefix_for_arguments)
         return outcome.value
 
@@ -813,21 +826,17 @@ class CachedCalls:
             if outcome.status is not Status.STORED
         ]
 
-        # If a cached ``report()`` has used an old result of ``price()``, the report must be
-        # invalidated too. The calls in ``call_ids`` are treated so. But if ``report()`` itself
-        # makes the refresh, that would invalidate the very report that is being computed.
-        is_inside_cached_function = current_inheritance() is not None
-        call_ids = (
-            [] if is_inside_cached_function else [call.group_prefix or call.key for call in calls]
-        )
+        # Other cached functions may have used the old results, and must be invalidated as well.
+        call_ids = _ids_to_invalidate_after_refresh(calls)
 
         if unreplaced_keys:
-            # These calls will miss. `_delete_keys` also records why, for `explain`.
+            # These calls will now miss. `_delete_keys` records the reason for `explain`, and also
+            # invalidates those other functions.
             yield from self._delete_keys(unreplaced_keys + other_variant_keys, call_ids)
             return
 
+        # All new results are in place, so there is no miss to explain.
         if other_variant_keys:
-            # All new results are in place, so a plain delete of the others is enough.
             yield from self._api.errors.or_recompute(self._api.delete_many(other_variant_keys))
         if call_ids:
             invalidate_callers = self._call_tags.invalidate(self._api, call_ids)
@@ -1085,3 +1094,16 @@ def _fail_instead_of_running(step: Compute) -> Procedure[Any]:
 
 def why_uncached(error: TierclusterError) -> str:
     return error.why if isinstance(error, NoKey) else str(error)
+
+
+def _ids_to_invalidate_after_refresh(calls: Sequence[Call]) -> list[Key]:
+    """Identify the refreshed calls, so that the cached results which used them can be invalidated.
+
+    If a cached ``report()`` has used an old result of ``price()``, the report is outdated too. But
+    if ``report()`` itself makes the refresh, that would invalidate the very report that is being
+    computed. The list is then empty.
+    """
+    is_inside_cached_function = current_inheritance() is not None
+    if is_inside_cached_function:
+        return []
+    return [call.group_prefix or call.key for call in calls]

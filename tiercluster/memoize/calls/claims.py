@@ -232,13 +232,14 @@ def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) ->
         if not pending:
             return
 
-        # 1. An empty key has no version, so add a claim entry. This fails if an entry exists.
+        # 1. An empty key has no version, so add a small claim entry there. This fails for the keys
+        # that have an entry already, and their claims stay REQUESTED.
         yield from _write_claim_entries(Mode.ADD, pending)
         with_existing_entry = _in_state(State.REQUESTED, pending)
         if not with_existing_entry:
             return
 
-        # 2. Use the versions of the existing entries.
+        # 2. Use the versions of those existing entries.
         if is_exclusive:  # the miss has shown that these entries are not usable results
             yield from _claim_unusable_entries(with_existing_entry)
         else:
@@ -382,24 +383,27 @@ def _claim_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None
     peek = PeekOp(_keys_of(claims), with_heads=True)  # reads the headers, but not the values
     yield peek
 
-    evicted_large_results = []
+    expiring_remnants = []
     for index, claim in enumerate(claims):
-        has_lost_parts = yield from _is_expiring_with_lost_parts(api, claim.key, peek, index)
-        if has_lost_parts:
-            evicted_large_results.append(claim)
+        # A large result is stored in parts. If some were evicted, its entry is only a remnant, and
+        # may expire while we compute. Our compare-and-set would then fail.
+        is_remnant = yield from _is_expiring_with_lost_parts(api, claim.key, peek, index)
+        if is_remnant:
+            expiring_remnants.append(claim)
             continue
 
         version = peek.versions[index]
         if version == 0:  # the entry was deleted meanwhile, and the caller will try again
             continue
-        claim.version = version
-        claim.is_contended = is_claim(peek.heads[index], peek.flags[index])
-        claim.state = State.SHARED
 
-    # What is left of an evicted large result may expire before our compare-and-set, which would
-    # then fail. So such an entry is replaced with a claim entry.
-    if evicted_large_results:
-        yield from _claim_unusable_entries(evicted_large_results)
+        claim.version = version
+        claim.state = State.SHARED  # the claim relies on an entry that is not ours
+        is_another_caller_computing = is_claim(peek.heads[index], peek.flags[index])
+        claim.is_contended = is_another_caller_computing
+
+    # Replace the remnants with claim entries, which last long enough.
+    if expiring_remnants:
+        yield from _claim_unusable_entries(expiring_remnants)
 
 
 def _is_expiring_with_lost_parts(api: Api, key: Key, peek: PeekOp, index: int) -> Procedure[bool]:
@@ -495,20 +499,29 @@ def group_into_requests(entries: Sequence[Entry]) -> Iterator[list[int]]:
 
 
 def _split_by_size(entries: Sequence[Entry], indexes: list[int]) -> Iterator[list[int]]:
-    """Split the indexes of small entries into groups that stay within the limits of a request."""
+    """Split the indexes of small entries into groups that stay within the limits of a request.
+
+    There are limits on the number of entries, on the size of their data, and on the size of their
+    attached records. Either all of these entries have a record, or none has.
+    """
+    # Hot path: searching in running totals is quicker than adding sizes up in a loop.
     data_sizes = [len(entries[index].data) for index in indexes]
     data_offsets = list(accumulate(data_sizes, initial=0))
+
     records = filter(None, [entries[index].record for index in indexes])
-    record_offsets = list(accumulate((len(record.value) for record in records), initial=0))
+    record_sizes = [len(record.value) for record in records]
+    record_offsets = list(accumulate(record_sizes, initial=0))
 
     # A request ends with the entry that reaches one of its limits.
     start = 0
     while start < len(indexes):
-        end = min(
-            start + MAX_BULK_KEYS, bisect_left(data_offsets, data_offsets[start] + MAX_VALUE_BYTES)
-        )
-        if len(record_offsets) > 1:  # all of these entries have records
-            end = min(end, bisect_left(record_offsets, record_offsets[start] + MAX_ATTACHED_BYTES))
+        end_by_count = start + MAX_BULK_KEYS
+        end_by_data = bisect_left(data_offsets, data_offsets[start] + MAX_VALUE_BYTES)
+        end = min(end_by_count, end_by_data)
+        if record_sizes:
+            end_by_records = bisect_left(record_offsets, record_offsets[start] + MAX_ATTACHED_BYTES)
+            end = min(end, end_by_records)
+
         yield indexes[start:end]
         start = end
 

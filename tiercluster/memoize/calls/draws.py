@@ -20,7 +20,7 @@ import os
 import random
 import re
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Set
 from functools import lru_cache
 from types import BuiltinMethodType, MethodType
 from typing import Final, NamedTuple, cast
@@ -92,16 +92,20 @@ class DrawDetector:
 
         for name, after in self._after.items():
             before = self._before.get(name)  # None if the run has imported the generator's module
-            if _is_seeded_by_function(call, name):
-                start_hash = None  # after ``random.seed(0)``, the earlier state does not matter
-            elif name in used_without_change or _has_moved(before, after):
+            sets_own_seed = _is_seeded_by_function(call, name)  # as by ``random.seed(0)``
+            is_used = sets_own_seed or name in used_without_change or _has_moved(before, after)
+            if not is_used:
+                continue
+
+            # 1. The state that a hit must find. It does not matter if the function sets its own
+            # seed, or only uses the numbers to vary the pauses between retries.
+            start_hash = None
+            if not sets_own_seed:
                 start_hash = _hash_of_state(before)
-                # Numbers that only vary the pauses between retries do not affect the result.
                 if name in used_without_change or not _is_only_for_pauses(call, name, used_network):
                     _require_start_state(draws, name, start_hash, after, is_batch=is_batch)
-            else:
-                continue  # the run has not used this generator
 
+            # 2. The state that a hit must leave behind.
             can_save_end_state = bool(after.pack())
             if can_save_end_state and after.is_seeded() and not is_batch:
                 draws.changes.append(GeneratorChange(name, start_hash, after.pack()))
@@ -167,21 +171,19 @@ def _is_only_for_pauses(call: Call, generator: str, used_network: bool) -> bool:
     has_random_pause_in_code = any(
         generator in code.random_use.pausing_generators for code in call.reachable_code
     )
-    is_standard_random_module = generator == "random"
-    if not is_standard_random_module:
+    if generator != "random":  # such as numpy's, which libraries do not use for pauses
         return has_random_pause_in_code
 
-    # Network clients and retry libraries also take their pauses from the module `random`.
+    # Network clients and retry libraries take their pauses from Python's module `random`.
     uses_retry_library = not RETRY_LIBRARIES.isdisjoint(packages)
     may_have_paused = has_random_pause_in_code or used_network or uses_retry_library
-    if not may_have_paused:
-        return False
+    return may_have_paused and not _may_any_library_sample(packages)
 
-    # Finally, no other library in the run may seem to use `random` for something else.
-    other_libraries = filter(is_library, packages - RETRY_LIBRARIES - {"tiercluster"})
-    return not any(
-        _may_sample(library, module_count=len(sys.modules)) for library in other_libraries
-    )
+
+def _may_any_library_sample(packages: Set[str]) -> bool:
+    """Return whether a library among these packages seems to use `random` for more than pauses."""
+    libraries = filter(is_library, packages - RETRY_LIBRARIES - {"tiercluster"})
+    return any(_may_sample(library, module_count=len(sys.modules)) for library in libraries)
 
 
 @lru_cache(MAX_MODULES)

@@ -396,22 +396,33 @@ class Explainer:
         result_keys = yield from scans.all_keys(self._api, call.group_prefix, MAX_COMPARED)
         results = yield from peek_stored_results(self._api, result_keys)
 
-        # The last digit of a key ("variant") only numbers results with the same code and inputs.
+        # Keys that differ only in their last digit (the "variant") have the same code and inputs.
         current_key = without_variant(self._api.space.encode_key(call.key))
         outdated_keys = []
         for result in results:
-            if without_variant(result.encoded_key) != current_key:
+            has_current_key = without_variant(result.encoded_key) == current_key
+            if not has_current_key:
                 outdated_keys.append(result.encoded_key)
             elif result.is_invalidated:
                 return self.explanation("invalidated", _BY_TAG)
+
         if not outdated_keys:
             return None
+        return (yield from self._explain_outdated_rows(call, outdated_keys))
 
-        # To name the change, find records of other items that were computed with the same old code
-        # and inputs. Their arguments differ from ours, of course, so that is not reported.
+    def _explain_outdated_rows(
+        self, call: Call, outdated_keys: Sequence[bytes]
+    ) -> Procedure[Explanation]:
+        """Name what has changed since an item's results were stored under these other keys.
+
+        Those results have no records. So this uses the records of other items that were computed
+        with the same old code and inputs.
+        """
         compared_keys = outdated_keys[:MAX_COMPARED_VERSIONS]
         records = yield from self.catalog.read_records_with_same_inputs(compared_keys)
         changed = yield from self._compare_with_most_similar(call, records)
+
+        # The other items' arguments differ from ours, of course, so that is not reported.
         changed = _without_kind(SymbolKind.ARGUMENT, changed) or ["its code or inputs"]
         return self.explanation("changed", listed(changed), changed)
 

@@ -105,20 +105,27 @@ class Flight:
             for flight in callers_flights:
                 flight._awaited_flights.append(self)
 
-        # Poll, because that works alike for threads, greenlets and event loops. The pauses grow
-        # with the time that we have waited.
-        began_at = monotonic()
         try:
-            while self.ending is None:
-                waited_s = monotonic() - began_at
-                if waited_s >= MAX_WAIT_S or self._is_stalled():
-                    break
-                pause_s = MIN_POLL_INTERVAL_S + POLL_SHARE * waited_s
-                yield Pause(min(pause_s, MAX_POLL_INTERVAL_S))
+            yield from self._poll_until_ended()
         finally:
             for flight in callers_flights:
                 flight._awaited_flights.remove(self)
         return self.ending
+
+    def _poll_until_ended(self) -> Procedure[None]:
+        """Pause until this flight has ended, seems to be stuck, or has taken too long.
+
+        Polling works alike for threads, greenlets and event loops.
+        """
+        began_at = monotonic()
+        while self.ending is None:
+            waited_s = monotonic() - began_at
+            if waited_s >= MAX_WAIT_S or self._is_stalled():
+                return
+
+            # The pauses grow with the time that we have waited.
+            pause_s = MIN_POLL_INTERVAL_S + POLL_SHARE * waited_s
+            yield Pause(min(pause_s, MAX_POLL_INTERVAL_S))
 
     def _is_stalled(self) -> bool:
         """Look at the flight's thread now and then, however many callers are waiting."""

@@ -88,20 +88,23 @@ class FormerNames:
     def has_copy_under_other_name(self) -> Procedure[bool]:
         """Return whether another copy of this script has run the function, in another project.
 
-        That explains why colleagues do not share results, because keys contain the project's name.
-        Each copy of a script identifies itself by a random token in the cache.
+        Keys contain the project's name. So a colleague whose copy of the script is in a project
+        with another name does not share our results, which explains a miss.
         """
         if not self._script.path:
             return False
 
-        # If another copy has used our project's name, then a differing name is not the problem.
+        # Each copy of the script has a random token in the cache. The first copy to use a project
+        # name also stores its token under that name.
         entries = yield from self._read_ownership()
         our_token = entries[self._token_key]
-        token_of_name_owner = entries[self._current_owner_key]
-        if token_of_name_owner is not None and token_of_name_owner != our_token:
-            return False
+        token_under_our_name = entries[self._current_owner_key]
 
-        # No other copy has our project's name. So if there is one, it has a different name.
+        has_other_copy_used_our_name = token_under_our_name not in (None, our_token)
+        if has_other_copy_used_our_name:
+            return False  # The copies agree on the name, so that is not the problem.
+
+        # If there is any other copy, it must therefore have a different name.
         token_keys = yield from self._catalog.list_copy_tokens(limit=2)  # one may be our own
         return any(key != self._token_key for key in token_keys)
 

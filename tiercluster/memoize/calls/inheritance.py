@@ -16,7 +16,7 @@ Files and variables take another way (`watching`). See docs/design/calls.md#inhe
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from math import inf
@@ -172,9 +172,13 @@ class Inheritance:
             calls: What identifies the arguments of each inner call; None if that is unknown.
         """
         self._called_functions.add(source.name)
-        record_cached_call(sys._getframe())  # a helper on the stack may keep the result in memory
-        has_read_failed = not self.is_complete
-        if has_read_failed or not self._can_inherit_from(source):
+
+        # If the caller is under `functools.cache`, later runs get this result without any call.
+        record_cached_call(sys._getframe())
+
+        if not self.is_complete:  # An earlier read has failed, so our result will not be stored.
+            return
+        if not self._can_inherit_from(source):
             return
 
         # Besides the user's tags, there are automatic ones, which ``price.invalidate()`` changes.
@@ -183,10 +187,12 @@ class Inheritance:
             needed_ids += self._choose_call_tags(source.call_tags, calls)
 
         unread_ids = [tag_id for tag_id in dict.fromkeys(needed_ids) if not self._has_token(tag_id)]
-        if unread_ids and not self._has_too_many_tags():
-            ids_to_read = unread_ids[: 2 * MAX_TAGS]  # a result with more could never be stored
-            tokens = yield from self._read_current_tokens(ids_to_read)
-            self.add_tokens(source, tokens or (), is_complete=tokens is not None)
+        if not unread_ids or self._has_too_many_tags():
+            return
+
+        ids_to_read = unread_ids[: 2 * MAX_TAGS]  # a result with more could never be stored
+        tokens = yield from self._read_current_tokens(ids_to_read)  # None if that fails
+        self.add_tokens(source, tokens or (), is_complete=tokens is not None)
 
     def add_tokens(
         self, source: Source, tokens: Iterable[tuple[bytes, bytes]], is_complete: bool = True
@@ -288,16 +294,8 @@ class Inheritance:
         the run used has expired already. In both cases, the reason is added to `hidden_inputs`.
         """
         room = MAX_TAGS - own_tag_count
-
-        # Each inner call has added an automatic tag. Try to make room by merging those into one
-        # tag for each function. That is pointless if a read has failed, or if it cannot be enough.
-        is_over_limit = len(self._tokens) > room
-        if is_over_limit and self.is_complete and not self._has_too_many_tags():
-            yield from self._merge_call_tokens()
-
-        is_still_over_limit = len(self._tokens) > room
-        if is_still_over_limit and self.is_complete:
-            self._report_too_many_tags()
+        if len(self._tokens) > room:
+            yield from self._make_room(room)
 
         has_expired_input = self._expires_at + self._source.stale_s <= monotonic()
         if has_expired_input:
@@ -306,6 +304,19 @@ class Inheritance:
             remedy = "If that happens often, lengthen the ttl= of that function"
             self.add_hidden_input(HiddenInput(reason, remedy, f"expiry:{function}"))
         return tuple(self._tokens.items())[:room]
+
+    def _make_room(self, room: int) -> Procedure[None]:
+        """Try to reduce the inherited tags to this number, and report if that is impossible."""
+        if not self.is_complete:  # A read has failed, so the result will not be stored anyway.
+            return
+
+        # Each inner call has added an automatic tag. Merge those into one tag for each function,
+        # unless even that cannot be enough.
+        if not self._has_too_many_tags():
+            yield from self._merge_call_tokens()
+
+        if len(self._tokens) > room and self.is_complete:  # Merging reads tokens, and may fail.
+            self._report_too_many_tags()
 
     def limit_ttl(self, ttl_s: float | None) -> float | None:
         """Return the TTL with which to store the result now, given the function's own."""
@@ -330,19 +341,18 @@ class Inheritance:
         For example, the tags for ``price("a")`` and ``price("b")`` are replaced by the tag for any
         call of ``price``. A tag's token is a random value that changes when it is invalidated.
         """
-        # 1. Read the tokens of the new tags.
         old_tokens = {
             tag_id: token for tag_id, token in self._tokens.items() if CallTags.containing(tag_id)
         }
-        called_functions = filter(None, map(CallTags.containing, old_tokens))
-        any_call_tag_ids = {function_tags.any for function_tags in called_functions}
-        new_tokens = yield from self._read_current_tokens(list(any_call_tag_ids))
+
+        # 1. Read the token of each function's tag for any call.
+        new_tokens = yield from self._read_current_tokens(_any_call_tag_ids(old_tokens))
         if new_tokens is None:
             self.is_complete = False  # this keeps the result from being stored
             return
 
         # 2. The new tokens only show invalidations from now on. Check that there was none earlier.
-        self.is_complete = False  # in case the check fails
+        self.is_complete = False  # in case the check raises
         with suppress(TierclusterError):
             self.is_complete = yield from self._source.api.tags.are_current(old_tokens)
 
@@ -351,13 +361,24 @@ class Inheritance:
             del self._tokens[tag_id]
         self._tokens.update(new_tokens)
 
-        # 4. Helpers under `functools.cache` remember the old tags for later runs. Replace them
-        # there as well, or each of those runs would have to repeat this work.
         if self.is_complete:
-            for inherited in self._inherited_via_helpers:
-                kept_ids = inherited.tokens.keys() - old_tokens.keys()
-                kept_tokens = {tag_id: inherited.tokens[tag_id] for tag_id in kept_ids}
-                inherited.tokens = dict(new_tokens) | kept_tokens
+            self._replace_tokens_in_helpers(old_tokens.keys(), new_tokens)
+
+    def _replace_tokens_in_helpers(self, old_ids: Collection[bytes], new_tokens: Tokens) -> None:
+        """Merge the tags that helpers under `functools.cache` remember for later runs.
+
+        Otherwise each of those runs would have to merge them again.
+        """
+        for inherited in self._inherited_via_helpers:
+            kept_ids = inherited.tokens.keys() - old_ids
+            kept_tokens = {tag_id: inherited.tokens[tag_id] for tag_id in kept_ids}
+            inherited.tokens = dict(new_tokens) | kept_tokens
+
+
+def _any_call_tag_ids(call_tag_ids: Iterable[bytes]) -> list[bytes]:
+    """Given the tags for single calls, return the tag for any call of each of their functions."""
+    tags_of_functions = filter(None, map(CallTags.containing, call_tag_ids))
+    return list({function_tags.any for function_tags in tags_of_functions})
 
 
 def current_inheritance() -> Inheritance | None:

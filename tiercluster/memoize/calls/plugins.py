@@ -200,10 +200,10 @@ def _record_plugin(frame: FrameType, plugin: Plugin) -> None:
     """Add a plugin that is being loaded to the inputs of each cached function that is running."""
     requester = _find_requesting_frame(frame)
 
-    # The key already covers the modules in ordinary ``import`` statements.
     current_opcode = requester.f_code.co_code[requester.f_lasti]
     if current_opcode == _IMPORT_STATEMENT_OPCODE:
-        return
+        return  # The key already covers the modules in ordinary ``import`` statements.
+
     is_requested_by_tiercluster = find_caller(requester) is None
     if is_requested_by_tiercluster:
         return
@@ -360,27 +360,30 @@ class PluginInputs:
         all_plugins = requested | {plugin for plugin in namespaces if _is_certainly_plugin(plugin)}
         mentioned_names = _names_mentioned_in(strings)
 
-        # 1. Any function in a plugin may have run, so record the globals that any of them reads.
+        # Any function in any plugin may have run, so record the globals that any of them reads.
         all_code = self._find_code_used_by(
             all_plugins, namespaces, mentioned_names, whole_files=True
         )
         self._keys.code.check_fully_hashed(all_code)
         self._record_inputs_of_modules(call, all_code)
 
-        # 2. The returned call is later searched for names of input files, so give it only the
+        # The returned call is later searched for names of input files, so give it only the
         # functions that it mentions. Another function might name a log file, which changes all the
         # time, and would make every call a miss.
         likely_used = requested or all_plugins
         mentioned_code = self._find_code_used_by(
             likely_used, namespaces, mentioned_names, whole_files=False
         )
+        return self._extend_call(call, mentioned_code)
 
+    def _extend_call(self, call: Call, plugin_code: Reach) -> Call:
+        """Return a copy of the call that also has the plugins' code, for the checks that follow."""
         # Helpers under `functools.cache` that were empty before the run hold nothing outdated.
-        helpers = mentioned_code.definitions.memoized_helpers.keys()
+        helpers = plugin_code.definitions.memoized_helpers.keys()
         note_empty_memos(helpers - self.helpers_filled_before)
 
         extended_call = copy(call)
-        extended_call.reachable_code = [*call.reachable_code, mentioned_code]
+        extended_call.reachable_code = [*call.reachable_code, plugin_code]
         return extended_call
 
     def _record_inputs_of_modules(self, call: Call, plugin_code: Reach) -> None:
@@ -442,44 +445,50 @@ class PluginInputs:
         We learn of these globals only after the run. If the run may have changed one, we do not
         know the value that it started with. That is yielded as a reason not to store the result.
         """
-        code_in_key = call.reachable_code
-        all_code = [*code_in_key, plugin_code]
+        all_code = [*call.reachable_code, plugin_code]
         for variable in _globals_read_by(plugin_code):
             module, _ = split_at_loaded_module(variable.qualified_name)
-            module_file = ModuleFile(file_of(globals_in(module)) or "")
-            is_module_loaded_by_run = _was_loaded_by_run(module_file)
-
             may_have_changed = any(
                 variable.name in code.writes.altered_globals for code in all_code
             )
-            if not may_have_changed:
-                if is_module_loaded_by_run:  # so a hit may have to do without the module
-                    self._record_global_of_late_module(module, variable.qualified_name)
-                else:
-                    digest = self._keys.code.hash_global(variable.qualified_name)
-                    self._watch.globals[variable.qualified_name] = [digest]
-                continue
 
-            # A change is harmless if the key has the earlier value. Nor is it reported in a module
-            # that a run has loaded itself.
-            is_in_key = any(variable.symbol in code.digests_by_symbol for code in code_in_key)
-            if not (is_in_key or is_module_loaded_by_run):
+            if not may_have_changed:
+                self._record_global(module, variable.qualified_name)
+            elif not _is_change_harmless(variable, module, call):
                 yield HiddenInput(
                     f"it loads code that reads the {variable.symbol}, which it may also change",
                     "List whatever that variable is computed from in depends_on=",
                     name=variable.qualified_name,
                 )
 
-    def _record_global_of_late_module(self, module: Any, name: str) -> None:
-        """Record a global of a module that some run has loaded, and that a hit may not have.
+    def _record_global(self, module: Any, name: str) -> None:
+        """Record the hash that a global of this module must have for a hit.
 
-        As long as the global has its first value, the result is also valid without the module,
-        because a run would import the module and find that value.
+        If a run has loaded the module, a hit may not have it. The result is then still valid if
+        the global had its first value, because a run would import the module and find that value.
         """
+        is_loaded_by_run = _was_module_loaded_by_run(module)
         digest = self._keys.code.hash_global(name)
+        if not is_loaded_by_run:
+            self._watch.globals[name] = [digest]
+            return
+
         FIRST_VALUES.remember(module, name, digest)
         has_first_value = FIRST_VALUES.includes(name, digest)
         self._watch.globals[name] = [digest, ABSENT] if has_first_value else [digest]
+
+
+def _is_change_harmless(variable: _Global, module: Any, call: Call) -> bool:
+    """Return whether a result may be stored although its run may have changed a plugin's global.
+
+    That is so if the key has the earlier value, or if a run has loaded the module itself.
+    """
+    is_in_key = any(variable.symbol in code.digests_by_symbol for code in call.reachable_code)
+    return is_in_key or _was_module_loaded_by_run(module)
+
+
+def _was_module_loaded_by_run(module: Any) -> bool:
+    return _was_loaded_by_run(ModuleFile(file_of(globals_in(module)) or ""))
 
 
 def _classes_named_by_strings(call: Call, items: Sequence[Any]) -> set[Plugin]:
@@ -521,21 +530,27 @@ def _may_bring_new_code(plugins: Iterable[Plugin], strings: CallStrings) -> bool
     Many such imports are harmless. For example, `torch.compile` imports the module of the function
     that it compiles, but the key covers that function already.
     """
-    # Harmless are the files with code in the key, and the packages whose data files the call reads
-    # (`importlib.resources` imports those).
-    harmless_files = {slashed(code.co_filename) for code in strings.code_objects}
-    for directory in strings.package_directories:
-        harmless_files.add(f"{slashed(directory)}/__init__.py")
-
-    # But a string such as "models.Net" may select a class in such a file that is not in the key.
-    harmless_files -= _module_files_named_by(_dotted_strings(strings))
-
+    harmless_files = _files_covered_by_key(strings)
     for plugin in plugins:
-        is_harmless = isinstance(plugin, ModuleFile) and plugin.path in harmless_files
-        has_run_top_level_code = _was_loaded_by_run(plugin)
-        if not is_harmless or has_run_top_level_code:
+        if not isinstance(plugin, ModuleFile):
+            return True  # It is a function or class that was picked by its name.
+        if plugin.path not in harmless_files:
             return True
+        if _was_loaded_by_run(plugin):
+            return True  # The import has run the module's top-level code.
     return False
+
+
+def _files_covered_by_key(strings: CallStrings) -> set[str]:
+    """Return the source files that a call may import by name without using any further code."""
+    paths = {slashed(code.co_filename) for code in strings.code_objects}
+
+    # `importlib.resources` imports a package only to find its data files.
+    for directory in strings.package_directories:
+        paths.add(f"{slashed(directory)}/__init__.py")
+
+    # A string such as "models.Net" may select a class in such a file that is not in the key.
+    return paths - _module_files_named_by(_dotted_strings(strings))
 
 
 def _is_certainly_plugin(code: Plugin) -> bool:
@@ -590,13 +605,19 @@ def _find_loaded_code(plugins: Iterable[Plugin], call: Call) -> dict[Plugin, Nam
         if not path:
             continue
 
-        package = user_package_of(module)  # Libraries have none.
-        needs_tracking = package and package != SCRIPT and not call.has_source_of(package)
-        if needs_tracking:
+        if _needs_tracking(module, call):
             namespaces[ModuleFile(path)] = globals_in(module)
         else:
             namespaces.pop(ModuleFile(path), None)  # in case it is one of ``plugins``
     return namespaces
+
+
+def _needs_tracking(module: Any, call: Call) -> bool:
+    """Return whether a module is the user's, but neither the main script nor in the call's key."""
+    package = user_package_of(module)  # Libraries have none.
+    if not package or package == SCRIPT:
+        return False
+    return not call.has_source_of(package)
 
 
 def _paths_for_missing_modules(requested_modules: set[str]) -> Iterator[str]:

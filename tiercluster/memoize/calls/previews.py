@@ -148,8 +148,9 @@ def _fields_of(value: Any) -> dict[str, Any]:
     fields = {}
     if cls is dict and len(value) <= MAX_PREVIEW_FIELDS:
         fields = value
-    elif issubclass(cls, tuple) and type(vars(cls).get("_fields")) is tuple:
-        fields = dict(zip(vars(cls)["_fields"], value, strict=False))  # a named tuple
+    elif issubclass(cls, tuple) and type(vars(cls).get("_fields")) is tuple:  # a named tuple
+        field_names = vars(cls)["_fields"]
+        fields = dict(zip(field_names, value, strict=False))
     elif is_dataclass(cls) or any(derives_from(cls, name) for name in _RECORD_CLASSES):
         fields = {name: item for name, item in attributes(value).items() if name[:1] != "_"}
 
@@ -167,24 +168,34 @@ def _format_fields(
     """
     is_dict = cls is dict
     separator = ": " if is_dict else "="
-    items = []
+
+    shown = []
     for name, item in fields.items():
         if _is_secret_name(name):
             continue
+        text = _format_field_value(item, hidden_types, may_nest=may_nest)
+        if text is not None:
+            shown.append(f"{name}{separator}{text}")
 
-        is_numpy_number = derives_from(type(item), "numpy:number")
-        if item is None or type(item) in (bool, int, float) or is_numpy_number:
-            items.append(f"{name}{separator}{_format_number(item, hidden_types)}")
-        elif may_nest and _fields_of(item) and not _is_hidden(type(item), hidden_types):
-            nested = _format_fields(type(item), _fields_of(item), hidden_types, may_nest=False)
-            items.append(f"{name}{separator}{nested}")
-
-    if not items:
+    if not shown:
         return f"<dict of {len(fields)}>" if is_dict else f"<{cls.__name__}>"
-    if len(items) < len(fields):
-        items.append("...")
-    text = ", ".join(items)
-    return "{" + text + "}" if is_dict else f"{cls.__name__}({text})"
+
+    if len(shown) < len(fields):
+        shown.append("...")
+    contents = ", ".join(shown)
+    return "{" + contents + "}" if is_dict else f"{cls.__name__}({contents})"
+
+
+def _format_field_value(item: Any, hidden_types: tuple[type, ...], *, may_nest: bool) -> str | None:
+    """Format a number, or the fields of a nested object. Return None for what may not be shown."""
+    cls = type(item)
+    is_numpy_number = derives_from(cls, "numpy:number")
+    if item is None or cls in (bool, int, float) or is_numpy_number:
+        return _format_number(item, hidden_types)
+
+    if may_nest and _fields_of(item) and not _is_hidden(cls, hidden_types):
+        return _format_fields(cls, _fields_of(item), hidden_types, may_nest=False)
+    return None
 
 
 def _format_number(number: Any, hidden_types: tuple[type, ...]) -> str:

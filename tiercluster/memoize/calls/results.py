@@ -245,24 +245,28 @@ class CacheFill:
         If ``report()`` calls a cached ``price()``, the report gets the tags of that price, and
         expires no later. So invalidating the price also invalidates the report.
         """
-        context = self._context
+        scheme = self._context.keys.scheme
 
         # The user can name called functions in ``untracked=``, to inherit nothing from them. That
         # option does not exist for a function with a custom key.
-        untracked = Exclusions(context.keys.scheme.input_checker, ignored_paths=())
-        has_default_key = context.keys.scheme.has_variants
+        untracked = Exclusions(scheme.input_checker, ignored_paths=())
+        has_default_key = scheme.has_variants
         is_untracked = untracked.excludes_name if has_default_key else None
 
-        inheritance = Inheritance(context.source, is_untracked=is_untracked)
+        # Run the function, and collect the tags and expiry of the cached results that it uses.
+        inheritance = Inheritance(self._context.source, is_untracked=is_untracked)
         results = yield from inheritance.run(compute(metadata))
 
         storable = [result for result in results if isinstance(result, Storable)]
         if not storable:
             return results
 
+        # A result has room for a limited number of tags, and its own come first.
         own_tag_count = max([len(result.metadata.tokens) for result in storable])
         inherited_tags = yield from inheritance.finish(own_tag_count)
         failure = yield from self._check_inheritance(inheritance)  # for example, too many tags
+
+        # Storing the results will need their TTL, and the ``untracked=`` entries that applied.
         self._ttl_s = inheritance.limit_ttl(self._ttl_s)
         self._extra_inputs += tuple(untracked.used_patterns_as_inputs())
 
@@ -309,23 +313,25 @@ class CacheFill:
     def _take_claims(self) -> Procedure[list[int]]:
         """Claim the calls' keys, and return the indexes of the calls for which that worked.
 
-        A claim stores an entry under an empty key, and the result later replaces it. If another
-        caller has put its claim entry there first, both callers are computing the same call.
+        To claim an empty key is to store a small entry there, which the result later replaces. If
+        another caller's claim entry is there already, both callers are computing the same call.
         """
         holds_lock = self._lock_state.is_exclusive
         yield from claims.take(self._api, self._claims, is_exclusive=holds_lock)
-
         claimed_indexes = [index for index, claim in enumerate(self._claims) if claim.is_taken]
-        can_use_second_key = self._is_miss and self._context.keys.scheme.has_variants
+
+        # A refresh must replace the normal key, and a key from ``key=`` has no alternatives.
+        can_use_backup_key = self._is_miss and self._context.keys.scheme.has_variants
 
         for index in claimed_indexes:
             claim = self._claims[index]
-            is_only_ours = holds_lock or claim.is_owned
-            if is_only_ours:
-                # If the claim entry were evicted during the run, we could not store the result.
+            if holds_lock or claim.is_owned:
+                # This key is ours. Keep its claim entry from being evicted during the run, or we
+                # could not store the result.
                 self._lock_state.keys_to_keep_alive.append(claim.encoded_key)
-            elif claim.is_contended and can_use_second_key:
-                # The other caller may read different files, so our result may need its own key.
+            elif claim.is_contended and can_use_backup_key:
+                # Another caller is computing this call too, perhaps from different files. Our
+                # result may then need a key of its own.
                 self._backup_claims[index] = Claim(self._api, self._calls[index].key)
         return claimed_indexes
 
@@ -355,13 +361,12 @@ class CacheFill:
         file. Both results should be kept. So the caller that came second has reserved a backup key
         before its run, and now switches to that key where necessary.
         """
-        with_backup_key = self._results_with_backup_key(results)
+        to_move = self._results_with_backup_key(results)
 
-        # If the cluster cannot answer these questions, it is safe to move all results.
-        to_move = with_backup_key
+        # Ask the cluster which moves are needless. If it cannot answer, moving all results is safe.
         already_cached = set[int]()
         with suppress(TierclusterError):
-            to_move = yield from self._select_needing_backup(with_backup_key)
+            to_move = yield from self._select_needing_backup(to_move)
             already_cached = yield from self._find_already_cached(to_move)
 
         updated_results = list(results)
@@ -439,18 +444,18 @@ class CacheFill:
         index = 0
         while index < len(results):
             result = results[index]
-            if not isinstance(result, Outcome):
-                encoded = yield from self._encode_under_current_key(index, result)
-            else:  # it has already been decided not to store this one
-                encoded = result
-
-            if isinstance(encoded, Outcome):
-                not_stored[index] = encoded
+            if isinstance(result, Outcome):  # it has already been decided not to store this one
+                not_stored[index] = result
             else:
-                writes.append(encoded)
+                encoded = yield from self._encode_under_current_key(index, result)
+                if isinstance(encoded, Outcome):  # it has failed
+                    not_stored[index] = encoded
+                else:
+                    writes.append(encoded)
             index += 1
 
-            # A shortcut for batches, whose further rows are mostly like the one before.
+            # Encoding one row of a batch leaves a template. The rows that follow mostly fit it,
+            # and are then encoded much more quickly. The loop goes on after the last that fits.
             if self._row_template is not None:
                 similar_rows = self._encode_like_template(self._row_template, results, start=index)
                 writes += similar_rows
@@ -595,21 +600,22 @@ class CacheFill:
         if extra_inputs:
             trace = input_checker.add_inputs(trace, extra_inputs)
 
-        # The path would be wrong in another checkout of the project, so only this one may hit.
+        # The result's path would be wrong in another checkout of the project, so only ours may hit.
         if has_project_path:
             trace = input_checker.tie_to_checkout(trace)
 
+        # Note the TTL, so that the result's age can be told if the user later shortens ``ttl=``.
         if self._ttl_s is not None:
             trace = repack_with_ttl(trace, self._ttl_s)
 
-        if not trace:
+        if not trace:  # A hit has nothing to check.
             return result.metadata
 
         # Readers open the files that a trace names, so they must be able to tell who wrote it.
         trust = self._context.trust
         metadata = result.metadata._replace(trace=trust.sign(result.call, trace))
 
-        # A signature covers the key, so only a trace that needs none can serve other rows.
+        # Keep this for the next rows. A signed trace would not do: it is valid for only one key.
         is_row_of_batch = result.batch_size is not None
         if is_row_of_batch and not trust.needs_signature(trace):
             self._completed_metadata[sources] = metadata
@@ -668,14 +674,16 @@ class CacheFill:
 
         # Each result without an error was either stored, or refused ("superseded") because its key
         # was changed or invalidated during the run.
-        stored = State.STORED  # Hot path: looking up a member of an enum is slow.
-        status_if_stored = Status.STORED
+        # Hot path: enum members and the constructor of `Outcome` are too slow for this loop.
+        stored_state = State.STORED
+        stored_status = Status.STORED
+        no_reason = None
         for write in writes:
             index = write.call_index
             if index not in outcomes:
-                is_stored = write.entry.claim.state is stored
-                status = status_if_stored if is_stored else Status.SUPERSEDED
-                outcomes[index] = _new(Outcome, (results[index].value, status, None))
+                is_stored = write.entry.claim.state is stored_state
+                status = stored_status if is_stored else Status.SUPERSEDED
+                outcomes[index] = _new(Outcome, (results[index].value, status, no_reason))
         return outcomes
 
     def _may_read_reply_later(self, writes: Sequence[EncodedResult], results: RunResults) -> bool:

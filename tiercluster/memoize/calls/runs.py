@@ -242,17 +242,16 @@ class DefaultKeyRun:
         self._scheme.code.check_unchanged(self._call)
         self._scheme.libraries.check_unchanged(self._call)
 
+        # External inputs are files and the entries of ``depends_on=``. If the call has any,
+        # reading them again gives a new `Call`, which is compared with the old one.
         call_after = yield from self._reread_external_inputs()
-        has_external_inputs = call_after is not self._call  # such as files or ``depends_on=``
-        if has_external_inputs:
+        if call_after is not self._call:
             check_external_inputs(self._call, call_after, self._watch)
 
         self._check_no_hidden_imports(call_after)
 
-        # Note which code new worker processes have, since they may outlive a change to that code.
         if self._watch.has_workers:
-            code_digests = [code.digest for code in call_after.reachable_code]
-            self._workers.remember_new_workers(self._watch.began_ns, code_digests)
+            self._remember_code_of_workers(call_after)
         return call_after
 
     def _reread_external_inputs(self) -> Procedure[Call]:
@@ -262,6 +261,11 @@ class DefaultKeyRun:
 
     def _may_have_used_other_processes(self, call: Call) -> bool:
         return self._watch.has_workers or not call.library_packages.isdisjoint(REMOTE_EXECUTORS)
+
+    def _remember_code_of_workers(self, call: Call) -> None:
+        """Note which code the new worker processes have, since they may outlive a change to it."""
+        code_digests = [code.digest for code in call.reachable_code]
+        self._workers.remember_new_workers(self._watch.began_ns, code_digests)
 
     def _check_no_hidden_imports(self, call: Call) -> None:
         """Raise SerializationError if the run may have executed a module that the key lacks.

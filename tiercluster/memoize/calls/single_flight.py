@@ -355,19 +355,21 @@ def _load_once_in_process(loader: Loader, started_at: float) -> Procedure[Outcom
                 may_be_stored = not loader.owns_claim and flights.was_stored_since(key, started_at)
                 return (yield from _lead(flight, loader, lock_state, read_first=may_be_stored))
 
+        # Another caller is leading, so wait for it.
         ending = yield from flight.wait()
         lock_state = LockState(has_waited=True)
-        has_given_up_waiting = ending is None
-        if has_given_up_waiting or ending is Ending.UNCACHEABLE:
-            break
+        if ending is None:
+            break  # We have given up waiting, for example to avoid a deadlock.
+        if ending is Ending.UNCACHEABLE:
+            break  # No leader will be able to store this value.
 
         started_at = monotonic()
         cached = yield from loader.read()
         if cached is not None:
             return Outcome(cached.value, Status.ALREADY_CACHED)
 
-        was_leader_cancelled = ending is Ending.ABANDONED
-        if not was_leader_cancelled:
+        # There is still no value, so go round again. A cancelled leader is not a failure.
+        if ending is not Ending.ABANDONED:
             failures += 1
 
     # No value can be expected from the other callers, so compute it without them.

@@ -184,28 +184,30 @@ class Catalog:
             symbols: The hashes of the functions and globals, by name.
             flags: The flags of the result's entry. This entry gets the same eviction priority.
         """
-        write_class: type[StoreOp]
         if record.is_sample:
             # Most results of this batch have no record, and listings learn of them only through
             # this entry. So update it, with the highest priority so that it lasts as long as they.
-            unrecorded_rows = _unrecorded_rows_like(record)
-            flags |= COST
-            write_class = StoreOp
-            mode = Mode.SET
+            entry = CodeVersion(shorten_digests(symbols), _unrecorded_rows_like(record))
+            yield from self._write_version(record, entry, flags | COST, overwrite=True)
         elif symbols and self._version_throttle.allows(record.version):
-            # The hashes of a version never change, so an existing entry need not be overwritten.
-            unrecorded_rows = None
-            write_class = OnceStoreOp
-            mode = Mode.ADD
-        else:
-            return  # There is nothing to store, or this process has recently stored it.
+            # This process has not stored the entry recently. The hashes of a version never change,
+            # so an existing entry need not be overwritten.
+            entry = CodeVersion(shorten_digests(symbols), None)
+            yield from self._write_version(record, entry, flags, overwrite=False)
+
+    def _write_version(
+        self, record: Record, entry: CodeVersion, flags: int, *, overwrite: bool
+    ) -> Procedure[None]:
+        """Write the entry for a record's code version, with the eviction priority in ``flags``."""
+        write_class = StoreOp if overwrite else OnceStoreOp
+        mode = Mode.SET if overwrite else Mode.ADD
 
         # The entry must also outlive the records that are stored until it is next written.
         extra_lifetime_s = record.retention_s + REWRITE_INTERVAL_S
         write = write_class(
             mode,
             keys=[self.keys.symbols(record.version)],
-            datas=[serialize_entry(CodeVersion(shorten_digests(symbols), unrecorded_rows))],
+            datas=[serialize_entry(entry)],
             flags=_raw_flags_with_priority_of(flags),
             ttl=extend_ttl(record.ttl_s, by_s=extra_lifetime_s),
         )
@@ -425,13 +427,21 @@ def _read_costs(keys: CatalogKeys, result_keys: Sequence[Key]) -> Procedure[dict
         record = records[record_key]
         if record is not None:
             costs_s[result_key] = record.cost_s
-    if costs_s or not result_keys:
-        return costs_s
 
-    # No record was found. The function may be batched, and then stores most results without
-    # records. Such a result has its cost in its own header, so read the headers.
+    # A batched function stores most results without records.
+    if result_keys and not costs_s:
+        return (yield from _read_costs_from_headers(keys, result_keys))
+    return costs_s
+
+
+def _read_costs_from_headers(
+    keys: CatalogKeys, result_keys: Sequence[Key]
+) -> Procedure[dict[Key, float]]:
+    """Return the costs of results without records, each of which has its cost in its header."""
     peek = PeekOp(Space(keys.namespace).encode_keys(result_keys), with_heads=True)
     yield peek
+
+    costs_s = {}
     for result_key, header in zip(result_keys, peek.heads, strict=True):
         cost_s = cost_in(header)
         if cost_s is not None:

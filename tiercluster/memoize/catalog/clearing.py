@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api
@@ -70,13 +70,7 @@ def _clear_custom_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
     scan = scans.KeyScan(catalog.catalog_api, catalog.keys.records_prefix, match=None, limit=None)
     while not scan.is_done:
         page = yield from scan.encoded_keys()
-
-        # Only a result with a default key has a code version. So once a record has shown a version,
-        # all further keys with that version are default keys, and their records can be skipped.
-        keys_to_read = [
-            key for key in page if code_version_in(key) not in versions_with_default_keys
-        ]
-        records = yield from read_records(keys_to_read)
+        records = yield from _read_possibly_custom_records(page, versions_with_default_keys)
         versions_with_default_keys.update(record.version for record in records if record.version)
 
         # Keys from a template such as "user:{id}" are deleted at the end, by their pattern. Keys
@@ -87,7 +81,8 @@ def _clear_custom_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
             catalog, custom_records, on_keys
         )
 
-    # During an outage, the scan may have missed records, and their results would survive.
+    # During an outage, the scan may have missed records, and their results would survive. That is
+    # no risk for a function that is known to use default keys, which are deleted by their prefix.
     has_only_default_keys = bool(versions_with_default_keys) and not key_patterns
     if not has_only_default_keys:
         yield from catalog.api.store.check_listable()  # raises during an outage
@@ -95,6 +90,18 @@ def _clear_custom_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
     for pattern in key_patterns:
         deleted_count += yield from _delete_results_matching(catalog, pattern, on_keys)
     return deleted_count
+
+
+def _read_possibly_custom_records(
+    record_keys: Sequence[bytes], versions_with_default_keys: Container[str | None]
+) -> Procedure[list[Record]]:
+    """Read these records, except those that certainly describe results with default keys.
+
+    Only a result with a default key has a code version. So once one record has shown a version,
+    all further keys with that version are default keys.
+    """
+    keys = [key for key in record_keys if code_version_in(key) not in versions_with_default_keys]
+    return read_records(keys)
 
 
 def _delete_results_without_pattern(

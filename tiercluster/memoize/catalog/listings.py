@@ -143,12 +143,7 @@ class ListedFunction:
 
         keys_by_version = self._group_record_keys_by_version(catalog_keys)
         self._seen_versions.update(keys_by_version)
-
-        # Read one record of each version. It tells the function's name, and whether that version
-        # has used ``key=``. Skip the versions for which an earlier call has ruled that out.
-        unread_versions = keys_by_version.keys() - self._default_key_versions
-        one_key_per_version = [keys_by_version[version][0] for version in unread_versions]
-        yield from self._read_records(one_key_per_version)
+        yield from self._read_one_record_per_version(keys_by_version)
 
         # A batched function may have results, but no records.
         yield from self._find_versions_without_records(catalog_keys)
@@ -157,8 +152,19 @@ class ListedFunction:
         for batch in in_batches(catalog_keys):
             if self.name:
                 break
-            yield from self._read_records(batch)
+            yield from self._read_records(batch)  # sets `name` if one of them is valid
         return keys_by_version
+
+    def _read_one_record_per_version(
+        self, keys_by_version: Mapping[str, Sequence[bytes]]
+    ) -> Procedure[None]:
+        """Read a record of each version, for the function's name and whether it has used ``key=``.
+
+        A version is skipped if it is already known to have default keys.
+        """
+        unread_versions = keys_by_version.keys() - self._default_key_versions
+        first_keys = [keys_by_version[version][0] for version in unread_versions]
+        yield from self._read_records(first_keys)
 
     def _find_versions_without_records(self, catalog_keys: Sequence[bytes]) -> Procedure[None]:
         """Find the versions of a batched function that have stored results, but no records.
@@ -464,26 +470,24 @@ class Listing:
         keys_by_function = dict(self._group_by_function(keys))
 
         all_stats = []
-        empty_count = 0
+        unhandled = set(keys_by_function)  # neither listed, nor known to have nothing to list
         with suppress(DeadlineExceeded):
             sizes = yield from _estimate_sizes(keys_by_function, estimate_deadline)
 
             # A function without a name has no valid entries, so there is nothing to list.
             named = [function for function in sizes if function.name]
-            empty_count = len(sizes) - len(named)
+            unhandled -= {function for function in sizes if not function.name}
 
             named.sort(key=lambda function: sizes[function], reverse=True)
             for function in named[:MAX_LISTED_FUNCTIONS]:
                 stats = yield from _compute_stats(function, keys_by_function[function], max_keys)
-                if function.is_empty:
-                    empty_count += 1
-                else:
+                if not function.is_empty:
                     all_stats.append(stats)
+                unhandled.remove(function)
 
         has_unread_keys = len(keys) == max_keys
-        has_unlisted_functions = len(all_stats) < len(keys_by_function) - empty_count
         has_uncounted_rows = any(function.has_uncounted_rows for function in keys_by_function)
-        is_partial = has_unread_keys or has_unlisted_functions or has_uncounted_rows
+        is_partial = has_unread_keys or has_uncounted_rows or bool(unhandled)
         return _largest_first(all_stats), is_partial
 
     def _find_newest_records(self, versions: Mapping[ListedFunction, set[str]]) -> Procedure[None]:

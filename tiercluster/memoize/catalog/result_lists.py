@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import replace
 
 from tiercluster.calls import scans
@@ -57,19 +57,21 @@ def list_results(
 
     current = current_versions(all_records, current_version)
     stored_records.sort(key=lambda stored: stored.record.stored_at, reverse=True)
-    return [
-        CachedResult(
-            key=decode_text(record.key),
-            arguments=record.arguments,
-            size_bytes=record.size_bytes,
-            age_s=record.age_s,
-            cost_s=record.cost_s,
-            is_current=record.version in current,
-            used_network_without_ttl=record.used_network_without_ttl,
-            compressed_bytes=compressed_size(record.size_bytes, saved_bytes),
-        )
-        for record, saved_bytes in stored_records
-    ]
+    return [_describe_for_user(stored, current) for stored in stored_records]
+
+
+def _describe_for_user(stored: StoredRecord, current_code_versions: Container[str]) -> CachedResult:
+    record = stored.record
+    return CachedResult(
+        key=decode_text(record.key),
+        arguments=record.arguments,
+        size_bytes=record.size_bytes,
+        age_s=record.age_s,
+        cost_s=record.cost_s,
+        is_current=record.version in current_code_versions,
+        used_network_without_ttl=record.used_network_without_ttl,
+        compressed_bytes=compressed_size(record.size_bytes, stored.saved_bytes),
+    )
 
 
 def _describe_unlisted_rows(

@@ -241,20 +241,32 @@ def _find_credential_attribute(
         objects: All objects in a pickle.
         suspicious_names: The attribute names to look for, each with its spelling in snake case.
     """
-    credential_ids = defaultdict[str, set[int]](set)  # by the name of the attribute
-    for item in objects:
-        if type(item) in _BUILT_IN_TYPES or issubclass(type(item), type):
-            continue
-        for name, value in attributes(item).items():
-            if name in suspicious_names and _is_credential_attribute(suspicious_names[name], value):
-                credential_ids[name].add(id(value))
+    credential_ids_by_name = _credentials_in_attributes(objects, suspicious_names)
 
     # A class may leave its credential out of the pickle, as by ``__getstate__``. A pickled object's
     # state is a dict, so report the credential only if one of the pickled dicts holds it.
-    for name, value in _find_entries(objects, set(credential_ids)):
-        if id(value) in credential_ids[name]:
+    for name, value in _find_entries(objects, set(credential_ids_by_name)):
+        if id(value) in credential_ids_by_name[name]:
             return str(name)
     return None
+
+
+def _credentials_in_attributes(
+    objects: Sequence[Any], suspicious_names: Mapping[Any, str]
+) -> dict[str, set[int]]:
+    """Return the `id` of each credential in these objects' attributes, by the attribute's name."""
+    credential_ids_by_name = defaultdict[str, set[int]](set)
+    for item in objects:
+        if type(item) in _BUILT_IN_TYPES or issubclass(type(item), type):
+            continue  # Plain values have no attributes, and a class is pickled only by its name.
+
+        for name, value in attributes(item).items():
+            if name not in suspicious_names:
+                continue
+            snake_case_name = suspicious_names[name]
+            if _is_credential_attribute(snake_case_name, value):
+                credential_ids_by_name[name].add(id(value))
+    return credential_ids_by_name
 
 
 def _is_credential_attribute(name: str, value: object) -> bool:

@@ -118,30 +118,28 @@ def dump(value: Any, *, check_for_losses: bool) -> Dump:
     something different from a run. With ``check_for_losses``, that raises `WouldBeLost`.
     """
     file = PickleFile()
-    buffers: list[list[Buffer]] = []  # the pickler adds each large array, in a list of its own
+    buffers: list[list[Buffer]] = []  # the large arrays, which are kept outside the stream
     pickler = _LossCheckingPickler(file, buffers) if check_for_losses else _Pickler(file, buffers)
     file.watch(pickler)  # stops the pickler before memory runs out
-    pickler.dump(value)
 
-    # Append a second pickle to the stream, with the attributes that `load` must find restored.
+    # The stream gets two pickles: the value, and the attributes that `load` must find restored.
+    pickler.dump(value)
     pickler.dump(pickler.expected_attributes.copy())
 
-    pickled_objects = [item for _, item in pickler.memo.copy().values()]
+    pickled_objects = pickler.pickled_objects()
     pickler.check_result(value, pickled_objects)
 
     result = Dump(
         stream=file.getvalue(),
-        arrays=[array for [array] in buffers],
+        arrays=[array for [array] in buffers],  # the pickler wraps each one in a list
         packages=pickler.packages - {"tiercluster"},  # later releases can still load our pickles
         texts=_texts_among(pickled_objects, may_have_paths="pathlib" in pickler.packages),
         objects=pickled_objects,
     )
 
+    # Some objects have left attributes out, but may rebuild them when they are loaded.
     if pickler.possible_losses:
-        # Some objects have left attributes out, but may rebuild them. Load a test copy to see. For
-        # this test only, append a third pickle that lists those objects, so that we can find them.
-        pickler.dump([loss.item for loss in pickler.possible_losses])
-        _verify_by_loading(file.getvalue(), result.arrays, pickler.possible_losses)
+        _verify_by_loading(pickler, file, result.arrays)
     return result
 
 
@@ -152,20 +150,22 @@ def _texts_among(objects: Sequence[Any], may_have_paths: bool) -> list[str | byt
     return texts
 
 
-def _verify_by_loading(
-    stream: bytes, arrays: Sequence[Buffer], possible_losses: Sequence[_PossibleLoss]
-) -> None:
-    """Raise `WouldBeLost` unless loading restores the attributes that a pickle leaves out."""
+def _verify_by_loading(pickler: _Pickler, file: PickleFile, arrays: Sequence[Buffer]) -> None:
+    """Load a test copy, and raise `WouldBeLost` if it lacks attributes that the pickle left out."""
+    # To find the copies of the doubtful objects, append a pickle that lists those objects. It
+    # refers to the objects in the earlier pickles, and is used only for this test.
+    possible_losses = pickler.possible_losses
+    pickler.dump([loss.item for loss in possible_losses])
+    stream = file.getvalue()
+
     # Loading needs room for a copy of the stream and for the objects in it, and for each array.
     require_memory(2 * len(stream) + sum(len(array) for array in arrays))
 
     buffers = (bytearray(array) for array in arrays)  # copies, so that the originals stay intact
     unpickler = pickle.Unpickler(io.BytesIO(stream), buffers=buffers)  # noqa: S301
-
-    # The stream holds three pickles, one after the other. Only the last is of interest here.
-    unpickler.load()  # the result
-    unpickler.load()  # the attributes that `load` verifies
-    copies = unpickler.load()  # the objects of ``possible_losses``
+    unpickler.load()  # skip the result
+    unpickler.load()  # skip the attributes that `load` verifies
+    copies = unpickler.load()  # the list that was appended above
 
     for loss, copy in zip(possible_losses, copies, strict=True):
         for name in loss.attribute_names:
@@ -235,6 +235,10 @@ class _Pickler(pickle.Pickler):
         self.packages: set[str] = set()
         self.expected_attributes: list[tuple[Any, dict[str, Any]]] = []
         self.possible_losses: list[_PossibleLoss] = []
+
+    def pickled_objects(self) -> list[Any]:
+        """Return all objects that have been pickled so far, except numbers."""
+        return [item for _index, item in self.memo.copy().values()]
 
     def reducer_override(self, item: Any) -> Any:
         """Return how to pickle an object, like ``__reduce__``, or else `_USE_DEFAULT`.
@@ -402,11 +406,18 @@ class _LossCheckingPickler(_Pickler):
             self._audit_user_reduction(item, reduction)
             return reduction
 
-        # A library has written the methods. We trust it with its own state, but it may drop the
-        # attributes that the user has added.
+        return self._check_library_reduction(item, reduction)
+
+    def _check_library_reduction(self, item: Any, reduction: _Reduction) -> _Reduction:
+        """Check a tuple from a library's ``__reduce__``, and return the tuple to use.
+
+        We trust a library with its own state, but it may drop attributes that the user has added.
+        """
+        cls = type(item)
         omitted = _omitted_attributes(attributes(item), reduction)
         self._find_user_attributes_left_out(item, reduction, omitted)
         self._exempt_library_state(cls, reduction)
+
         if omitted:  # the class's own constructor may be needed to rebuild those attributes
             return reduction
         return _bypass_subclass_constructor(cls, reduction)
@@ -784,15 +795,22 @@ def _reduce_class(cls: type) -> Any:
     if generic and generic["origin"]:
         return getitem, (generic["origin"], generic["args"])
 
-    if not is_from_script(cls):
-        if not is_user_code(cls):
-            return _USE_DEFAULT  # pickle finds a library's class by itself
-        has_no_fields = not _field_names(cls)
-        if has_no_fields and class_named(full_name(cls)) is None:
-            return _USE_DEFAULT  # our own lookup would not find it, and has no fields to compare
+    if _is_left_to_pickle(cls):
+        return _USE_DEFAULT
 
     # Loading will call `_class`, which looks the class up and compares its fields.
     return _class, (name_of(cls), _field_names(cls))
+
+
+def _is_left_to_pickle(cls: type) -> bool:
+    """Return whether pickle's own way to find a class by its name is as good as ours."""
+    if is_from_script(cls):
+        return False
+    if not is_user_code(cls):
+        return True  # pickle finds a library's class by itself
+    if _field_names(cls):
+        return False  # we have to compare these fields when loading
+    return class_named(full_name(cls)) is None  # our own lookup would not find the class
 
 
 def _reduce_function(function: Any) -> Any:
