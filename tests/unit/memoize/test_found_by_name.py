@@ -44,6 +44,21 @@ def price():
     return finder.build(helper, "Tariff")
 """
 
+CLASSES_NAMED_BY_ITEMS = """
+import finder
+from caches import cache
+
+class Day:
+    RATE = {rate}
+
+def helper():
+    pass
+
+@cache.batched
+def prices(tariffs):
+    return [finder.build(helper, tariff) if tariff else 0 for tariff in tariffs]
+"""
+
 PLUGIN_USER = """
 import importlib
 from caches import cache
@@ -92,6 +107,13 @@ def test_a_class_counts_that_a_library_finds_by_its_name(project: Project) -> No
         app = project.load(CLASS_BY_NAME.format(rate=rate))
         assert app.price() == rate
         assert app.price.explain().reason == "hit"
+
+
+def test_a_class_counts_that_any_item_of_a_batch_names(project: Project) -> None:
+    for rate in (1, 2):
+        app = project.load(CLASSES_NAMED_BY_ITEMS.format(rate=rate))
+        assert app.prices(["Day", ""]) == [rate, 0]
+        assert app.prices.explain(["Day", ""]).reason == "hit"
 
 
 def test_a_variable_counts_in_a_plugin_that_a_run_has_loaded(project: Project) -> None:
