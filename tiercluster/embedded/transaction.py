@@ -270,6 +270,7 @@ class Transaction:
         bodies = self._compress_where_worthwhile(values)
         disk_sizes = list(map(add, self._count_rows(keys, bodies), file_sizes))
 
+        # Hot path: these are the fields of `EntryHeader`, as columns.
         fields = zip(
             self._allocate_positions(disk_sizes),
             versions,
@@ -302,6 +303,8 @@ class Transaction:
             return all_versions
 
         keys, claims, _, expiries, _ = entries
+
+        # Hot path: these are the fields of `EntryHeader`, as columns.
         fields = zip(
             self._allocate_positions(self._count_rows(keys, claims)),
             versions,
@@ -600,11 +603,9 @@ def _build_entry_rows(
     *,
     are_claims: bool = False,
 ) -> Iterator[_Row]:
-    """Return the column values with which to insert each of these entries into ``entries``.
-
-    This runs for every write, so it avoids bytes, bool and None where it can: sqlite3 looks for an
-    adapter for those types, which takes longer than a copy into a bytearray.
-    """
+    """Return the column values with which to insert each of these entries into ``entries``."""
+    # Hot path: the rows avoid bytes, bool and None where they can. sqlite3 looks for an adapter for
+    # those types, which takes longer than a copy into a bytearray.
     return zip(
         map(attrgetter("position"), headers),
         repeat(1 if are_claims else 0),
