@@ -72,14 +72,15 @@ class Autopilot:
         if me is None:
             return []
 
-        # Both calls update timers, so they must run on voters too.
+        # The timers must be kept up to date on voters too.
         self._track_own_promotion(tier_map, me, obstacle, now)
-        is_stable = self._is_stable_candidate(tier_map, me, now)
+        healthy_s = self._track_health(tier_map, me, now)
 
         if me.votes:
             return self._cancel_stuck_promotion(tier_map, now)
-        may_offer_vote = is_stable and me in growth.next_in_line(tier_map)
-        if not may_offer_vote:
+        if not self._is_offer_due(tier_map, me, healthy_s, now):
+            return []
+        if me not in growth.next_in_line(tier_map):
             return []
 
         offer = OfferVote(
@@ -105,31 +106,42 @@ class Autopilot:
             self.obstacle = obstacle
             return
 
+        # If this node has no reason to offer its vote again, there is no failure to show or retry.
         is_candidate = me in growth.candidates(tier_map)
         is_accepted_as_third_voter = me == growth.designated_third_voter(tier_map)
         if is_accepted_as_third_voter or not is_candidate:
             self.obstacle = None
-        elif was_being_promoted:  # The promotion has just ended, without success.
+            return
+
+        if was_being_promoted:  # The promotion has just ended, without success.
             self._backoff_factor = min(2 * self._backoff_factor, MAX_BACKOFF_FACTOR)
             self._offer_failed_at = now
 
-    def _is_stable_candidate(self, tier_map: TierMap, me: Member, now: float) -> bool:
-        """Return whether this node has been healthy for long enough to offer itself as a voter."""
+    def _track_health(self, tier_map: TierMap, me: Member, now: float) -> float | None:
+        """Return for how many seconds this node has been fit to be a voter; None if it is not."""
         is_healthy = me.serves and not me.unreachable_by and me in growth.candidates(tier_map)
 
         # The timer restarts if this node's health changes, if it rejoins, or if the voters change.
         # The last of these keeps us out of the way of an operator who adds several voters by hand.
         situation = (is_healthy, me.incarnation, tier_map.voters_since)
         unchanged_s = self._health_timer.observe(situation, now)
+        return unchanged_s if is_healthy else None
 
+    def _is_offer_due(
+        self, tier_map: TierMap, me: Member, healthy_s: float | None, now: float
+    ) -> bool:
+        """Return whether this node has been healthy for long enough to offer itself as a voter."""
         # Two voters are less reliable than one, so the third follows the second without a wait.
         has_second_voter = bool(tier_map.autopilot.second)
         if has_second_voter and me == growth.designated_third_voter(tier_map):
             return True
 
-        required_s = self._settings.stable_s
-        has_failed_recently = now - self._offer_failed_at < self._backoff_factor * required_s
-        return is_healthy and unchanged_s >= required_s and not has_failed_recently
+        if healthy_s is None or healthy_s < self._settings.stable_s:
+            return False
+
+        # If an earlier offer has failed, pause before the next one.
+        backoff_s = self._backoff_factor * self._settings.stable_s
+        return now - self._offer_failed_at >= backoff_s
 
     def _cancel_stuck_promotion(self, tier_map: TierMap, now: float) -> list[Proposal]:
         """Propose cancelling the addition of a voter, if that has timed out or cannot finish."""

@@ -559,9 +559,11 @@ class Coordinator:
         is_member_behind = has_quorum and ping.map_version < our_map.version
         self._detector.ping_received(ping, is_member_behind)
 
+        # An idle node skips most periodic checks, but must react to a newer map or an exit.
         is_member_ahead = ping.map_version > our_map.version
         if is_member_ahead or ping.leaving:
             self._stop_skipping_checks()
+
         if ping.map_version == our_map.version and ping.digest != our_map.digest:
             self._report_map_mismatch(ping)
 
@@ -693,29 +695,40 @@ class Coordinator:
         """Ask each component which changes to the tier map it currently wants."""
         # Changes about this node's own storage.
         disk_reports = self._disk_reports(now)
-        proposals = self._check_own_tiers(disk_reports, now)
+        proposals = self._check_own_tiers(now)
+        proposals += disk_reports
+        proposals += self._disk_state_proposals()
 
-        # Changes about the rest of the cluster. An outdated map would lead to wrong ones.
-        is_map_current = self._quorum.is_caught_up
-        if is_map_current:
-            proposals += self._resumption_proposals(now)
-            self._actions += self._room.begin(self._state.map)  # Checks disk sizes before a join.
-            if self._lifecycle.is_active_member and not self._may_cluster_be_stopped:
-                proposals += self._running_cluster_proposals(now)
+        # Changes about the rest of the cluster.
+        proposals += self._cluster_proposals(now)
         proposals += self._conflict_proposals()
 
-        # This node's own join or stop.
-        join_or_stop, actions = self._lifecycle.proposals(
-            self._state, is_map_current, now, wall, may_join=self._may_join(now)
-        )
-        self._actions += actions
-
-        # When the whole cluster stops, this node exits once its stop is committed. Reports about
-        # its disk would then be lost, so the stop waits for them.
+        # When the whole cluster stops, this node exits as soon as its own stop is committed. Any
+        # pending reports about its disk would be lost, so the stop waits for them.
+        join_or_stop = self._join_or_stop_proposals(now, wall)
         is_stopping_with_cluster = self.is_stopping and self._state.map.is_stopped
-        if disk_reports and is_stopping_with_cluster:
+        if is_stopping_with_cluster and disk_reports:
             return proposals
         return proposals + join_or_stop
+
+    def _cluster_proposals(self, now: float) -> list[Proposal]:
+        """Return the proposals that restart a stopped cluster, or keep a running one healthy."""
+        if not self._quorum.is_caught_up:
+            return []  # An outdated map would lead to wrong proposals.
+
+        proposals = self._resumption_proposals(now)
+        self._actions += self._room.begin(self._state.map)  # Checks disk sizes before a join.
+        if self._lifecycle.is_active_member and not self._may_cluster_be_stopped:
+            proposals += self._running_cluster_proposals(now)
+        return proposals
+
+    def _join_or_stop_proposals(self, now: float, wall: float) -> list[Proposal]:
+        """Return the proposal, if one is due, with which this node joins or leaves the cluster."""
+        proposals, actions = self._lifecycle.proposals(
+            self._state, self._quorum.is_caught_up, now, wall, may_join=self._may_join(now)
+        )
+        self._actions += actions
+        return proposals
 
     def _conflict_proposals(self) -> list[Proposal]:
         """Propose repairing the map's history, after a split brain or a restored backup."""
@@ -737,31 +750,30 @@ class Coordinator:
             reports += self._tiers.first_ledger_proposals(self._shard_report, self._state.map)
         return reports
 
-    def _check_own_tiers(self, disk_reports: list[Proposal], now: float) -> list[Proposal]:
-        """Check the health of this node's storage tiers, and return all proposals about them.
-
-        The caller's ``disk_reports`` are included in the result.
-        """
-        tier_map = self._state.map
+    def _check_own_tiers(self, now: float) -> list[Proposal]:
+        """Return proposals about this node's failed or recovered tiers, and start any due tests."""
         is_active_member = self._lifecycle.is_active_member
-        me = tier_map.member(self._settings.id) if is_active_member else None
+        me = self._state.map.member(self._settings.id) if is_active_member else None
 
         # Find out which tiers have failed or recovered, and which are due for a test (a probe).
         jitter = self._jitter()
         self._tiers.sync_with_map(me, now, jitter)
         tiers_to_probe, proposals = self._tiers.tick(now, jitter)
 
-        # Add the proposals that concern only the disk.
-        proposals += disk_reports
-        if is_active_member:
-            proposals += self._tiers.ledger_proposals(self._shard_report, tier_map)
-            proposals += self._tiers.slow_disk_proposals(self._slow_disk)
-
         # Start the probes, including those that an operator is waiting for.
         tiers_to_probe += self._admin.pop_probes_to_retry(now)
         for tier in dict.fromkeys(tiers_to_probe):  # without duplicates, in order
             self._actions.append(TellShard(RunProbe(tier)))
         return proposals
+
+    def _disk_state_proposals(self) -> list[Proposal]:
+        """Return the proposals about this node's persistent entries, and about a slow disk."""
+        if not self._lifecycle.is_active_member:
+            return []
+        return [
+            *self._tiers.ledger_proposals(self._shard_report, self._state.map),
+            *self._tiers.slow_disk_proposals(self._slow_disk),
+        ]
 
     def _running_cluster_proposals(self, now: float) -> list[Proposal]:
         """Return the proposals that need a running cluster, and a current map."""
@@ -845,7 +857,8 @@ class Coordinator:
         joining = self._lifecycle.joining
         timeout_multiplier = self._detector.timeout_multiplier
 
-        # Until the disk is open, we do not know which earlier run of this node has saved it.
+        # Step 1: detect the crash. One clue is which earlier run of this node has saved its disk,
+        # which is unknown until the disk is open.
         is_disk_open = joining.disk_report is not None
         disk_saved_by = joining.saved_incarnation if is_disk_open else None
         proposals = self._resumption.detect_unrecorded_stop(
@@ -854,6 +867,7 @@ class Coordinator:
         if not self._lifecycle.is_joined:
             return proposals
 
+        # Step 2: once this node has rejoined, see whether the cluster can resume.
         if not self.is_stopping:
             resume_proposals, log_lines = self._resumption.resume(tier_map, timeout_multiplier, now)
             proposals += resume_proposals
@@ -945,27 +959,36 @@ class Coordinator:
     def _update_shard(self) -> None:
         """Tell the shard, the thread that answers pings and requests, what has changed.
 
-        The shard answers each ping with a lease, which lets the sender serve. So it must know which
-        members get no more leases. Call this before proposing to report a member as unreachable.
+        The shard must know which members get no more leases. So call this before proposing to
+        report a member as unreachable.
         """
-        is_member = self._quorum.is_caught_up and self._lifecycle.is_joined
-        were_voters_replaced_without_us = self._quorum.missed_recovery_version is not None
-        is_shut_out = were_voters_replaced_without_us or self._lifecycle.is_rejected
-
-        lease_order = Withhold(
-            nodes=self._detector.withheld,
-            ready=is_member and not is_shut_out,  # If not, nobody gets a lease.
-            timeout_multiplier=self._detector.timeout_multiplier,
-        )
+        lease_order = self._lease_order()
         if lease_order != self._sent_lease_order:
             self._sent_lease_order = lease_order
             self._actions.append(TellShard(lease_order))
 
-        # The shard also answers requests for this node's status.
+        # The shard needs this report to answer requests for this node's status.
         consensus_report = self._consensus_report()
         if consensus_report != self._sent_report:
             self._sent_report = consensus_report
             self._actions.append(TellShard(consensus_report))
+
+    def _lease_order(self) -> Withhold:
+        """Build the order that says which members get no lease when they ping this node.
+
+        A lease lets a member serve for a short time. This node grants none at all unless it is an
+        accepted, up-to-date member of the cluster itself.
+        """
+        is_member = self._quorum.is_caught_up and self._lifecycle.is_joined
+        were_voters_replaced_without_us = self._quorum.missed_recovery_version is not None
+        is_excluded = were_voters_replaced_without_us or self._lifecycle.is_rejected
+        may_grant_leases = is_member and not is_excluded
+
+        return Withhold(
+            nodes=self._detector.withheld,
+            ready=may_grant_leases,
+            timeout_multiplier=self._detector.timeout_multiplier,
+        )
 
     def _propose(self, proposals: list[Proposal], now: float, wall: float) -> None:
         """Send the wanted commands that are due, and log each one the first time."""

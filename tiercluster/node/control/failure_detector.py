@@ -138,20 +138,25 @@ class FailureDetector:
             peer.is_leaving = True
         _track_map_lag(peer, ping, is_behind)
 
-        max_lag_s = MAX_MAP_LAG_S * self._timeout_multiplier.factor(ping.at)
-        is_stuck = peer.behind_since is not None and ping.at - peer.behind_since > max_lag_s
-        if is_stuck:
-            # The ping does not count. But if it got a lease, our report must wait until that ends.
+        if self._is_stuck_on_old_map(peer, ping.at):
+            # The ping does not count as a sign of life. But if our reply has granted a lease, we
+            # must not report the member as unreachable before that lease ends.
             was_granted_lease = ping.leased_until > ping.at
             if was_granted_lease:
                 peer.leased_until = max(peer.leased_until, ping.leased_until)
             return
 
+        # The member is alive. The gaps between pings also show whether timeouts must be longer.
         silent_s = ping.at - peer.heard_at
         self._timeout_multiplier.silence_ended(silent_s, ping.at)
         peer.heard_at = max(peer.heard_at, ping.at)
         peer.leased_until = max(peer.leased_until, ping.leased_until)
         peer.is_silent = False
+
+    def _is_stuck_on_old_map(self, peer: _Peer, now: float) -> bool:
+        """Return whether a member has had the same outdated tier map for too long."""
+        max_lag_s = MAX_MAP_LAG_S * self._timeout_multiplier.factor(now)
+        return peer.behind_since is not None and now - peer.behind_since > max_lag_s
 
     def record_shard_report(self, report: ShardTurn) -> float:
         """Record an iteration of the shard's loop, and return for how many seconds it was stalled.
@@ -290,21 +295,19 @@ class FailureDetector:
         if not newly_silent:
             return False
 
-        # Members that were last heard within this window have probably failed together.
+        # Members whose last pings came within this short window have probably failed together.
         window_s = BATCH_WINDOW_FRACTION * self._timeout_s
         window_start = min(self._peers[node].heard_at for node in newly_silent)
         window_end = window_start + window_s
 
-        # By this time, all of those members would have timed out.
-        wait_until = window_start + self._timeout_s + window_s
-        if now >= wait_until:
-            return False
+        latest_timeout_at = window_start + self._timeout_s + window_s
+        if now >= latest_timeout_at:
+            return False  # All of them have had the time to time out.
 
-        # Until then, wait while any of them has yet to be found silent.
-        return any(
-            window_start <= peer.heard_at < window_end and not peer.is_silent
-            for peer in self._peers.values()
-        )
+        failed_together = [
+            peer for peer in self._peers.values() if window_start <= peer.heard_at < window_end
+        ]
+        return not all(peer.is_silent for peer in failed_together)
 
     def _may_declare_gone(self, member: Member, now: float) -> bool:
         """Return whether a member may be declared gone.
@@ -350,8 +353,8 @@ class FailureDetector:
         if is_gone:
             return self._report_unreachable(member, now)
 
-        # Withdraw our report only after a new ping. A member can also stop looking overdue without
-        # one, if this node has stalled or the timeout has grown.
+        # If we have reported the member as unreachable, withdraw that once it pings again. It is
+        # not enough that it is no longer overdue: the timeout may just have restarted or grown.
         is_reported_by_us = self._node in member.unreachable_by
         has_pinged_again = not peer.is_silent
         if is_reported_by_us and has_pinged_again:
@@ -372,7 +375,7 @@ class FailureDetector:
         is_reported = self._node in member.unreachable_by
         is_newly_lost = is_lost and self._node not in member.long_unreachable_by
         if is_reported and not is_newly_lost:
-            return None
+            return None  # We have nothing to add to our earlier report.
 
         # Another thread grants the leases. Wait until it confirms that it has stopped. Otherwise:
         # 1. We tell that thread to grant A no more leases, and report A at once.

@@ -242,13 +242,14 @@ def _with_stored_voters(
         join = settings.join if stored_peers else ""  # The only voter has nobody to join.
         return replace(settings, peers=stored_peers, join=join)
 
-    if not settings.peers:
+    if not settings.peers:  # --peer is not given.
         return replace(settings, peers=stored_peers)
 
+    # --peer cannot add voters to a cluster that this node has founded alone. The nodes that it
+    # names would form a second cluster, while this one ran on by itself.
     has_original_voters = not saved_map.voters_since
-    is_only_voter = has_original_voters and settings.is_sole_voter(saved_map.raft_voters)
-    if is_only_voter:
-        # The nodes that --peer names would form a second cluster, while this one ran on alone.
+    was_founded_alone = has_original_voters and settings.is_sole_voter(saved_map.raft_voters)
+    if was_founded_alone:
         peers = listed(dict(settings.peers))
         raise ValueError(OTHER_VOTERS.format(data=settings.data, node=settings.id, peers=peers))
     return settings
@@ -286,6 +287,16 @@ class _BackupCheck(NamedTuple):
     voters_since: int
     barrier_id: str | None = None
     asked_at: float | None = None
+
+    def is_answered_by(self, result: BarrierDone) -> bool:
+        """Return whether this is the successful result of the barrier that the check awaits."""
+        return result.ok and self.barrier_id in (None, result.barrier_id)
+
+    def has_log_been_replaced(self, tier_map: TierMap) -> bool:
+        """Return whether new voters have begun a new Raft log, so that the check proves nothing."""
+        have_voters_changed = self.voters_since != tier_map.voters_since
+        were_voters_replaced_by_force = self.committed.recovery != tier_map.recovery
+        return have_voters_changed or were_voters_replaced_by_force
 
 
 class Identity:
@@ -450,19 +461,15 @@ class Identity:
         applied.
         """
         check = self._backup_check
-        if check is None or not result.ok:
-            return []
-        is_other_barrier = check.barrier_id is not None and check.barrier_id != result.barrier_id
-        if is_other_barrier:
+        if check is None or not check.is_answered_by(result):
             return []
         self._backup_check = None
 
         # New voters begin a new log. The old log then lacks later versions, without being a backup.
-        have_voters_changed = check.voters_since != tier_map.voters_since
-        were_voters_replaced_by_force = check.committed.recovery != tier_map.recovery
-        if result.version is None or have_voters_changed or were_voters_replaced_by_force:
+        log_version = result.version
+        if log_version is None or check.has_log_been_replaced(tier_map):
             return []
-        return self._handle_missing_versions(check.committed, result.version, tier_map)
+        return self._handle_missing_versions(check.committed, log_version, tier_map)
 
     def _handle_missing_versions(
         self, committed: _CommittedVersion, log_version: int, tier_map: TierMap
@@ -475,14 +482,13 @@ class Identity:
             tier_map: The map that our log has produced.
         """
         is_missing_versions = committed.version > log_version
+        is_missing_new_voters = committed.voters_since > tier_map.voters_since
+        if not is_missing_versions and not is_missing_new_voters:
+            return []  # Our log is intact.
 
         # If the real cluster has gone on without this node, this node must exit.
-        has_cluster_changed_voters = committed.voters_since > tier_map.voters_since
-        is_newer_cluster_running = is_missing_versions and committed.has_quorum
-        if has_cluster_changed_voters or is_newer_cluster_running:
+        if is_missing_new_voters or committed.has_quorum:
             self._refuse(OLDER_COPY, committed.address)
-            return []
-        if not is_missing_versions:
             return []
 
         # Our log is the only one left. Setting `rollback` makes the map jump past the lost
@@ -551,25 +557,30 @@ class Identity:
             return  # The sender has merely learned of our new cluster before we did.
 
         # If this node has no cluster yet, it must not found a second one.
-        if not tier_map.cluster_id and (
-            sender.is_member or sender.cluster == self._settings.cluster
-        ):
+        has_no_cluster = not tier_map.cluster_id
+        does_cluster_exist = sender.is_member or sender.cluster == self._settings.cluster
+        if has_no_cluster and does_cluster_exist:
             self._refuse(NOT_FOUNDED, sender.address)
-            return
+        elif self._must_yield_to_cluster_of(sender, tier_map):
+            self._refuse(FOREIGN_CLUSTER, sender.address)
 
-        # Otherwise only a different cluster with our name matters. A sender that has not joined
-        # that cluster is ignored, because it may just have an old map.
+    def _must_yield_to_cluster_of(self, sender: ClusterInfo, tier_map: TierMap) -> bool:
+        """Return whether the sender's cluster, and not ours, seems to be this node's real one."""
+        # Only a different cluster with the same name can be mistaken for ours.
         has_our_name = sender.cluster == tier_map.cluster
         is_other_cluster = are_different_clusters(tier_map.cluster_id, sender.cluster_id)
-        if not (has_our_name and is_other_cluster and sender.is_member):
-            return
+        if not (has_our_name and is_other_cluster):
+            return False
+        if not sender.is_member:
+            return False  # The sender has not joined that cluster, and may just have an old map.
+
+        are_we_alone = len(tier_map.present) == 1
+        if are_we_alone:
+            return True
 
         # Leaving a cluster of several members needs more evidence, because a sender without a
         # quorum may be the remnant of an abandoned cluster.
-        are_we_alone = len(tier_map.present) == 1
-        is_claim_strong = sender.has_quorum and sender.expects == self._settings.id
-        if are_we_alone or is_claim_strong:
-            self._refuse(FOREIGN_CLUSTER, sender.address)
+        return sender.has_quorum and sender.expects == self._settings.id
 
     def _refuse(self, text: str, sender: str) -> None:
         """Set `refusal` from a message template. The coordinator then stops the node."""
@@ -585,15 +596,17 @@ class Identity:
         reached. This method requests that no-op, and gives up if it takes too long.
         """
         check = self._backup_check
-        if check is None or check.barrier_id is None:  # It needs no barrier of its own.
+        if check is None:
             return []
+        if check.barrier_id is None:
+            return []  # This check uses the barrier that every node commits when it starts.
 
         if check.asked_at is None:
             self._backup_check = check._replace(asked_at=now)
             return [AskBarrier(check.barrier_id)]
 
-        # A pending check keeps this node from joining. The next message from a member with a newer
-        # map starts another.
+        # Do not wait forever, because a pending check keeps this node from joining. A new check
+        # begins when a member next tells us of a newer map.
         has_timed_out = now > check.asked_at + BARRIER_TIMEOUT_S
         if has_timed_out:
             self._backup_check = None

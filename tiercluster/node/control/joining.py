@@ -138,29 +138,32 @@ class Joining:
         has ended.
         """
         self.map = tier_map
-        old_stage = self.stage
         me = tier_map.member(self._settings.id)
+        old_stage = self.stage
+        self.stage = self._stage_shown_by(me, is_stopping)
 
-        is_removed = me is not None and me.state is NodeState.LEFT
+        # If we were marked DOWN, replaced by another process, or restored after a removal, then
+        # our incarnation is used up.
         is_our_join_recorded = me is not None and me.incarnation == self.incarnation
-        is_up = (
-            me is not None
-            and me.state is NodeState.UP
-            and not self._was_declared_stopped(me, is_stopping)
-        )
-
-        if is_removed:
-            self.stage = JoinStage.REMOVED
-        elif is_our_join_recorded and is_up:
-            self.stage = JoinStage.JOINED
-        elif is_our_join_recorded or old_stage is not JoinStage.OUTSIDE:
-            # We were marked DOWN, replaced by another process, or restored after a removal.
-            self.stage = JoinStage.OUTSIDE
+        has_used_incarnation = is_our_join_recorded or old_stage is not JoinStage.OUTSIDE
+        if self.stage is JoinStage.OUTSIDE and has_used_incarnation:
             self._join_number += 1  # This gives the next join a new incarnation.
 
         if self.stage is old_stage:
             return []
         return self._on_stage_changed(tier_map, now)
+
+    def _stage_shown_by(self, me: Member | None, is_stopping: bool) -> JoinStage:
+        """Return whether this node's record in the tier map shows this process as a member."""
+        if me is None:
+            return JoinStage.OUTSIDE
+        if me.state is NodeState.LEFT:
+            return JoinStage.REMOVED
+
+        is_up = me.state is NodeState.UP and me.incarnation == self.incarnation
+        if is_up and not self._was_declared_stopped(me, is_stopping):
+            return JoinStage.JOINED
+        return JoinStage.OUTSIDE
 
     def _was_declared_stopped(self, me: Member, is_stopping: bool) -> bool:
         """Return whether the map declared the cluster stopped while this process kept running.
@@ -213,23 +216,27 @@ class Joining:
 
     def _has_disk_timed_out(self, now: float) -> bool:
         """Return whether this node has waited for its disk to open for so long that it gives up."""
+        # The thread that opens the disk sends no reports while it is busy loading the disk's index.
+        # That time must not count, so the clock stops at its last report.
+        waited_until = self._shard_reported_at or now
+        if waited_until > self._normal_disk_deadline():
+            return True
+
+        # A short wait is enough if the disk's values will stay valid even if it opens after the
+        # join. That is so after a crash, if we have a record of the writes that the disk missed.
+        may_disk_open_later = bool(self._crashed_incarnation)
+        if not may_disk_open_later:
+            return False
+        short_timeout_s = max(MISSED_CHANGES_WAIT_S, self._disk_wait_s)
+        return waited_until > self._disk_wait_began_at + short_timeout_s
+
+    def _normal_disk_deadline(self) -> float:
+        """Return until when this node waits for a disk whose values a join would discard."""
         # Wait longer if the cluster is stopped, and is waiting for this node anyway.
         timeout_s = self._settings.cold_open_s
         if self._settings.id in self.map.awaited:
             timeout_s = max(timeout_s, self._settings.start_wait_s)
-        deadline = max(self._disk_wait_began_at + timeout_s, self.wait_for_disk_until)
-
-        # After a crash, this node may have a record of the writes that its disk has missed. The
-        # disk's values then stay valid even if it opens after the join, so a short wait is enough.
-        may_disk_open_later = bool(self._crashed_incarnation)
-        if may_disk_open_later:
-            short_timeout_s = max(MISSED_CHANGES_WAIT_S, self._disk_wait_s)
-            deadline = min(deadline, self._disk_wait_began_at + short_timeout_s)
-
-        # The thread that opens the disk (the shard) sends no reports while it loads the disk's
-        # index. That time does not count.
-        waited_until = self._shard_reported_at or now
-        return waited_until > deadline
+        return max(self._disk_wait_began_at + timeout_s, self.wait_for_disk_until)
 
     def try_to_join(
         self, state: MapState, now: float, wall: float
@@ -331,15 +338,14 @@ class Joining:
         me = tier_map.member(settings.id)
         replaced_incarnation = me.incarnation if me is not None else ""
 
-        # Ask to keep the entries on the disk, by naming the incarnation that wrote them.
+        # Ask to keep the entries on the disk, by naming the incarnation that wrote them. It has
+        # either saved them in a clean stop, or crashed.
         disk_written_by = self.saved_incarnation or self._crashed_incarnation
         self.is_offering_disk = bool(disk_written_by)
-        has_crashed = self.is_offering_disk and not self.saved_incarnation
+        has_crashed = bool(disk_written_by) and not self.saved_incarnation
 
         # The node that founds the cluster also supplies its voters and its secret.
-        has_voters = bool(tier_map.raft_voters)
-        raft_address = settings.raft_address if has_voters or not settings.joins_through else ""
-        initial_voters = () if has_voters else settings.voters
+        initial_voters = () if tier_map.raft_voters else settings.voters
         hash_secret = b"" if tier_map.cluster_id else self._hash_secret
 
         command = NodeJoined(
@@ -348,7 +354,7 @@ class Joining:
             node=settings.id,
             cluster=settings.cluster,
             address=settings.address,
-            raft=raft_address,
+            raft=self._raft_address_for_join(tier_map),
             weight=self.weight,
             expected=replaced_incarnation,
             incarnation=self.incarnation,
@@ -364,6 +370,13 @@ class Joining:
             declines_vote=not settings.vote,
         )
         return Proposal(SUBJECT, ("join", self.incarnation, replaced_incarnation), command)
+
+    def _raft_address_for_join(self, tier_map: TierMap) -> str:
+        """Return this node's Raft address, or "" if the node must not become the first voter."""
+        joins_existing_cluster = bool(self._settings.joins_through)
+        if joins_existing_cluster and not tier_map.raft_voters:
+            return ""
+        return self._settings.raft_address
 
     @property
     def _has_run_through_stop(self) -> bool:
@@ -400,18 +413,25 @@ class Joining:
         if me is None or not self.map.is_stopped:
             return ""
 
-        # Find out who last used the database of persistent values (the ledger), and under which
-        # map. If the disk has not opened, our record of its missed writes tells us that.
-        has_disk_opened = self.disk_report is not None and not self.disk_report.failure
-        report = self.disk_report if has_disk_opened else self.missed_changes
+        # After a crash, only the database of persistent values (the ledger) is left on the disk.
+        report = self._report_on_ledger()
         if report is None or report.ledger_map is None:
             return ""
+        if self.map.invalidates_ledger(me.id, earlier=report.ledger_map):
+            return ""  # The ledger may have missed writes.
 
-        # The ledger must be current, and must be from the run that the stopped cluster waits for.
-        awaited_run = me.saved_incarnation
-        is_current = not self.map.invalidates_ledger(me.id, earlier=report.ledger_map)
-        is_from_awaited_run = process_of(awaited_run) in report.processes
-        return awaited_run if is_current and is_from_awaited_run else ""
+        # The ledger must also be from the very run that the stopped cluster is waiting for.
+        awaited_incarnation = me.saved_incarnation
+        if process_of(awaited_incarnation) not in report.processes:
+            return ""
+        return awaited_incarnation
+
+    def _report_on_ledger(self) -> ColdReady | MissedChangesFound | None:
+        """Return the report that says which processes last used the ledger, and under which map."""
+        has_disk_opened = self.disk_report is not None and not self.disk_report.failure
+        if has_disk_opened:
+            return self.disk_report
+        return self.missed_changes  # Our record of the disk's missed writes has those facts too.
 
 
 def _needs_disk_of(node: str, tier_map: TierMap) -> bool:
@@ -423,19 +443,20 @@ def _needs_disk_of(node: str, tier_map: TierMap) -> bool:
         return False
 
     was_disk_working = me.disk_counts_as_copy and me.disk.is_usable and not me.disk.suspect
-    if not was_disk_working:
-        return False
+    return was_disk_working and not _are_replicas_back(me, tier_map)
 
-    # The disk is not needed if all other members are back, with replicas that they saved cleanly.
+
+def _are_replicas_back(me: Member, tier_map: TierMap) -> bool:
+    """Return whether the other members of a stopped cluster are back with copies of our values."""
     served_until_stop = tier_map.stop.served
     others = [m for m in tier_map.members if m.id in served_until_stop and m is not me]
     if tier_map.copies <= 1 or not others:
-        return True
-    are_replicas_back = all(
+        return False  # There are no copies.
+
+    return all(
         tier_map.is_back(member) and member.has_saved_disk and not member.has_crashed
         for member in others
     )
-    return not are_replicas_back
 
 
 def rejoin_delay_s(failures: Sequence[Event], wall: float, longest_s: float) -> float:

@@ -104,12 +104,13 @@ class Lifecycle:
         actions = self.joining.use_map(tier_map, now, is_stopping=self.stopping.is_stopping)
         if self.joining.stage is not old_stage:
             self._on_stage_changed(tier_map, now)
-        me = self.joining.member  # None unless this process is a member
 
-        # Note if an operator has replaced the voters by force, and has left this node out. Usually
-        # another member tells us. But an old voter that still had a quorum sees it only in the map.
-        shows_new_recovery = is_caught_up and 0 < old_map.version < tier_map.recovery_version
-        if me is None and (were_voters_replaced_without_us or shows_new_recovery):
+        # An operator may have replaced the voters by force, and left this node out. Usually another
+        # member tells us. But an old voter that still had a quorum sees it only in the map.
+        shows_new_recovery = is_caught_up and _has_new_recovery(old_map, tier_map)
+        were_voters_replaced = were_voters_replaced_without_us or shows_new_recovery
+        me = self.joining.member  # None unless this process is a member
+        if were_voters_replaced and me is None:
             self._was_left_out_of_recovery = True
 
         # Stop if the map marks this node as stopping, or has a new order to stop the whole cluster.
@@ -268,3 +269,9 @@ class Lifecycle:
 
         self._exit_error = message
         return [log("critical", event, remedy=message), *self.stopping.stop(now)]
+
+
+def _has_new_recovery(old_map: TierMap, new_map: TierMap) -> bool:
+    """Return whether the voters were replaced by force between these two maps."""
+    had_map = old_map.version > 0
+    return had_map and new_map.recovery_version > old_map.version

@@ -240,16 +240,13 @@ class MapSubscriber:
         """Send a request to the upstream, and return its id; None if there is no connection."""
         if self._address is None:
             return None
-        self._last_request_id += 1
-        request_id = self._last_request_id
-
-        # A proposal must not reach another cluster. So it is held back until the upstream's map has
-        # shown that it is in ours. Meanwhile the caller keeps it under this id.
-        if kind is Kind.PROPOSE and not self._is_upstream_trusted:
-            return request_id
-
+        request_id = self._next_request_id()
         was_sent = self._link.send(kind, request_id, fields)
         return request_id if was_sent else None
+
+    def _next_request_id(self) -> int:
+        self._last_request_id += 1
+        return self._last_request_id
 
     # --- proposals --------------------------------------------------------------------------------
 
@@ -272,6 +269,13 @@ class MapSubscriber:
 
         Without a connection the command fails at once.
         """
+        # A command must not reach another cluster. So it is held back until the upstream's map has
+        # shown that the upstream is in ours.
+        has_upstream = self._address is not None
+        if has_upstream and not self._is_upstream_trusted:
+            self._unanswered[self._next_request_id()] = command
+            return
+
         request_id = self._send(Kind.PROPOSE, Propose(command.frame))
         if request_id is None:
             self._abandon(command)
@@ -348,6 +352,7 @@ class MapSubscriber:
         assert self._address is not None
         known_map = self._subscribed.map
 
+        # Ignore the map if the upstream turns out to be in a different cluster.
         received = _decode_header(update)
         if are_different_clusters(received.cluster_id, known_map.cluster_id):
             has_our_name = received.cluster == known_map.cluster
@@ -357,7 +362,8 @@ class MapSubscriber:
 
         try:
             new_map = self._subscribed.map_after(update)
-        except ValueError:  # for example, a delta that starts from another version than ours
+        except ValueError:
+            # A delta applies only to the version that it was computed from (its base).
             has_missed_versions = update.base > known_map.version
             if has_missed_versions and self._is_upstream_trusted:
                 self._renewed_at = -math.inf  # Renew the subscription at once, to get them.

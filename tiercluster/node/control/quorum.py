@@ -21,7 +21,7 @@ from dataclasses import replace
 
 from tiercluster.node.common.messages import ConsensusReport, SplitBrainDetected, SplitBrainLost
 from tiercluster.node.common.proposals import Proposal
-from tiercluster.tiermap import MapState, ResolveSplitBrain, TierMap, VoterReady
+from tiercluster.tiermap import MapState, Member, ResolveSplitBrain, TierMap, VoterReady
 from tiercluster.tiermap.raft import (
     BarrierDone,
     Healed,
@@ -355,13 +355,16 @@ class QuorumStatus:
             self._clear_left_behind()
             return []
 
-        log_lines: list[Action] = []
+        log_lines = self._update_cut_off(map_version, now)
+        return log_lines + self._switch_map_source(state, now)
+
+    def _update_cut_off(self, map_version: int, now: float) -> list[Action]:
+        """Record whether our Raft worker is cut off, and return a log line if that has changed."""
         was_cut_off = self._is_cut_off
         self._is_cut_off = self._detect_cut_off(map_version, now)
-        if self._is_cut_off != was_cut_off:
-            log_lines.append(self._cut_off_log_line(map_version))
-
-        return log_lines + self._switch_map_source(state, now)
+        if self._is_cut_off == was_cut_off:
+            return []
+        return [self._cut_off_log_line(map_version)]
 
     def _cut_off_log_line(self, map_version: int) -> Action:
         """Return the log line for a Raft worker that has lost or regained its quorum."""
@@ -412,7 +415,11 @@ class QuorumStatus:
         return self._seed
 
     def _detect_cut_off(self, map_version: int, now: float) -> bool:
-        """Return whether our Raft worker has no quorum although the other members may have one."""
+        """Return whether our Raft worker has no quorum although the other members may have one.
+
+        We suspect that if a peer has a newer map, or if we have had no quorum for a long time. The
+        result is True once the suspicion has lasted for ELECTION_GRACE_S.
+        """
         if self._worker_status.quorum:
             self._suspects_cut_off_since = None
             return False
@@ -580,14 +587,7 @@ class NextVoters:
         if not change.is_pending or me is None or me not in tier_map.next_voters:
             return []
 
-        new_voter = tier_map.member(change.learner)  # None if a voter is being removed
-        if new_voter is me:
-            is_ready = not self.obstacle(tier_map)
-        else:
-            # The current voters answer after the new one, so that their answers are recent.
-            is_new_voter_ready = new_voter is None or tier_map.is_ready_to_vote(new_voter)
-            is_ready = is_voting and is_new_voter_ready
-
+        is_ready = self._is_ready(tier_map, me, is_voting)
         if is_ready == tier_map.is_ready_to_vote(me):
             return []  # The map already says so.
 
@@ -600,6 +600,17 @@ class NextVoters:
             is_ready=is_ready,
         )
         return [Proposal("vote", key=command, command=command)]
+
+    def _is_ready(self, tier_map: TierMap, me: Member, is_voting: bool) -> bool:
+        """Return whether this node, a future voter, is ready for the change of the voters."""
+        new_voter = tier_map.member(tier_map.voter_change.learner)
+        if new_voter is None:  # A voter is being removed.
+            return is_voting
+        if new_voter is me:
+            return not self.obstacle(tier_map)
+
+        # The current voters answer after the new one, so that their answers are recent.
+        return is_voting and tier_map.is_ready_to_vote(new_voter)
 
     def obstacle(self, tier_map: TierMap) -> str | None:
         """Return why this node cannot become a Raft voter yet, or None if nothing prevents that.

@@ -129,6 +129,7 @@ class ReplicaHealth:
         if me is None or me.incarnation != incarnation:
             return []
 
+        # After a join, and when the copying begins or ends, wait for a new report on its progress.
         self._track_phase(_Phase(incarnation, me.backfilling), tier_map.version, now)
         if self._is_report_outdated:
             return []
@@ -139,15 +140,23 @@ class ReplicaHealth:
             urgent.append(self._backfilled_proposal(tier_map, me))
         urgent += self._guest_replica_proposals(tier_map, me)
 
-        # These can wait in a large cluster: a replica has stopped or resumed answering, or this
-        # node has fetched the writes that it missed.
+        return urgent + self._throttled_proposals(tier_map, me, timeout_multiplier, now)
+
+    def _throttled_proposals(
+        self, tier_map: TierMap, me: Member, timeout_multiplier: float, now: float
+    ) -> list[Proposal]:
+        """Return the reports that a large cluster may delay, if they are due by now.
+
+        They say that a replica has stopped or resumed answering, or that this node has fetched the
+        writes that it missed.
+        """
         self._update_backoffs(tier_map, now)
-        delayable = self._replica_proposals(tier_map, me, now)
+        proposals = self._replica_proposals(tier_map, me, now)
         if self._has_caught_up(tier_map, me):
-            delayable.append(self._backfilled_proposal(tier_map, me))
+            proposals.append(self._backfilled_proposal(tier_map, me))
 
         multiplier = max(timeout_multiplier, self._timeout_multiplier)
-        return urgent + self._throttle.select_due(delayable, tier_map, multiplier, now)
+        return self._throttle.select_due(proposals, tier_map, multiplier, now)
 
     @property
     def _is_report_outdated(self) -> bool:

@@ -164,21 +164,27 @@ class Resumption:
         if verdict is not self.verdict:
             self.verdict = verdict
             self._verdict_since = now
-        rules = RULES[verdict]
 
         # Joining in place of our previous process would invalidate the disk that it has left.
         would_replace_old_process = _is_previous_process_listed(tier_map.member(node), incarnation)
-        self.must_delay_join = would_replace_old_process and not rules.may_join
+        self.must_delay_join = would_replace_old_process and not RULES[verdict].may_join
 
-        # Listen for pings first. If no stop is suspected, `wait_s` is infinite.
-        wait_s = rules.timeouts_to_wait * self._settings.detector.down_after_s * timeout_multiplier
-        is_wait_over = now >= self._verdict_since + wait_s
-        is_wait_pointless = verdict is StopVerdict.SUSPECTED and not _others_serving(tier_map, node)
-        if not (is_wait_over or is_wait_pointless):
+        if not self._has_given_up_on_pings(tier_map, timeout_multiplier, now):
             return []
-
         mark_as_stopped = AwaitDisks(id="", by=node, known_version=tier_map.version)
         return [Proposal(SUBJECT, key=("await", tier_map.ring_version), command=mark_as_stopped)]
+
+    def _has_given_up_on_pings(
+        self, tier_map: TierMap, timeout_multiplier: float, now: float
+    ) -> bool:
+        """Return whether this node has listened long enough to conclude that nobody is running."""
+        is_stop_suspected = self.verdict is StopVerdict.SUSPECTED
+        if is_stop_suspected and not _others_serving(tier_map, self._settings.id):
+            return True  # There is nobody who could ping us.
+
+        timeouts_to_wait = RULES[self.verdict].timeouts_to_wait  # infinite if nothing is suspected
+        wait_s = timeouts_to_wait * self._settings.detector.down_after_s * timeout_multiplier
+        return now >= self._verdict_since + wait_s
 
     def _assess_cluster(
         self, tier_map: TierMap, incarnation: str, disk_saved_by: str | None
@@ -188,24 +194,32 @@ class Resumption:
         ``incarnation`` is the id of this node's current run. ``disk_saved_by`` is the id of the run
         that saved this node's disk when it shut down, if known.
         """
-        # The map or our disk may suggest a stop. Once that suspicion is cleared, it never returns.
-        verdict = StopVerdict.CLEARED
-        if not self._is_suspicion_cleared:
-            suspicion = self._assess_from_map(tier_map, incarnation, disk_saved_by)
-            self._is_suspicion_cleared = (
-                tier_map.is_stopped  # The map records the stop by now.
-                or self._is_stop_irrelevant(suspicion, tier_map, incarnation, disk_saved_by)
-                or self._do_pings_show_running_cluster(tier_map, incarnation)
-            )
-            if not self._is_suspicion_cleared:
-                verdict = suspicion
+        suspicion = self._update_suspicion(tier_map, incarnation, disk_saved_by)
 
-        # But if we know for certain that most members have shut down, the cluster has stopped.
+        # Whatever we suspect, the cluster has stopped if we know that most members have shut down.
         ended_incarnations = dict(self._exited_incarnations)
         ended_incarnations[self._settings.id] = disk_saved_by or ""
         if _is_only_minority_running(tier_map, ended_incarnations):
             return StopVerdict.STOPPED
-        return verdict
+        return suspicion
+
+    def _update_suspicion(
+        self, tier_map: TierMap, incarnation: str, disk_saved_by: str | None
+    ) -> StopVerdict:
+        """Return whether the map or our disk suggests a cluster stop, unless that is settled.
+
+        Once the question is settled, the result is CLEARED for the life of this process.
+        """
+        if self._is_suspicion_cleared:
+            return StopVerdict.CLEARED
+
+        suspicion = self._assess_from_map(tier_map, incarnation, disk_saved_by)
+        self._is_suspicion_cleared = (
+            tier_map.is_stopped  # The map records the stop by now.
+            or self._is_stop_irrelevant(suspicion, tier_map, incarnation, disk_saved_by)
+            or self._do_pings_show_running_cluster(tier_map, incarnation)
+        )
+        return StopVerdict.CLEARED if self._is_suspicion_cleared else suspicion
 
     def _assess_from_map(
         self, tier_map: TierMap, incarnation: str, disk_saved_by: str | None
@@ -221,19 +235,27 @@ class Resumption:
         if not has_persistent_values:
             return StopVerdict.NO_SUSPICION
 
-        # If our previous process has crashed, the others may have too. Only the few nodes that all
-        # members ping (to get their leases) can find out.
-        me = tier_map.member(self._settings.id)
-        is_pinged_by_all = self._settings.id in tier_map.lease_grantors
-        if _is_previous_process_listed(me, incarnation):
-            return StopVerdict.SUSPECTED if is_pinged_by_all else StopVerdict.CANNOT_TELL
+        return self._assess_crash(tier_map, incarnation)
 
-        # Such a node must listen even if it had no keys, and so has rejoined at once. Otherwise:
+    def _assess_crash(self, tier_map: TierMap, incarnation: str) -> StopVerdict:
+        """Work out whether this starting node must check that the other members have not crashed.
+
+        It would check by listening for their pings. But the members ping only the few nodes that
+        grant their leases, so any other node cannot tell.
+        """
+        me = tier_map.member(self._settings.id)
+        hears_all_pings = self._settings.id in tier_map.lease_grantors
+
+        # If our previous process has crashed, the others may have too.
+        if _is_previous_process_listed(me, incarnation):
+            return StopVerdict.SUSPECTED if hears_all_pings else StopVerdict.CANNOT_TELL
+
+        # If we had no keys, we have rejoined at once. We must listen all the same. Otherwise:
         # 1. The power fails. All nodes restart, and A waits for its disk before it rejoins.
         # 2. We hear no pings from A's old process, and have it marked DOWN.
         # 3. That invalidates A's disk.
         has_rejoined = _has_joined(me, incarnation) and me in tier_map.up
-        if is_pinged_by_all and has_rejoined:
+        if hears_all_pings and has_rejoined:
             return StopVerdict.SUSPECTED
         return StopVerdict.NO_SUSPICION
 
@@ -250,14 +272,16 @@ class Resumption:
         if me is not None and me.serves and me.incarnation == disk_saved_by:
             self._has_sign_of_clean_stop = True
 
-        # Sign 2: a voter was stopped, and the members that appear to serve have no quorum. Only a
-        # node that they all ping (to get their leases) can check whether they really still run.
-        is_pinged_by_all = node in tier_map.lease_grantors
-        if is_pinged_by_all and any(voter.has_stopped_cleanly for voter in tier_map.voters):
+        # Remember if a voter was stopped, because later maps may not show that. This is only useful
+        # on a node that all members ping for their leases, and so can check whether they still run.
+        hears_all_pings = node in tier_map.lease_grantors
+        if hears_all_pings and any(voter.has_stopped_cleanly for voter in tier_map.voters):
             self._has_seen_stopped_voter = True
 
+        # Sign 2: a voter was stopped, and the remaining members are too few to record their stops.
         others = _others_serving(tier_map, node)
-        if self._has_seen_stopped_voter and others and not _form_quorum(others, tier_map):
+        do_others_lack_quorum = bool(others) and not _form_quorum(others, tier_map)
+        if self._has_seen_stopped_voter and do_others_lack_quorum:
             self._has_sign_of_clean_stop = True
 
     def _is_stop_irrelevant(
@@ -287,19 +311,14 @@ class Resumption:
         if not is_stop_suggested:
             return _has_joined(me, incarnation)
 
-        # Are the disks of other members at risk?
-        if _others_serving(tier_map, self._settings.id):
+        are_other_disks_at_risk = bool(_others_serving(tier_map, self._settings.id))
+        if are_other_disks_at_risk:
             return False
 
-        # Is our own disk at risk? Only if our previous process was the last one to serve.
+        # Our own disk is at risk only if our previous process was the last one to serve.
         if me is None or not _is_previous_process_listed(me, incarnation):
             return True
-
-        # No other member has its entries then, so they would be lost, if there are any.
-        is_disk_unknown = disk_saved_by is None
-        has_saved_entries = disk_saved_by == me.incarnation
-        may_disk_have_entries = is_disk_unknown or has_saved_entries or tier_map.has_ledgers
-        return not may_disk_have_entries
+        return not _may_disk_have_entries(me, tier_map, disk_saved_by)
 
     def _do_pings_show_running_cluster(self, tier_map: TierMap, incarnation: str) -> bool:
         """Return whether a starting node has heard enough pings to treat the cluster as running.
@@ -314,26 +333,33 @@ class Resumption:
 
         has_persistent_values = tier_map.has_ledgers
         if not has_persistent_values:
-            return True
+            return True  # Nothing can be lost, so one ping is enough.
 
-        # Members ping mainly the nodes that grant leases. Any other node that has seen signs of a
-        # clean stop has to make do with one ping.
+        # Members ping mainly the nodes that grant leases (the grantors). If we are not one of them,
+        # and suspect a clean stop rather than a crash, we have to make do with one ping too.
         grantors = tier_map.lease_grantors
         if self._has_sign_of_clean_stop and node not in grantors:
             return True
 
-        # The cluster is running if a majority of the nodes that grant leases is.
         live_grantors = pings.keys() & grantors
         if len(live_grantors) > len(grantors) / 2:
-            return True
+            return True  # A majority of the grantors is running.
+        return self._can_do_without_silent_members(tier_map, incarnation, pings)
 
-        # It also loses nothing if only one member is missing, and the others have its entries.
-        missing = [m.id for m in _others_serving(tier_map, node) if m.id not in pings]
+    def _can_do_without_silent_members(
+        self, tier_map: TierMap, incarnation: str, pings: Mapping[str, PingReceived]
+    ) -> bool:
+        """Return whether the members that have sent ``pings`` hold all entries between them."""
+        node = self._settings.id
+        silent_members = [m.id for m in _others_serving(tier_map, node) if m.id not in pings]
         if _is_previous_process_listed(tier_map.member(node), incarnation):
-            missing.append(node)
-        if not missing:
+            silent_members.append(node)  # Our own previous process is gone too.
+
+        if not silent_members:
             return True
-        return len(missing) == 1 and _do_others_have_copies(missing[0], pings, tier_map)
+        if len(silent_members) > 1:
+            return False  # Together they may have all copies of some entry.
+        return _do_others_have_copies(silent_members[0], pings, tier_map)
 
     def _pings_of_serving_members(self, tier_map: TierMap) -> dict[str, PingReceived]:
         """Return the last ping of each other serving member from which this node has heard."""
@@ -365,9 +391,11 @@ class Resumption:
         remaining_s = self._waits_since + self._settings.start_wait_s - now
 
         late_members = tier_map.awaited
-        is_wait_over = remaining_s <= 0 and not is_timeout_suspended
-        if late_members and not is_wait_over:
+        should_keep_waiting = is_timeout_suspended or remaining_s > 0
+        if late_members and should_keep_waiting:
             return [], self._log_wait(late_members, remaining_s, now)
+
+        # A member that has come back may have exited again, without the map showing it.
         if not self._are_up_members_alive(tier_map, timeout_multiplier, now):
             return [], []
 
@@ -450,6 +478,16 @@ def _has_joined(me: Member | None, incarnation: str) -> bool:
 def _is_previous_process_listed(me: Member | None, incarnation: str) -> bool:
     """Whether the map still shows an earlier process of this node as serving."""
     return me is not None and me.serves and not _has_joined(me, incarnation)
+
+
+def _may_disk_have_entries(me: Member, tier_map: TierMap, disk_saved_by: str | None) -> bool:
+    """Return whether this node's previous process may have left entries on its disk."""
+    if disk_saved_by is None:
+        return True  # The disk is not open yet, so we cannot tell.
+
+    was_saved_cleanly = disk_saved_by == me.incarnation
+    has_persistent_values = tier_map.has_ledgers  # These survive a crash too.
+    return was_saved_cleanly or has_persistent_values
 
 
 def _is_only_minority_running(tier_map: TierMap, ended_incarnations: dict[str, str]) -> bool:

@@ -101,11 +101,8 @@ class RoomCheck:
             return []
         self.stage = RoomStage.PASSED  # unless there turns out to be something to check
 
-        # A machine may run several members, and its weight is the sum of theirs.
         others = self._members_of_other_machines(tier_map)
-        all_ids = {member.id for member in tier_map.present}
-        ids_on_this_machine = all_ids - {member.id for member in others}
-        self._current_weight = _weight_of(ids_on_this_machine, tier_map)
+        self._current_weight = _weight_of_this_machine(others, tier_map)
         if not others or not self._is_weight_changed(tier_map):
             return []
 
@@ -115,12 +112,8 @@ class RoomCheck:
         if tier_map.is_stopped or not members_with_disk:
             return [_log_skipped_check(because="no other disk is in service")]
 
-        # The members with the largest weights store the most keys, and so are the best sample.
-        machine_of = tier_map.first_shard_ids()
-        one_per_machine = {machine_of[member.id]: member for member in members_with_disk}
-        heaviest_first = sorted(one_per_machine.values(), key=lambda member: -member.weight)
         self.stage = RoomStage.ASKING
-        return [AskStatuses(tuple(heaviest_first[:MAX_SAMPLED_MACHINES]))]
+        return [AskStatuses(_choose_sample(members_with_disk, tier_map))]
 
     def _members_of_other_machines(self, tier_map: TierMap) -> list[Member]:
         """Return the members of other machines."""
@@ -143,22 +136,20 @@ class RoomCheck:
             machine_name = self._settings.key_name
             return self._settings.id == machine_name
 
-        is_unchanged = isclose(self._requested_weight, self._current_weight)
-        # If the keys are still moving, the map may have accepted this weight at an earlier start.
-        is_already_accepted = tier_map.is_rebalancing and self.weight == me.weight
-        if is_unchanged or is_already_accepted:
+        if me not in tier_map.present:
+            return False  # An operator has removed this member.
+        is_being_retired = self.weight <= MIN_WEIGHT
+        if is_being_retired:
             return False
 
-        is_being_retired = self.weight <= MIN_WEIGHT
-        return me in tier_map.present and not is_being_retired
+        # If the keys are still moving, the map may have accepted this weight at an earlier start.
+        if tier_map.is_rebalancing and self.weight == me.weight:
+            return False
+        return not isclose(self._requested_weight, self._current_weight)
 
     def judge_weight(self, statuses: Mapping[str, NodeStatus], tier_map: TierMap) -> list[Action]:
-        """Accept or decline this node's weight, given some members' disk usage; return any warning.
-
-        A weight is declined if it would make a disk overflow. But a cluster that is full already
-        must be able to grow. So the overflow must also be worse than with a fallback weight.
-        """
-        self.stage = RoomStage.PASSED
+        """Accept or decline this node's weight, given some members' statuses; return warnings."""
+        self.stage = RoomStage.PASSED  # unless the weight is declined below
         sample = {
             member: statuses[member.id]
             for member in tier_map.serving
@@ -168,30 +159,45 @@ class RoomCheck:
             return [_log_skipped_check(because="no member has reported the size of its disk")]
 
         # With the ideal weight, this node's disk would be as full as the sampled ones.
+        weight = self._requested_weight
         ideal_weight = self._size_bytes * _weight_per_byte(sample)
-        advice = (
+
+        fullest = self._estimate_fullest_disk(weight, sample, tier_map)
+        if fullest.fill_ratio > 1:  # That disk would overflow.
+            reason = NO_ROOM.format(weight=weight, node=fullest.node, times=fullest.fill_ratio)
+            if self._is_worse_than_fallback(fullest, ideal_weight, sample, tier_map):
+                return self._decline(reason, self._advise(ideal_weight), tier_map)
+            if weight < self._current_weight:
+                return [log("warning", "disks_too_small", because=reason, remedy="increase --cold")]
+
+        # The weight is accepted, but deserves a warning if it is far from the ideal.
+        deviation_factor = max(weight / ideal_weight, ideal_weight / weight)
+        if deviation_factor > MAX_DEVIATION_FACTOR:
+            return [log("warning", "weight_out_of_proportion", remedy=self._advise(ideal_weight))]
+        return []
+
+    def _is_worse_than_fallback(
+        self,
+        fullest: _DiskLoad,
+        ideal_weight: float,
+        sample: Mapping[Member, NodeStatus],
+        tier_map: TierMap,
+    ) -> bool:
+        """Return whether the requested weight overfills a disk more than the alternative would.
+
+        A cluster that is full already must be able to grow, so an overflow alone is no reason to
+        decline a weight. The alternative is the current weight or, for a new machine, the ideal.
+        """
+        fallback_weight = self._current_weight or ideal_weight
+        fullest_with_fallback = self._estimate_fullest_disk(fallback_weight, sample, tier_map)
+        return fullest.fill_ratio > ROUNDING_TOLERANCE * fullest_with_fallback.fill_ratio
+
+    def _advise(self, ideal_weight: float) -> str:
+        """Return the text that tells the operator which weight suits this node's disk."""
+        return (
             f"start it with --weight {ideal_weight:.3g}, which suits a --cold of "
             f"{short_size(round(self._size_bytes))} in this cluster"
         )
-
-        weight = self._requested_weight
-        fallback_weight = self._current_weight or ideal_weight  # A new machine has no weight yet.
-        fullest = self._estimate_fullest_disk(weight, sample, tier_map)
-        fullest_with_fallback = self._estimate_fullest_disk(fallback_weight, sample, tier_map)
-
-        would_overflow = fullest.fill_ratio > 1
-        is_worse = fullest.fill_ratio > ROUNDING_TOLERANCE * fullest_with_fallback.fill_ratio
-        reason = NO_ROOM.format(weight=weight, node=fullest.node, times=fullest.fill_ratio)
-        if would_overflow and is_worse:
-            return self._decline(reason, advice, tier_map)
-
-        # The weight is accepted, but may still deserve a warning.
-        if would_overflow and weight < self._current_weight:
-            return [log("warning", "disks_too_small", because=reason, remedy="increase --cold")]
-        deviation_factor = max(weight / ideal_weight, ideal_weight / weight)
-        if deviation_factor > MAX_DEVIATION_FACTOR:
-            return [log("warning", "weight_out_of_proportion", remedy=advice)]
-        return []
 
     def _estimate_fullest_disk(
         self, weight: float, sample: Mapping[Member, NodeStatus], tier_map: TierMap
@@ -272,6 +278,23 @@ def _disk_size_of(status: NodeStatus) -> int:
 def _weight_of(nodes: set[str], tier_map: TierMap) -> float:
     """Return the total weight of these members in the hash ring that is currently in force."""
     return fsum(weight for node, weight, _, _ in tier_map.ring if node in nodes)
+
+
+def _weight_of_this_machine(members_elsewhere: list[Member], tier_map: TierMap) -> float:
+    """Return the total weight of the members that run on this machine."""
+    all_ids = {member.id for member in tier_map.present}
+    ids_elsewhere = {member.id for member in members_elsewhere}
+    return _weight_of(all_ids - ids_elsewhere, tier_map)
+
+
+def _choose_sample(members: list[Member], tier_map: TierMap) -> tuple[Member, ...]:
+    """Choose a few members, each on a different machine, to ask how full their disks are."""
+    machine_of = tier_map.first_shard_ids()
+    one_per_machine = {machine_of[member.id]: member for member in members}
+
+    # The members with the largest weights store the most keys, and so are the best sample.
+    heaviest_first = sorted(one_per_machine.values(), key=lambda member: -member.weight)
+    return tuple(heaviest_first[:MAX_SAMPLED_MACHINES])
 
 
 def _weight_per_byte(sample: Mapping[Member, NodeStatus]) -> float:

@@ -169,12 +169,12 @@ class Stopping:
         if not self.is_stopping:
             return False
 
-        # First the map must record the stop, and any pending join that brings our saved entries. If
-        # that takes longer than an election, there is no quorum, and we go ahead anyway.
+        # First the map must record our stop, and any pending join that brings our saved entries.
         me = self._joining.member
         is_stop_unrecorded = me is not None and not me.stopping
         is_join_pending = self._joining.is_offering_disk
         if is_stop_unrecorded or is_join_pending:
+            # If that takes longer than an election, there is no quorum, and we go ahead anyway.
             return now > self._stop_requested_at + MAX_ELECTION_S
 
         if me is None or self._map.is_stopped:
@@ -228,12 +228,19 @@ class Stopping:
             return []  # The stop is still being announced.
 
         is_in_running_cluster = self._joining.stage is JoinStage.JOINED and not tier_map.is_stopped
-        if not (has_keys_to_hand_over and is_in_running_cluster):
-            return self._stop_serving(now)  # The handover is complete, or none is needed.
+        if has_keys_to_hand_over and is_in_running_cluster:
+            return self._wait_for_copies(tier_map, deadline, can_commit, now)
+        return self._stop_serving(now)  # The handover is complete, or none is needed.
+
+    def _wait_for_copies(
+        self, tier_map: TierMap, deadline: HandoverDeadline, can_commit: bool, now: float
+    ) -> list[Action]:
+        """Wait for others to copy our entries. Give up at the deadline, or without a quorum."""
+        # For each member that is still copying, the number of slots that it lacks.
+        missing_slots = {node: count for node, count in deadline.missing_slots.items() if count > 0}
 
         # A member cannot take our entries while an operator has taken its disk out of service. That
         # is planned work, so keep waiting for it.
-        missing_slots = {node: count for node, count in deadline.missing_slots.items() if count > 0}
         drained_disks = self._find_drained_disks(tier_map, missing_slots)
         if drained_disks:
             deadline.postpone(now)
@@ -363,24 +370,27 @@ class Stopping:
         if is_stopped_by_command and self._settings.stay_after_stop:
             return []  # Stay idle: a supervisor would restart the process, whatever its exit code.
 
-        # The map marks all members DOWN together, once the last one has saved.
-        me = self._joining.member
-        are_others_still_saving = me is not None and me.stopping
-        if are_others_still_saving:
-            # Wait without limit for those that answer. It may be impossible to mark silent ones
-            # DOWN, so they get only a grace period.
-            if _is_live_member_saving(tier_map, silent_members):
-                self._last_needed_at = now
-            grace_period_s = MAX_ELECTION_S
-        else:
-            grace_period_s = _linger_after_stop_s(tier_map)
-
-        can_commit = quorum_lost_s <= MAX_ELECTION_S
-        if can_commit and now < self._last_needed_at + grace_period_s:
+        needed_until = self._update_needed_until(silent_members, now)
+        can_commit = quorum_lost_s <= MAX_ELECTION_S  # Without a quorum, waiting would not help.
+        if can_commit and now < needed_until:
             return []
 
         self.stop_orders.append(Dismiss())
         return [TellShard(Dismiss())]
+
+    def _update_needed_until(self, silent_members: Container[str], now: float) -> float:
+        """Return until when the other members of a stopping cluster may still need this node."""
+        # The map marks all members DOWN together, once the last one has saved its entries.
+        me = self._joining.member
+        are_others_still_saving = me is not None and me.stopping
+        if not are_others_still_saving:
+            return self._last_needed_at + _linger_after_stop_s(self._map)
+
+        # Wait without limit for the members that answer. It may be impossible to mark silent ones
+        # DOWN, so they get only a grace period.
+        if _is_live_member_saving(self._map, silent_members):
+            self._last_needed_at = now
+        return self._last_needed_at + MAX_ELECTION_S
 
     def note_shard_is_alive(self, now: float) -> None:
         """Restart the shard's timeout, so that a long save is not mistaken for a hang."""
@@ -430,14 +440,18 @@ class Stopping:
         map shows that this node has left. Both waits have a timeout. ``exit_error`` is the message
         to exit with, if the cluster has rejected this node.
         """
-        if self._shard_stop_deadline is None or self._is_finished:
+        if self._shard_stop_deadline is None:
+            return []  # The shard has not been told to stop yet.
+        if self._is_finished:
             return []
 
-        if self._exit_deadline is None:  # The shard is still running.
+        # Wait for the shard to end, which sets the deadline for the exit.
+        if self._exit_deadline is None:
             if now >= self._shard_stop_deadline:
                 return self.on_shard_stopped("it is hung, and may have saved nothing", now)
             return []
 
+        # Wait for the map to show that this node has left.
         has_left = self._joining.stage is not JoinStage.JOINED
         if not has_left and now < self._exit_deadline:
             return []
