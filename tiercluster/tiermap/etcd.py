@@ -304,7 +304,10 @@ class EtcdDriver:
 
         if frames:
             self._log.append(entry_id, frames)
-        if frames or not is_retry:  # The check above has read the log already.
+
+        # On a retry, the check above has read the log. That is enough unless we have added to it.
+        is_log_already_read = is_retry and not frames
+        if not is_log_already_read:
             self._unreported += self._log.read()
 
         # This includes any states that an earlier call has read just before it failed.

@@ -135,19 +135,27 @@ def _upgrade_event(event: Any) -> Any:
         case [_version, _time, str(ref), from_state, to_state, _by, str(reason), _evidence]:
             is_about_tier = "/" in ref  # "n1/cold" is a tier, and "n1" a member.
             if is_about_tier:
-                code = _find_code(_TIER_REASONS, reason)
+                code = _code_of_tier_event(reason, from_state, to_state)
             elif to_state in tuple(NodeState):
                 code = _find_code(_MEMBER_REASONS, reason)
             else:
                 code = None
-
-            # The texts of failures vary. So a tier that went DOWN for an unknown reason has failed.
-            has_failed = is_about_tier and to_state == Health.DOWN and from_state != to_state
-            if code is None and has_failed and reason != "its disk is read-only":
-                code = ReasonCode.FAILED
             return [*event, _plain(code)]
         case _:
             return event
+
+
+def _code_of_tier_event(reason: str, from_state: Any, to_state: Any) -> ReasonCode | None:
+    """Work out from an old event's wording why a tier has changed its state."""
+    code = _find_code(_TIER_REASONS, reason)
+    if code is not None:
+        return code
+
+    # The texts of failures vary. So a tier that went DOWN for an unknown reason has failed.
+    has_gone_down = to_state == Health.DOWN and from_state != to_state
+    if has_gone_down and reason != "its disk is read-only":
+        return ReasonCode.FAILED
+    return None
 
 
 def _find_code(codes: Mapping[str, ReasonCode], reason: str) -> ReasonCode | None:

@@ -190,17 +190,19 @@ class NamespaceEntries:
         self._account = account
         self._clock = clock
 
-        # Work out how to recognize the namespace's keys: by their prefix or, in an index that has
-        # only hashes, by a range of hashes. Besides the user's own keys there are internal ones.
+        # We recognize the namespace's keys by their prefixes or, in an index that has only hashes,
+        # by ranges of hashes. Some internal keys are stored under prefixes that all users share.
         own_prefixes = Space(account.name).all_prefixes()
         self._hash_ranges = [store.hashes.hash_range_of(prefix) for prefix in own_prefixes]
         scope = scope_prefix(account.name).encode()
         shared_prefixes = [prefix + scope for prefix in SHARED_PREFIXES]
         self._key_prefixes = (*own_prefixes, *shared_prefixes)
+
+        # The first prefix is that of the user's own keys. The others are for internal keys.
         self._user_prefix = self._key_prefixes[0]
         self._user_hashes = self._hash_ranges[0]
 
-        # Work out their room: the part of the quota that large values leave, less a small margin.
+        # The entries may use the part of the quota that large values leave, less a small margin.
         large_value_bytes = store.parts.bytes_by_namespace[account.name]
         max_entry_bytes = account.max_entry_bytes(large_value_bytes)
         self._is_full = account.entry_bytes + account.written_bytes > max_entry_bytes
@@ -242,29 +244,32 @@ class NamespaceEntries:
         chunks.
         """
         ledger_index = self._store.ledger_index
-        # Take only the user's own keys. The entries that track tags would all count as valuable,
-        # whether their tags are in use or not.
-        hash_ranges = [self._user_hashes]
-
         for slot in list(ledger_index.index.leaves):
             for leaf in list(ledger_index.index.leaves.get(slot, [])):
-                rows = []
-                is_still_in_index = leaf in ledger_index.index.leaves.get(slot, ())
-                if is_still_in_index:
-                    rows = ledger_index.index.unexpired(leaf, hash_ranges, self._clock())
+                yield self._score_leaf(slot, leaf)
 
-                scores: list[int] = []
-                sizes: list[float] = []
-                for row_number, _key_hash, size_class in rows:
-                    row_id = slot << ROW_BITS | row_number
-                    score = self._retention_score(row_id)  # None unless the entry is valuable
-                    if score is not None:
-                        scores.append(score)
-                        sizes.append(_CHARGED_BYTES[size_class])
+    def _score_leaf(self, slot: int, leaf: Leaf) -> Chunk:
+        """List the scores and sizes of the user's valuable entries in one section of the index."""
+        index = self._store.ledger_index.index
+        rows = []
+        is_still_in_index = leaf in index.leaves.get(slot, ())
+        if is_still_in_index:
+            # Take only the user's own keys. The entries that track tags would all count as
+            # valuable, whether their tags are in use or not.
+            rows = index.unexpired(leaf, [self._user_hashes], self._clock())
 
-                # These chunks are only measured. Nothing is evicted through them.
-                work_us = LOOKUP_COST_US + WORTH_COST_US * len(rows)
-                yield Chunk(scores, sizes, handles=(), evict=self._forget, work_us=work_us)
+        scores: list[int] = []
+        sizes: list[float] = []
+        for row_number, _key_hash, size_class in rows:
+            row_id = slot << ROW_BITS | row_number
+            score = self._retention_score(row_id)  # None unless the entry is valuable
+            if score is not None:
+                scores.append(score)
+                sizes.append(_CHARGED_BYTES[size_class])
+
+        # This chunk is only measured, so it needs no handles by which to evict its entries.
+        work_us = LOOKUP_COST_US + WORTH_COST_US * len(rows)
+        return Chunk(scores, sizes, handles=(), evict=self._forget, work_us=work_us)
 
     def _retention_score(self, row_id: int) -> int | None:
         """Score how much a persistent entry deserves to be kept when its namespace is over quota.
@@ -301,7 +306,9 @@ class NamespaceEntries:
             return True  # It is pinned metadata, on which other entries depend.
 
         # Otherwise only a user's persistent value can be protected, if it is valuable enough.
-        if not (self._protects_any and flags & PERSISTENT and key.startswith(self._user_prefix)):
+        if not self._protects_any:
+            return False
+        if not (flags & PERSISTENT and key.startswith(self._user_prefix)):
             return False
 
         # Its worth is recorded with its row in the database on disk.
@@ -512,12 +519,7 @@ class NamespaceEntries:
 
         An entry's address serves as its rank. Addresses rise with time, so the oldest go first.
         """
-        # Expired entries are not listed. If there are too many of them, they are removed at once.
-        expired_entries = index.expired(leaf, self._hash_ranges, self._clock())
-        for address, key_hash, size_class in expired_entries:
-            if not self._may_keep_expired(_CHARGED_BYTES[size_class]):
-                evict(slot, address, key_hash)
-
+        expired_count = self._trim_expired(index, slot, leaf, evict)
         entries = index.unexpired(leaf, self._hash_ranges, self._clock())
         us_per_entry = ENTRY_COST_US  # for the estimate of how long this chunk has taken
 
@@ -535,8 +537,16 @@ class NamespaceEntries:
             sizes=[_CHARGED_BYTES[size_class] for size_class in size_classes],
             handles=key_hashes,
             evict=partial(evict, slot),
-            work_us=LOOKUP_COST_US * (1 + len(expired_entries)) + us_per_entry * len(entries),
+            work_us=LOOKUP_COST_US * (1 + expired_count) + us_per_entry * len(entries),
         )
+
+    def _trim_expired(self, index: PackedIndex, slot: int, leaf: Leaf, evict: _EvictIndexed) -> int:
+        """Count a leaf's expired entries, and evict them if the namespace has too many."""
+        expired_entries = index.expired(leaf, self._hash_ranges, self._clock())
+        for address, key_hash, size_class in expired_entries:
+            if not self._may_keep_expired(_CHARGED_BYTES[size_class]):
+                evict(slot, address, key_hash)
+        return len(expired_entries)
 
     def _rank_persistent(self, slot: int, rows: list[_IndexEntry]) -> list[_IndexEntry]:
         """Give each persistent entry a rank. Entries with lower ranks are evicted first.

@@ -440,22 +440,26 @@ class _Count:
                 if position
             }
 
-            # Add the sizes to the totals of their namespaces.
-            sizes_by_namespace = defaultdict[bytes, list[int]](list)
-            for key, value_bytes in value_bytes_by_key.items():
-                # Hot path: an encoded key begins with a length byte and its namespace.
-                namespace_prefix = key[: 1 + key[0]]
-                sizes_by_namespace[namespace_prefix].append(len(key) + value_bytes)
+            namespace_count = self._add_hot_entries(value_bytes_by_key)
+            yield KEY_COST_US * len(keys) + ENTRY_COST_US * namespace_count
 
-            for namespace_prefix, sizes in sizes_by_namespace.items():
-                self._totals_for_key(namespace_prefix).add(len(sizes), sum(sizes), max(sizes))
+    def _add_hot_entries(self, value_bytes_by_key: dict[bytes, int]) -> int:
+        """Add entries to the totals of their namespaces, and return the number of namespaces."""
+        sizes_by_namespace = defaultdict[bytes, list[int]](list)
+        for key, value_bytes in value_bytes_by_key.items():
+            # Hot path: an encoded key begins with a length byte and its namespace.
+            namespace_prefix = key[: 1 + key[0]]
+            sizes_by_namespace[namespace_prefix].append(len(key) + value_bytes)
 
-            # Look for values that are among the largest so far.
-            for key, value_bytes in value_bytes_by_key.items():
-                if value_bytes > self._size_to_beat and not is_internal(key):
-                    self._keep_if_among_largest(_SizedValue(value_bytes, key))
+        for namespace_prefix, sizes in sizes_by_namespace.items():
+            totals = self._totals_for_key(namespace_prefix)
+            totals.add(entries=len(sizes), size_bytes=sum(sizes), largest_bytes=max(sizes))
 
-            yield KEY_COST_US * len(keys) + ENTRY_COST_US * len(sizes_by_namespace)
+        # Look for values that are among the largest so far.
+        for key, value_bytes in value_bytes_by_key.items():
+            if value_bytes > self._size_to_beat and not is_internal(key):
+                self._keep_if_among_largest(_SizedValue(value_bytes, key))
+        return len(sizes_by_namespace)
 
     def _count_parts(self, value: LargeValue) -> Steps:
         """Add a large value to its namespace's totals, and yield the microseconds that took.
@@ -552,7 +556,8 @@ class _Count:
         last_namespace = key_hashes[end - 1] >> IN_NAMESPACE_BITS
         totals = self._totals_for_hash(key_hashes[sample] >> IN_NAMESPACE_BITS)
 
-        # Use all the sizes if possible: a sample would miss the few entries that take most room.
+        # If the whole range is in that namespace, use the sizes of all its entries. The sample
+        # alone would miss the few entries that take most room.
         if first_namespace == last_namespace:
             size_classes = leaf.sizes[start:end]
         else:
@@ -563,12 +568,9 @@ class _Count:
         estimated_bytes = summed_bytes * entry_count / len(size_classes)
         totals.add(entry_count, estimated_bytes, BYTES_BY_SIZE_CLASS[max(size_classes)])
 
-        # The index lacks the namespace's name, so an entry is read later to learn it. Choose the
-        # smallest, which is the cheapest to read.
+        # The index lacks the namespace's name, so an entry must be read later to learn it.
         if totals.name is None:
-            size_class = leaf.sizes[sample]
-            if totals.name_source is None or size_class < totals.name_source.size_class:
-                totals.name_source = _NameSource(size_class, NeedsFetch(slot, address))
+            _offer_name_source(totals, leaf.sizes[sample], slot, address)
 
     def _search_for_largest(self, index: PackedIndex, slot: int, leaf: Leaf) -> int:
         """Search one section (a leaf) of an index for values that are among the largest so far.
@@ -723,3 +725,9 @@ def _may_miss_entries(store: EntryStore, slots: Sequence[int]) -> bool:
 
 def _in_batches(keys: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
     return (keys[start : start + BATCH_KEYS] for start in range(0, len(keys), BATCH_KEYS))
+
+
+def _offer_name_source(totals: _Totals, size_class: int, slot: int, address: int) -> None:
+    """Choose this entry to read its namespace's name from, if it is the smallest so far."""
+    if totals.name_source is None or size_class < totals.name_source.size_class:
+        totals.name_source = _NameSource(size_class, NeedsFetch(slot, address))

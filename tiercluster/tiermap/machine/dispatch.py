@@ -246,34 +246,30 @@ def _record_slot_movements(before: TierMap, after: TierMap, version: int) -> Tie
     For each kind of move, the map keeps the last version in which one may have happened. A node
     that has missed some versions uses these notes to tell whether its entries are still current.
     """
+    # Find out what may have happened. The holders of a slot are its owner and its replicas.
+    has_new_owners = _may_change_owners(before, after)
+    has_new_holders = _may_change_holders(before, after)
+    may_displace_holder = _may_take_slot_from_holder(before, after)
     may_lose_slot, may_gain_slot = _moves_of_slots(before, after)
 
-    # A slot may have a new owner.
-    ring_version = version if _may_change_owners(before, after) else before.ring_version
-
-    # A slot may have a new owner or new replicas. Here the last two versions are kept.
-    holders_version = before.holders_version
+    # For changes of the holders, the map keeps the last two versions.
     previous_holders_version = before.previous_holders_version
-    if _may_change_holders(before, after):
-        previous_holders_version = holders_version
-        holders_version = version
+    if has_new_holders:
+        previous_holders_version = before.holders_version
 
-    # A member that still serves may have stopped storing a slot, or stopped owning one.
-    may_stop_storing = _may_take_slot_from_holder(before, after)
-    displaced_version = version if may_stop_storing else before.displaced_version
-    slot_taken_version = version if may_lose_slot else before.slot_taken_version
-
-    # If a member gains a slot, that may be one which was taken from it earlier.
-    returned_after = before.slot_taken_version if may_gain_slot else before.slot_returned_after
+    # A member that gains a slot may be getting back one that it lost earlier.
+    slot_returned_after = before.slot_returned_after
+    if may_gain_slot:
+        slot_returned_after = before.slot_taken_version
 
     return replace(
         after,
-        ring_version=ring_version,
-        holders_version=holders_version,
+        ring_version=version if has_new_owners else before.ring_version,
+        holders_version=version if has_new_holders else before.holders_version,
         previous_holders_version=previous_holders_version,
-        displaced_version=displaced_version,
-        slot_taken_version=slot_taken_version,
-        slot_returned_after=returned_after,
+        displaced_version=version if may_displace_holder else before.displaced_version,
+        slot_taken_version=version if may_lose_slot else before.slot_taken_version,
+        slot_returned_after=slot_returned_after,
     )
 
 
@@ -321,6 +317,7 @@ def _moves_of_slots(before: TierMap, after: TierMap) -> _SlotMoves:
         has_lost_disk = bool(valid_disks_before - valid_disks_after)
         return _SlotMoves(may_lose_slot=False, may_gain_slot=has_lost_disk)
 
+    # In a running cluster, the serving members own the slots.
     serving_before = {member.id for member in before.serving}
     serving_after = {member.id for member in after.serving}
     if after.is_stopped:  # The cluster stops with this change.
@@ -352,13 +349,20 @@ def _may_take_slot_from_holder(before: TierMap, after: TierMap) -> bool:
     if before.roles == after.roles:
         return False  # Nothing that decides where slots are stored has changed.
 
-    # Normally, no member loses a slot because another fails or begins to copy entries. But during a
-    # rebalance, or with replicas spread over hosts, any change can reshuffle a slot's replicas.
+    # During a rebalance, or if each slot's replicas must be on different hosts, any change can
+    # reshuffle the replicas.
     are_replicas_spread_over_hosts = any(host_number != 0 for *_, host_number in before.ring)
     if before.is_rebalancing or are_replicas_spread_over_hosts:
         return True
+    return _may_replace_holder(before, after)
 
-    # Otherwise a member loses a slot only if the placement changes, or another takes its place.
+
+def _may_replace_holder(before: TierMap, after: TierMap) -> bool:
+    """Return whether a member may stop storing a slot, because another takes its place.
+
+    That happens if the hash ring changes, or if the slot's regular replica is back.
+    It does not happen merely because some member fails, or begins to copy entries.
+    """
     has_placement_changed = before.ring != after.new_ring or before.copies != after.copies
     has_failed_disk_returned = bool(before.excluded_disks - after.excluded_disks)
     return (
@@ -404,22 +408,25 @@ def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
 
     if any(old.catching_up or new.catching_up for old, new in old_and_new):
         return True  # A regular replica may be taking its slots back.
-    if not any(old.out_of_sync or new.out_of_sync for old, new in old_and_new):
-        return False  # There are no temporary replicas.
 
-    # A temporary replica is released if the regular one is back, or if a better stand-in appears.
-    is_any_back_in_sync = any(
-        set(old.out_of_sync) - set(new.out_of_sync) for old, new in old_and_new
-    )
-    may_choose_other_stand_in = (
-        old_members.keys() != new_members.keys()
-        or any(old.serves != new.serves for old, new in old_and_new)
-        or bool(after.excluded_disks)
-    )
+    has_temporary_replicas = any(old.out_of_sync or new.out_of_sync for old, new in old_and_new)
+    if not has_temporary_replicas:
+        return False
 
     # More replicas going out of sync must not count, since that happens in each failover. A node
     # that skipped such a map would distrust its replicas, which may be the only copies left.
-    return is_any_back_in_sync or may_choose_other_stand_in
+    if any(_is_back_in_sync(old, new) for old, new in old_and_new):
+        return True
+
+    # If the candidates have changed, another member may now be chosen as the temporary replica.
+    have_members_changed = old_members.keys() != new_members.keys()
+    has_serving_changed = any(old.serves != new.serves for old, new in old_and_new)
+    return have_members_changed or has_serving_changed or bool(after.excluded_disks)
+
+
+def _is_back_in_sync(old: Member, new: Member) -> bool:
+    """Return whether a replica is no longer out of sync with some owner."""
+    return bool(set(old.out_of_sync) - set(new.out_of_sync))
 
 
 def _with_change_versions(

@@ -291,18 +291,19 @@ def _tiers_after_rejoin(
     ``keeps_disk`` says that the entries on the member's disk are still up to date.
     """
     records = member.tiers
+    if not keeps_disk:
+        return tuple(_reset_after_restart(record, keeps_disk=False) for record in records)
 
     # A failed tier normally has to pass health probes first. A lone node skips them after a crash,
     # because it has just written to its disk, and nobody else could serve meanwhile.
     is_only_member = len(tier_map.present) == 1
-    if keeps_disk and command.has_crashed and is_only_member:
+    if command.has_crashed and is_only_member:
         records = tuple(_mark_healthy(record) for record in records)
 
-    # A process that rejoins without having restarted keeps its entries in memory too.
-    is_same_process = process_of(command.saved_incarnation) == process_of(command.incarnation)
-    if keeps_disk and is_same_process:
-        return records
-    return tuple(_reset_after_restart(record, keeps_disk=keeps_disk) for record in records)
+    has_restarted = process_of(command.saved_incarnation) != process_of(command.incarnation)
+    if has_restarted:
+        return tuple(_reset_after_restart(record, keeps_disk=True) for record in records)
+    return records  # The process still has its entries in memory too.
 
 
 def _is_disk_current(tier_map: TierMap, member: Member, command: NodeJoined) -> bool:

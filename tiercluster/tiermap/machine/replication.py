@@ -132,14 +132,7 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
         if isinstance(member, Verdict):
             return member
 
-        has_values_nobody_took = node in command.keeping
-        updated_member = replace(
-            member,
-            handed_over=True,
-            stopping=member.stopping or command.stops,  # Its earlier announcement may be lost.
-            keeps_last_copies=member.keeps_last_copies or has_values_nobody_took,
-        )
-        after = with_member(after, updated_member)
+        after = with_member(after, _mark_handed_over(member, command))
         if member.serves:
             leaving_owners.add(member.id)
 
@@ -151,6 +144,17 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
     if obstacle is not None:
         return stale(obstacle)
     return done(after, f"other nodes have taken over the keys of {names}")
+
+
+def _mark_handed_over(member: Member, command: HandedOver) -> Member:
+    """Return the record of a member that has given up its slots."""
+    has_values_nobody_took = member.id in command.keeping
+    return replace(
+        member,
+        handed_over=True,
+        stopping=member.stopping or command.stops,  # Its earlier announcement may be lost.
+        keeps_last_copies=member.keeps_last_copies or has_values_nobody_took,
+    )
 
 
 def _describe_leaving_members(command: HandedOver) -> str:
@@ -181,14 +185,26 @@ def _find_handover_obstacle(
     if last_change > command.known_version:
         return OWNERS_CHANGED.format(last_change)
 
-    if before.copies != 1:
+    has_replicas = before.copies != 1
+    if has_replicas:
         return None
+    return _find_interrupted_drain(before, command, leaving_owners)
 
-    # Without replicas, the next owners keep their copies only while the member is leaving. If its
-    # drain was canceled meanwhile, they have dropped those, even if a new drain has begun.
-    for member in before.serving:
-        was_interrupted = member.changed_version > command.known_version or not member.is_leaving
-        if member.id in leaving_owners and was_interrupted:
+
+def _find_interrupted_drain(
+    tier_map: TierMap, command: HandedOver, leaving_owners: set[str]
+) -> str | None:
+    """Return an objection if one of the owners has not been leaving without interruption.
+
+    In a cluster without replicas, the next owners keep their copies only while the present owner is
+    leaving. If its drain was canceled, they have dropped the copies, even if a new drain has begun.
+    """
+    for member in tier_map.serving:
+        if member.id not in leaving_owners:
+            continue
+
+        has_changed_since_proposal = member.changed_version > command.known_version
+        if has_changed_since_proposal or not member.is_leaving:
             return f"the next owners may lack entries of {member.id}"
     return None
 
@@ -296,12 +312,8 @@ def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap
     Return the map ``after`` with those consequences applied. ``version`` is the version it will
     get.
     """
-    is_still_up = {}  # by member: whether it is UP, and has not just restarted
-    for member in after.members:
-        has_rejoined = _has_rejoined_or_left(before.member(member.id), member)
-        is_still_up[member.id] = member.state is NodeState.UP and not has_rejoined
-
     # Decide for each member which entries it has to copy.
+    is_still_up = {m.id: _is_still_up(before.member(m.id), m) for m in after.members}
     members = []
     for member in after.members:
         previous = before.member(member.id)
@@ -371,6 +383,11 @@ def _has_rejoined_or_left(previous: Member | None, member: Member) -> bool:
     return previous.incarnation != member.incarnation or member.state is NodeState.LEFT
 
 
+def _is_still_up(previous: Member | None, member: Member) -> bool:
+    """Return whether a member is UP, and has not just joined or restarted."""
+    return member.state is NodeState.UP and not _has_rejoined_or_left(previous, member)
+
+
 def _begins_backfill(previous: Member | None, member: Member) -> bool:
     """Return whether a member must copy its entries, as it has just joined or regained a tier."""
     if not member.can_hold_entries:
@@ -412,28 +429,36 @@ def _with_replication_state(
         is_still_up: For each member's id, whether it is UP and has not just rejoined.
         version: The version of the new map.
     """
-    # Update the owners whose writes this member has missed. A rejoin makes it forget them.
+    # A replica that misses an owner's writes is first "out of sync", and later "catching up" with
+    # that owner. A rejoin ends both.
     out_of_sync: tuple[str, ...] = ()
     catching_up: tuple[str, ...] = ()
     if not _has_rejoined_or_left(previous, member):
         out_of_sync, catching_up = _divide_missed_owners(member, is_still_up)
-    out_of_sync_before = () if previous is None else previous.out_of_sync
-    is_newly_out_of_sync = any(owner not in out_of_sync_before for owner in out_of_sync)
+    is_newly_out_of_sync = _has_new_missed_owner(previous, out_of_sync)
 
-    # A member that has just joined, or regained a tier, starts empty and copies everything. It then
-    # has no old values to pass on to others, which is what its guest slots are for.
+    # A member that has just joined, or regained a tier, starts empty and copies everything.
     starts_empty = _begins_backfill(previous, member)
+    is_copying_everything = member.can_hold_entries and (starts_empty or member.backfilling)
+
+    # Guest slots let a member pass its old values on to others. An empty member has none.
     keeps_guest_slots = member.may_be_guest and not starts_empty
 
     return replace(
         member,
-        backfilling=member.can_hold_entries and (starts_empty or member.backfilling),
         out_of_sync=out_of_sync,
         catching_up=catching_up,
         out_of_sync_version=version if is_newly_out_of_sync else member.out_of_sync_version,
+        backfilling=is_copying_everything,
         emptied_version=version if starts_empty else member.emptied_version,
         guest_slots=member.guest_slots if keeps_guest_slots else (),
     )
+
+
+def _has_new_missed_owner(previous: Member | None, out_of_sync: tuple[str, ...]) -> bool:
+    """Return whether a replica has fallen out of sync with an owner since the previous map."""
+    out_of_sync_before = () if previous is None else previous.out_of_sync
+    return any(owner not in out_of_sync_before for owner in out_of_sync)
 
 
 def _divide_missed_owners(

@@ -118,22 +118,31 @@ def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
     if not tier_map.is_stopped:
         return stale("the cluster is running")
 
-    # Record how many entries it has saved and lost. Drop the reports of forgotten members.
-    stop = tier_map.stop
-    reports = {report.node: report for report in stop.saved if tier_map.member(report.node)}
-    reports[member.id] = Saved(
+    # Record how many entries the member has saved and lost.
+    report = Saved(
         node=member.id, incarnation=member.incarnation, entries=command.entries, lost=command.lost
     )
-    stop = replace(stop, saved=tuple(reports[node] for node in sorted(reports)))
+    stop = _add_saved_report(tier_map, report)
 
-    # Record two facts by which the next start decides which copies to trust: whether the member's
-    # replicas had confirmed all its writes, and whether the member itself had all its entries.
-    if member.id in stop.served and command.is_replicated:
+    # The next start decides by two facts which copies to trust. The first is whether the member's
+    # replicas had confirmed all its writes.
+    has_served_until_stop = member.id in stop.served
+    if has_served_until_stop and command.is_replicated:
         stop = replace(stop, replicated=tuple(sorted({*stop.replicated, member.id})))
     after = replace(tier_map, stop=stop)
+
+    # The second is whether the member itself had all its entries.
     after = record_complete_disk(after, member.id, command.complete_version)
 
     return done(after, f"{member.id} has closed its disk")
+
+
+def _add_saved_report(tier_map: TierMap, report: Saved) -> ClusterStop:
+    """Return the map's record of the stop with this report, less those of forgotten members."""
+    stop = tier_map.stop
+    reports = {earlier.node: earlier for earlier in stop.saved if tier_map.member(earlier.node)}
+    reports[report.node] = report
+    return replace(stop, saved=tuple(reports[node] for node in sorted(reports)))
 
 
 def record_complete_disk(tier_map: TierMap, node: str, complete_version: int) -> TierMap:
@@ -225,7 +234,10 @@ def _discard_needless_disks(tier_map: TierMap, members: tuple[Member, ...]) -> t
 
 
 def _have_replicas_survived(tier_map: TierMap, members: tuple[Member, ...]) -> bool:
-    """Return whether the entries that some members lost in a cluster stop all have other copies."""
+    """Return whether the entries that some members lost in a cluster stop all have other copies.
+
+    Two things must hold: the other members have a copy of each entry, and their copies are current.
+    """
     # A new member is not in the hash ring yet, and has had nothing to lose.
     ids_in_ring = tier_map.ids_in_ring
     ring_members = [m for m in members if m.state is not NodeState.LEFT and m.id in ids_in_ring]
@@ -233,13 +245,12 @@ def _have_replicas_survived(tier_map: TierMap, members: tuple[Member, ...]) -> b
         m for m in ring_members if m.has_crashed or m.backfilling or not m.has_saved_disk
     ]
 
-    # An entry's copies are spread over hosts and zones. So some entry may have lost all its copies,
-    # unless the affected members are all in one host or zone.
+    # An entry's copies are spread over hosts and zones, so a copy survives if only one of them is
+    # affected. Check this first: the next check counts votes, which new members get before copies.
     if not _are_in_one_domain(incomplete_members, ring_members):
         return False
 
-    # The other copies are current if the cluster could run without that host or zone. This check
-    # must come second: it only counts votes, and new members get votes before they get copies.
+    # The other copies are current if the cluster could run without that host or zone.
     if guard.share_dispensable_domain(tier_map, incomplete_members):
         return True
 
@@ -318,20 +329,29 @@ def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
 
     Return the map ``after`` with those consequences. ``version`` is the version it will get.
     """
-    if not after.is_stopped:
-        after = normalize_replicas(before, after, version)
-        are_all_stopping = bool(after.up) and all(member.stopping for member in after.up)
-        if not are_all_stopping:
-            return after
+    if after.is_stopped:
+        if before.is_stopped:
+            after = _keep_hash_ring(before, after)
+        return _normalize_stopped_cluster(before, after)
 
-        # Nobody stays to take over, so the whole cluster stops. `with_stop` adds 1 to the version.
-        after = with_stop(replace(after, version=version - 1))
-    elif before.is_stopped:
-        # Keys must not move during a stop. If members have come or gone, keep the old hash ring.
-        old_ring = before.ring if before.ring != after.new_ring else ()
-        after = replace(after, old_ring=old_ring)
+    after = normalize_replicas(before, after, version)
+    are_all_stopping = bool(after.up) and all(member.stopping for member in after.up)
+    if not are_all_stopping:
+        return after
 
-    # From here on the cluster is stopped. If it has just stopped, record who served until now.
+    # Nobody stays to take over, so the whole cluster stops. `with_stop` adds 1 to the version.
+    after = with_stop(replace(after, version=version - 1))
+    return _normalize_stopped_cluster(before, after)
+
+
+def _keep_hash_ring(before: TierMap, after: TierMap) -> TierMap:
+    """Keep keys from moving in a stopped cluster, even if members have come or gone."""
+    would_ring_change = before.ring != after.new_ring
+    return replace(after, old_ring=before.ring if would_ring_change else ())
+
+
+def _normalize_stopped_cluster(before: TierMap, after: TierMap) -> TierMap:
+    """Update a stopped cluster's members. If it has just stopped, record who served until now."""
     if not before.is_stopped:
         last_serving = tuple(member.id for member in before.serving)
         after = replace(after, stop=replace(after.stop, served=last_serving))
@@ -354,9 +374,19 @@ def _update_stopped_members(before: TierMap, after: TierMap) -> TierMap:
 
         previous = before.member(member.id)
         if previous is not None:
+            updated = _keep_drains_pending(previous, updated)
             updated = _forget_disk_if_lost(previous, updated, has_ledgers=after.has_ledgers)
         members.append(updated)
     return replace(after, members=tuple(members))
+
+
+def _keep_drains_pending(previous: Member, member: Member) -> Member:
+    """Let a member that has saved its entries in a cluster stop continue its drains afterwards."""
+    has_gone_down = previous.state is NodeState.UP and member.state is NodeState.DOWN
+    if has_gone_down and member.has_saved_disk:
+        # Going DOWN has marked its draining tiers as drained, so undo that.
+        return replace(member, tiers=previous.tiers)
+    return member
 
 
 def _forget_disk_if_lost(previous: Member, member: Member, *, has_ledgers: bool) -> Member:
@@ -367,12 +397,6 @@ def _forget_disk_if_lost(previous: Member, member: Member, *, has_ledgers: bool)
         member: The member in the new map.
         has_ledgers: Whether the members keep persistent entries on their disks.
     """
-    # When a member goes DOWN, its draining tiers are marked as drained. Undo that if the member has
-    # saved its entries, so that the drain continues after the restart.
-    has_gone_down = previous.state is NodeState.UP and member.state is NodeState.DOWN
-    if has_gone_down and member.has_saved_disk:
-        member = replace(member, tiers=previous.tiers)
-
     disk = member.disk
     was_emptied = disk.generation != previous.disk.generation
     was_removed = member.state is NodeState.LEFT

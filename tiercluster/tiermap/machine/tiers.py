@@ -69,11 +69,7 @@ def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
 
     # Run the safety checks on the map as it would be without the tier.
     after = with_record(tier_map, command.ref, _mark_failed(record, command))
-    refusal = None
-    if command.is_slow:
-        refusal = guard.refusal_of_slow(tier_map, command.ref)
-    if refusal is None:
-        refusal = Guard.of(tier_map).refusal(tier_map, after)
+    refusal = _refusal_of_failure(tier_map, after, command)
     if refusal is None:
         return done(after)
 
@@ -84,6 +80,15 @@ def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
         return refused(reason)
     suspect_record = _mark_suspect(record, command, reason)
     return refused(reason, after=with_record(tier_map, command.ref, suspect_record))
+
+
+def _refusal_of_failure(before: TierMap, after: TierMap, command: TierFailed) -> str | None:
+    """Return why a failed or slow tier must stay in service, or None if it may be taken out."""
+    if command.is_slow:
+        refusal = guard.refusal_of_slow(before, command.ref)
+        if refusal is not None:
+            return refusal
+    return Guard.of(before).refusal(before, after)
 
 
 def _mark_failed(record: TierRecord, command: TierFailed) -> TierRecord:
@@ -401,6 +406,7 @@ def _restore_tier(record: TierRecord, member: Member) -> TierRecord:
     if may_have_been_closed:
         return _mark_restored(record, Health.RECOVERING, record.generation + 1)
 
+    # Otherwise the tier keeps its entries. If it is healthy, just cancel its drain.
     if is_draining and record.health is Health.UP:
         return _mark_restored(record, Health.UP, record.generation)
     if is_draining or record.health is Health.DOWN:

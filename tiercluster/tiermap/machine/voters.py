@@ -77,17 +77,22 @@ def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
     if _removes_vote_for_good(tier_map, command):
         updated_member = replace(member, declines_vote=True)
 
-    # A request that changes no vote may still matter to the autopilot, and must then be recorded.
-    # For example, the autopilot would take back the second voter's vote if no third followed.
+    if verdict.after is not None:
+        return _override_autopilot(verdict.after, updated_member, verdict.reason)
+
+    # A request that changes no vote may still matter to the autopilot. For example, the autopilot
+    # would take back the second voter's vote if no third followed, unless an operator confirms it.
     has_provisional_vote = member.id == tier_map.autopilot.second
     matters_to_autopilot = updated_member != member or has_provisional_vote
     if verdict.code is OutcomeCode.NOOP and matters_to_autopilot:
-        verdict = done(tier_map, verdict.reason)
-    if verdict.after is None:
-        return verdict  # The map does not change.
+        return _override_autopilot(tier_map, updated_member, verdict.reason)
+    return verdict
 
-    after = with_member(verdict.after, updated_member)
-    return done(replace(after, autopilot=AUTOPILOT_IDLE), verdict.reason)
+
+def _override_autopilot(tier_map: TierMap, member: Member, reason: str) -> Verdict:
+    """Accept an operator's request: store the member's record, and reset the autopilot."""
+    after = with_member(tier_map, member)
+    return done(replace(after, autopilot=AUTOPILOT_IDLE), reason)
 
 
 def _removes_vote_for_good(tier_map: TierMap, command: ChangeVoters) -> bool:
@@ -202,16 +207,11 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
         return member
 
     change = tier_map.voter_change
-    next_voters = tier_map.next_voters
     is_about_pending_change = change.is_pending and change.since == command.since
-    if not is_about_pending_change or member not in next_voters:
+    if not is_about_pending_change or member not in tier_map.next_voters:
         return stale("that change of the voters is no longer pending")
 
-    # Rebuild the list of ready voters, with this member's new answer in place of its old one.
-    ready_voters = [m for m in next_voters if m is not member and tier_map.is_ready_to_vote(m)]
-    if command.is_ready:
-        ready_voters.append(member)
-    ready_incarnations = tuple(sorted(voter.incarnation for voter in ready_voters))
+    ready_incarnations = _list_ready_voters(tier_map, member, is_ready=command.is_ready)
     if ready_incarnations == change.ready:
         return noop(f"{member.id} has said so already")
 
@@ -224,6 +224,15 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
     return done(after, f"{member.id} {verb} vote")
 
 
+def _list_ready_voters(tier_map: TierMap, member: Member, *, is_ready: bool) -> tuple[str, ...]:
+    """Return the incarnations of the future voters that are ready, given one member's answer."""
+    others = [voter for voter in tier_map.next_voters if voter is not member]
+    ready_voters = [voter for voter in others if tier_map.is_ready_to_vote(voter)]
+    if is_ready:
+        ready_voters.append(member)
+    return tuple(sorted(voter.incarnation for voter in ready_voters))
+
+
 def _complete_change(tier_map: TierMap, member: Member) -> Verdict:
     """Give the member its Raft vote or remove it, now that enough future voters are ready.
 
@@ -232,20 +241,26 @@ def _complete_change(tier_map: TierMap, member: Member) -> Verdict:
     """
     change = tier_map.voter_change
     autopilot = tier_map.autopilot  # the progress of that automatic growth
+    if not change.is_automatic:
+        return _switch_vote(tier_map, member, autopilot)
 
     would_be_second_voter = bool(change.learner) and len(tier_map.voters) == 1
-    if change.is_automatic and would_be_second_voter:
-        if growth.designated_third_voter(tier_map) is None:
-            autopilot = AutopilotState(standby=member.incarnation)
-            after = replace(tier_map, voter_change=NO_CHANGE, autopilot=autopilot)
-            return done(after, f"{member.id} is ready to become the third voter")
+    if not would_be_second_voter:  # The growth is complete, or is being undone.
+        return _switch_vote(tier_map, member, AUTOPILOT_IDLE)
 
-        # Remember the second voter, because it loses its vote again if the third does not follow.
-        autopilot = replace(autopilot, second=member.id)
-    elif change.is_automatic:
-        autopilot = AUTOPILOT_IDLE  # The growth is complete, or has been undone.
+    if growth.designated_third_voter(tier_map) is None:
+        autopilot = AutopilotState(standby=member.incarnation)
+        after = replace(tier_map, voter_change=NO_CHANGE, autopilot=autopilot)
+        return done(after, f"{member.id} is ready to become the third voter")
 
-    after = with_member(tier_map, replace(member, raft=change.raft))  # No address means no vote.
+    # Remember the second voter, because it loses its vote again if the third does not follow.
+    return _switch_vote(tier_map, member, replace(autopilot, second=member.id))
+
+
+def _switch_vote(tier_map: TierMap, member: Member, autopilot: AutopilotState) -> Verdict:
+    """Carry out the pending change of the member's vote, and store the autopilot's new state."""
+    raft_address = tier_map.voter_change.raft  # No address means no vote.
+    after = with_member(tier_map, replace(member, raft=raft_address))
     after = replace(after, autopilot=autopilot)
     after = _with_new_voters(after, since=tier_map.version + 1)
     return done(after, describe_voters(after))

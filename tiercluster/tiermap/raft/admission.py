@@ -100,9 +100,7 @@ class VoterAdmission:
         self.phase = AdmissionPhase.VOTER if admitted else AdmissionPhase.COLLECTING
         self._answers: dict[str, LogPosition] = {}  # what each peer has reported
         self._target_index = EMPTY_INDEX  # must be committed here before this member votes
-        self._has_peer_with_newer_voters = (
-            False  # whether a peer already belongs to a later set of voters
-        )
+        self._has_peer_with_newer_voters = False
 
     @property
     def may_vote(self) -> bool:
@@ -189,20 +187,25 @@ class VoterAdmission:
 
         If so, this member may vote without catching up, since there is no leader to catch up with.
         """
-        # Each set of voters begins a new log, at FIRST_TERM and `_initial_index`. A peer that is
-        # beyond either, or already has still newer voters, shows that there has been an election.
-        answers = self._answers.values()
-        has_had_election = self._has_peer_with_newer_voters or any(
-            answer.term > FIRST_TERM or answer.last_index > self._initial_index
-            for answer in answers
-        )
-        if has_had_election:
+        if self._has_had_election():
             return False
 
-        # If a majority has begun that log, it can elect a leader without us. Our vote would then be
-        # unsafe: if two of five disks were lost, the answers may hide an election.
+        # If a majority has begun the new log, it can elect a leader without us. Our vote would then
+        # be unsafe: if two of five disks were lost, the peers' answers may hide an election.
+        answers = self._answers.values()
         peers_with_log = [answer for answer in answers if answer.last_index == self._initial_index]
         return not self._is_majority(len(peers_with_log))
+
+    def _has_had_election(self) -> bool:
+        """Return whether any peer shows that this set of voters has already held an election."""
+        if self._has_peer_with_newer_voters:
+            return True
+
+        # Each set of voters begins a new log, at FIRST_TERM and `_initial_index`.
+        return any(
+            answer.term > FIRST_TERM or answer.last_index > self._initial_index
+            for answer in self._answers.values()
+        )
 
     def _is_majority(self, count: int) -> bool:
         """Return whether this many voters are more than half of all, including this member."""

@@ -585,17 +585,23 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             match_index[follower] = max(match_index[follower], acknowledged_index)
             next_index[follower] = max(next_index[follower], requested_index)
         elif answer["reset"]:
-            # A reset may only move us back. The library would obey any reset (bug H5):
-            #   1. We send several batches to a follower whose log ends in wrong entries.
-            #   2. The first batch conflicts with those, so it asks us to go back.
-            #   3. The others begin beyond its log, so it asks us to go on from the end of that.
-            #   4. That undoes step 2. The same batches are sent and refused forever.
-            earlier_index = min(next_index[follower], requested_index)
+            self._resend_from(follower, requested_index)
 
-            # But never go back to entries that the follower has acknowledged.
-            lowest_index = max(match_index[follower] + 1, _FIRST_SENT_INDEX)
-            next_index[follower] = max(earlier_index, lowest_index)
-            self._SyncObj__newAppendEntriesTime = 0.0  # Send again at the next tick.
+    def _resend_from(self, follower: Node, requested_index: int) -> None:
+        """Go back in the log for a follower that has refused the entries which we sent it."""
+        next_index = self._SyncObj__raftNextIndex  # by follower, the next entry to send
+
+        # Never go forward. The library would obey any such request (bug H5):
+        #   1. We send several batches to a follower whose log ends in wrong entries.
+        #   2. The first batch conflicts with those, so it asks us to go back.
+        #   3. The others begin beyond its log, so it asks us to go on from the end of that.
+        #   4. That undoes step 2. The same batches are sent and refused forever.
+        earlier_index = min(next_index[follower], requested_index)
+
+        # But never go back to entries that the follower has acknowledged.
+        acknowledged_index = self._SyncObj__raftMatchIndex[follower]
+        next_index[follower] = max(earlier_index, acknowledged_index + 1, _FIRST_SENT_INDEX)
+        self._SyncObj__newAppendEntriesTime = 0.0  # Send again at the next tick.
 
     # --- following --------------------------------------------------------------------------------
 
@@ -643,14 +649,15 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         if entries and index_of(entries[0]) != previous_index + 1:
             return  # The message is malformed.
 
-        # Check that our log agrees with the leader's at that entry, if we still have the entry.
-        if previous_index < journal.first_index:
-            # Skip the entries that we have trimmed. They were committed, so every leader has them.
+        # Our log must agree with the leader's at that entry.
+        is_trimmed = previous_index < journal.first_index
+        if is_trimmed:
+            # Trimmed entries were committed, so they agree with any leader's. Skip them.
             skipped = min(journal.first_index - previous_index, len(entries))
             entries = entries[skipped:]
             previous_index += skipped
         elif journal.term_at(previous_index) != message["prevLogTerm"]:
-            # Our entry at that index conflicts with the leader's.
+            # The logs conflict. Ask for all entries of the conflicting term again.
             self._raise_if_committed(previous_index)
             self._send_answer(leader, next_index=self._start_of_term(previous_index), reset=True)
             return
@@ -918,9 +925,9 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             and index_of(journal[last_position]) == snapshot.index
             and term_of(journal[last_position]) == term_of(snapshot.last)
         )
-        is_already_trimmed = does_log_match_snapshot and last_position == 1
-        if is_already_trimmed:
-            return
+        is_second_entry = last_position == 1
+        if does_log_match_snapshot and is_second_entry:
+            return  # The log is trimmed already.
 
         # If the log matches, keep its later entries. The library would clear the log (bug H8):
         #   1. B and C acknowledge an entry. A commits it, and dies before they know that.

@@ -200,7 +200,6 @@ class RaftDriver(Generic[S]):
         One tick may apply several versions. The node needs each of them, in order.
         """
         version_of = self._application.version
-        cluster_of = self._application.cluster_id
         events = []
 
         # A reopened member replays its log, so skip the versions that were reported before.
@@ -213,16 +212,25 @@ class RaftDriver(Generic[S]):
 
         # Always check the current state too: installing a snapshot changes it without notice (H16).
         current = member.consensus.state
-        reported = self._reported_state
-        if current is reported:
-            return events
-
-        # Report it unless it is older. The versions of different clusters cannot be compared.
-        is_at_least_as_new = version_of(current) >= version_of(reported)
-        if is_at_least_as_new or are_different_clusters(cluster_of(current), cluster_of(reported)):
+        if self._should_report(current):
             self._reported_state = current
             events.append(Applied(current))
         return events
+
+    def _should_report(self, state: S) -> bool:
+        """Return whether the node has not seen this state, and has no newer one of its cluster."""
+        reported = self._reported_state
+        if state is reported:
+            return False
+
+        application = self._application
+        if application.version(state) >= application.version(reported):
+            return True
+
+        # It looks older, but the versions of different clusters cannot be compared.
+        return are_different_clusters(
+            application.cluster_id(state), application.cluster_id(reported)
+        )
 
     def _report_leader_if_changed(self, status: LeaderStatus) -> list[LeaderStatus]:
         """Return the status as an event, unless the node was already told of it."""

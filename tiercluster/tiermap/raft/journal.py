@@ -124,9 +124,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
 
         # A second file has the member's term and vote, and the last commit index that was saved.
         self._vote, data = self._read_or_create_files()
-        self._has_unsaved_commit_index = (
-            False  # whether the commit index has changed since it was saved
-        )
+        self._has_unsaved_commit_index = False
 
         # Load all entries into memory.
         parsed = _scan(self._path, data)

@@ -228,10 +228,12 @@ class Links(Transport):  # type: ignore[misc]
         peer.greeted_at = self._clock()
 
         # The numbers start from the wall clock, so a clock that was set back makes one too low.
-        if hello.session < peer.session:
+        is_peers_number_too_low = hello.session < peer.session
+        if is_peers_number_too_low:
             self._send_hello(peer)  # Our echo of its old number tells the peer to go higher.
             return
-        if hello.echo > self._session:  # The same has happened to us.
+        is_our_number_too_low = hello.echo > self._session
+        if is_our_number_too_low:
             self._renew_session(hello.echo + 1)
 
         has_peer_restarted = hello.session > peer.session
@@ -240,12 +242,13 @@ class Links(Transport):  # type: ignore[misc]
             peer.session = hello.session
             peer.is_mismatch_logged = False
 
-        if hello.echo == self._session:
+        has_peer_confirmed_us = hello.echo == self._session
+        if has_peer_confirmed_us:
             self._mark_up(peer)
             self.on_hello(peer.node.id, hello)
 
         # Answer at once if the handshake is not yet complete on the peer's side.
-        if has_peer_restarted or hello.echo != self._session:
+        if has_peer_restarted or not has_peer_confirmed_us:
             self._send_hello(peer)
 
     def _answer_learner(self, data: bytes) -> bool:
