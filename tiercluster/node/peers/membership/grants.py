@@ -55,6 +55,11 @@ class _LeaseRecord:
     granted_until: float = -math.inf
     unknown_lease_until: float = -math.inf
 
+    @property
+    def ends_at(self) -> float:
+        """When the process's lease has certainly ended, whoever has granted it."""
+        return max(self.granted_until, self.unknown_lease_until)
+
 
 class Grants:
     """Tracks the leases that this node has granted, to tell when previous owners have stopped.
@@ -87,39 +92,51 @@ class Grants:
         self.is_map_confirmed = False
 
     def use_map(self, now: float) -> None:
-        """Update the records of the leases that this node has granted, for a new tier map.
+        """Apply a new tier map, which says whether this node is one of the few that grant leases.
 
-        The map may give slots to new owners, who must not serve while the old owners still do. So a
-        node that grants leases (a grantor) waits until every process has applied the map or lost
-        its lease. Only then does it confirm the map to the new owners.
+        Such a node (a grantor) also tells the members when it is safe to serve the slots that they
+        have gained. That is called confirming the map.
         """
         view = self._view
         if view.has_new_grantors:
             self._grantors_changed_at = now
+
+        # A removed member may still be using a lease that we have granted.
         has_granted_before = self._granting_incarnation is not None
         if has_granted_before:
             self._note_removed_members(now)
 
-        self.is_grantor = bool(view.incarnation) and view.node in view.lease_grantors
-        if not self.is_grantor:
+        is_member = bool(view.incarnation)
+        self.is_grantor = is_member and view.node in view.lease_grantors
+        if self.is_grantor:
+            self._wait_for_previous_owners(now)
+        else:
             self.is_map_confirmed = False
             self._awaited_processes.clear()
-            return
 
+    def _wait_for_previous_owners(self, now: float) -> None:
+        """As a node that grants leases, decide whom to wait for before confirming a new tier map.
+
+        The map may give slots to new owners, who must not serve while the old owners still do. So
+        this node waits until every process has applied the map, or has lost its lease.
+        """
+        view = self._view
         for node in view.others_up:
             self._record_for(view.members[node])  # Creates the record if it is missing.
 
-        # After a rejoin or a change of the grantors, there may be leases that we know nothing of.
+        # If we have rejoined, or the set of nodes that grant leases has changed, there may be
+        # leases that we know nothing of.
         has_rejoined = view.incarnation != self._granting_incarnation
         is_starting_afresh = has_rejoined or view.has_new_grantors
         if is_starting_afresh:
             self._begin_granting(now)
         self._forget_ended_leases(now)
 
-        # Decide which map version the other processes must apply before we confirm the map.
+        # Decide which map version the other processes must apply.
+        have_slots_moved = view.map.ring_version != view.previous.ring_version
         if is_starting_afresh:
             self._await_all(view.version)
-        elif view.map.ring_version != view.previous.ring_version:  # Slots may have moved.
+        elif have_slots_moved:
             self._await_all(max(view.map.ring_version, self._granting_since_version))
         self._update_awaited(now)
 
@@ -188,11 +205,8 @@ class Grants:
             last_grant_at = now if is_our_previous_process else self._grantors_changed_at
 
             record = self._record_for(member)
-            record.unknown_lease_until = max(
-                last_grant_at + self._longest_lease_s,
-                record.granted_until,
-                record.unknown_lease_until,
-            )
+            assumed_end = last_grant_at + self._longest_lease_s
+            record.unknown_lease_until = max(assumed_end, record.ends_at)
 
         self._granting_incarnation = view.incarnation
         self._granting_since_version = view.version
@@ -217,22 +231,24 @@ class Grants:
         ``member`` may come from an earlier tier map. If it has this node's id, it may therefore
         describe the process that ran here before the last restart.
         """
-        view = self._view
-        if member.id == view.node:
-            # Only our previous process counts, and only if other nodes could grant it a lease.
-            process_id = member.process or None  # A restored member has none.
-            is_our_previous_process = process_id == view.predecessor
-            has_other_grantors = len(view.lease_grantors) > 1
-            if not is_our_previous_process or not has_other_grantors:
-                return False
+        has_our_id = member.id == self._view.node
+        if has_our_id and not self._is_previous_process_with_lease(member):
+            return False
 
         if member.state is NodeState.UP:
             return True
 
-        # A member that an operator removed by force may still be running, and have its lease. If
-        # this process was already granting leases then, it has a record of that member.
-        has_granted_before = self._granting_incarnation is not None
-        return not has_granted_before and member.reason_code is ReasonCode.REMOVED_BY_FORCE
+        # A member that an operator removed by force may still be running, and have its lease. We
+        # have a record of that lease only if this process was already granting leases then.
+        was_removed_by_force = member.reason_code is ReasonCode.REMOVED_BY_FORCE
+        has_never_granted = self._granting_incarnation is None
+        return was_removed_by_force and has_never_granted
+
+    def _is_previous_process_with_lease(self, member: Member) -> bool:
+        """Return whether a member is this node's last process, and others could grant it leases."""
+        process_id = member.process or None  # A restored member has none.
+        has_other_grantors = len(self._view.lease_grantors) > 1
+        return process_id == self._view.predecessor and has_other_grantors
 
     def _is_up(self, process: _Process) -> bool:
         """Return whether the current tier map shows this very process as UP."""
@@ -246,7 +262,7 @@ class Grants:
 
         That is so if the lease has expired, or if the process is known to have exited.
         """
-        if now >= max(record.granted_until, record.unknown_lease_until):
+        if now >= record.ends_at:
             return True
 
         member = self._view.members.get(process.node)

@@ -395,38 +395,34 @@ class Heartbeats:
         if self._waits_for_others_to_sync and not self._grants.is_grantor:
             is_urgent = self.hands_over or self._is_leading_planned_work
             count = MAX_AWAITED_PER_BEAT if is_urgent else 1
-            members = self._least_recently_pinged(count, wants_ping_back=True)
-            return _Rotation(members, wants_ping_back=True)
+            return _Rotation(self._members_to_ask_for_sync(count), wants_ping_back=True)
 
         # Otherwise, ping one extra member now and then. If too few grantors answer, do so at every
         # heartbeat: any member may have a newer tier map, with other grantors.
         if now >= self._next_rotation_at or self._lease.is_missing_grantors(now):
             self._next_rotation_at = now + ROTATION_INTERVAL_S
-            members = self._least_recently_pinged(1, wants_ping_back=False)
+            candidates = [node for node in self._neighbours if node not in self._grantors]
+            members = nsmallest(1, candidates, key=self._last_pinged_at)
             return _Rotation(members, wants_ping_back=False)
 
         return _Rotation(members=[], wants_ping_back=False)
 
-    def _least_recently_pinged(self, count: int, *, wants_ping_back: bool) -> list[str]:
-        """Return the ``count`` members that were pinged the longest ago.
+    def _members_to_ask_for_sync(self, count: int) -> list[str]:
+        """Choose ``count`` members to ask whether they have all their entries (are fully synced).
 
-        With ``wants_ping_back``, the pings will ask whether the members have all their entries.
-        Members that have not said so yet then come first.
+        Members that have not said so under the current tier map come first. Among equals, the
+        member that was pinged the longest ago comes first.
         """
-        fully_synced_version = self._sender.contact.fully_synced_version
+        synced_version_by_member = self._sender.contact.fully_synced_version
 
         def priority(node: str) -> tuple[bool, float]:
-            """Return a sort key, which is lowest for the member to ping first."""
-            has_reported = wants_ping_back and fully_synced_version.get(node) == self._view.version
-            last_pinged_at = self._renewals.pinged_at.get(node, -math.inf)
-            return has_reported, last_pinged_at
+            is_known_to_be_synced = synced_version_by_member.get(node) == self._view.version
+            return is_known_to_be_synced, self._last_pinged_at(node)
 
-        if wants_ping_back:
-            candidates = self._neighbours
-        else:
-            # The nodes that grant our lease are pinged regularly anyway.
-            candidates = [node for node in self._neighbours if node not in self._grantors]
-        return nsmallest(count, candidates, key=priority)
+        return nsmallest(count, self._neighbours, key=priority)
+
+    def _last_pinged_at(self, node: str) -> float:
+        return self._renewals.pinged_at.get(node, -math.inf)
 
     def _contact_missing_members(self, now: float) -> None:
         """Send a description of this cluster to the addresses of members that do not answer.
@@ -438,21 +434,25 @@ class Heartbeats:
         missing: list[str] = []
         # This is normally the job of the grantors, the few nodes that monitor all others.
         if self._grants.is_grantor:
-            silent_members = sorted(self.suspected_members)
-            missing.extend(self._absent_members + silent_members)
+            missing += self._absent_members
+            missing += sorted(self.suspected_members)
+
+        # If the grantors themselves do not answer, this node has to contact them.
         if self._lease.is_missing_grantors(now):
-            # The grantors themselves are missing, so this node has to contact them.
-            missing.extend(node for node in self._view.lease_grantors if node != self._settings.id)
+            missing += [node for node in self._view.lease_grantors if node != self._settings.id]
 
-        if len(missing) > MAX_MISSING_PER_BEAT:
-            # Contact only some now, and continue with the next ones at the next heartbeat.
-            start = self._next_missing_index % len(missing)
-            rotated = missing[start:] + missing[:start]
-            missing = rotated[:MAX_MISSING_PER_BEAT]
-            self._next_missing_index += MAX_MISSING_PER_BEAT
-
-        for node in dict.fromkeys(missing):  # without duplicates
+        for node in dict.fromkeys(self._take_next_missing(missing)):  # without duplicates
             self.cluster_info.send(node, now)
+
+    def _take_next_missing(self, missing: list[str]) -> list[str]:
+        """Return a limited number of the missing members. The next call returns the next ones."""
+        if len(missing) <= MAX_MISSING_PER_BEAT:
+            return missing
+
+        start = self._next_missing_index % len(missing)
+        self._next_missing_index += MAX_MISSING_PER_BEAT
+        rotated = missing[start:] + missing[:start]
+        return rotated[:MAX_MISSING_PER_BEAT]
 
     def _ping(
         self, nodes: list[str], now: float, is_fully_synced: bool, wants_ping_back: bool = False
@@ -561,11 +561,15 @@ class Heartbeats:
             keeps_last_copies=ping.keeps_last_copies,
         )
         self._outbox.append(ToControl(report))
+        self._tell_replication_of_ping(ping, is_fully_synced=is_fully_synced)
 
-        # Tell replication under which map the sender's copies can be relied on, if under any.
-        contact = self._sender.contact
+    def _tell_replication_of_ping(self, ping: Ping, *, is_fully_synced: bool) -> None:
+        """Record what a member's ping says about its copies of entries, and about its disk."""
+        # A member's copies can be relied on if it has all its entries, and is not about to stop.
         can_be_relied_on = is_fully_synced and not ping.leaving
-        fully_synced_version = ping.map_version if can_be_relied_on else 0
+        fully_synced_version = ping.map_version if can_be_relied_on else 0  # 0 for no map
+
+        contact = self._sender.contact
         contact.ping_received(ping.node, fully_synced_version, ping.hands_over)
         contact.note_commit(ping.node, ping.commit)
         contact.has_suspended[ping.node] = ping.has_suspended
@@ -647,22 +651,19 @@ class Heartbeats:
         grantor needs to be pinged. The grant counts from ``sent_at``, when the ping was sent.
         """
         usual_lease_s = self._settings.detector.lease_s
-        longest_lease_s = MAX_MULTIPLIER * usual_lease_s
-        lease_s = min(pong.lease_ms / 1000, longest_lease_s)
+        granted_s = min(pong.lease_ms / 1000, MAX_MULTIPLIER * usual_lease_s)
+        is_trusted = node not in self.suspected_members
+        self._lease.pong(node, sent_at, granted_s, pong.map_version, now, is_trusted)
 
-        is_grantor = node in self._grantors
-        if is_grantor:
-            self._renewals.record_grant(node, lease_s)
-        else:
+        if node not in self._grantors:
             # This member grants nothing. Ping it as often as if it granted our current lease.
             self._renewals.record_grant(node, usual_lease_s * self._lease.timeout_multiplier)
+            return
 
-        is_trusted = node not in self.suspected_members
-        self._lease.pong(node, sent_at, lease_s, pong.map_version, now, is_trusted)
-
-        if is_grantor and lease_s != 0:
+        self._renewals.record_grant(node, granted_s)
+        if granted_s != 0:
             # A grantor on a busy host lengthens its grants and timeouts. Lengthen ours to match.
-            self._timeout_multiplier_of[node] = round(lease_s / usual_lease_s, 1)
+            self._timeout_multiplier_of[node] = round(granted_s / usual_lease_s, 1)
             self.set_timeout_multiplier(self._timeout_multiplier)  # Recomputes the maximum.
 
 

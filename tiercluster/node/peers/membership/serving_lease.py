@@ -256,19 +256,24 @@ class ServingLease:
         if now < self.held_until:
             return LeaseState.HELD
 
-        # The harmless causes are a short delay, a stall of this node, and an outdated tier map.
+        # The renewal may just be a little late.
         grace_s = self._settings.quorum_grace_s * self.timeout_multiplier
-        is_within_grace = now < max(self.held_until, self._waiting_since) + grace_s
-        are_own_pings_late = now - self._pinged_at > self._settings.longest_gap_s
-        is_map_outdated = self._newest_peer_version > self._version
-        if is_within_grace or are_own_pings_late or is_map_outdated:
+        grace_began_at = max(self.held_until, self._waiting_since)
+        if now < grace_began_at + grace_s:
             return LeaseState.WAITING
 
-        # A majority that still answers, although without grants, shows that we are not cut off.
-        lease_s = self._settings.lease_s * self.timeout_multiplier
-        last_answered_at = self._time_reached_by_majority(self._answered_at)
-        if last_answered_at > now - lease_s - grace_s:
+        # The cause may lie with this node: it has stalled, or it has an outdated tier map.
+        are_own_pings_late = now - self._pinged_at > self._settings.longest_gap_s
+        is_map_outdated = self._newest_peer_version > self._version
+        if are_own_pings_late or is_map_outdated:
             return LeaseState.WAITING
+
+        # A majority may still be answering our pings, although it does not renew the lease.
+        lease_s = self._settings.lease_s * self.timeout_multiplier
+        majority_answered_at = self._time_reached_by_majority(self._answered_at)
+        if majority_answered_at > now - lease_s - grace_s:
+            return LeaseState.WAITING
+
         return LeaseState.MINORITY
 
 

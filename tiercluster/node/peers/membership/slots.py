@@ -248,14 +248,22 @@ class SlotOwnership:
                 self.gained_in_version[slot] = new.ring_version
                 has_gained_slots = True
 
+        self._update_handoff(new.ring_version, has_gained_slots=has_gained_slots)
+
+    def _update_handoff(self, ring_version: int, *, has_gained_slots: bool) -> None:
+        """Decide which tier map must be confirmed before this node serves its gained slots.
+
+        The confirmation says that the slots' previous owners have stopped serving them. The wait
+        for it is the handoff. ``ring_version`` is the newest map in which any slot has moved.
+        """
         if self._handoff_version is not None:
-            # Slots that were already waiting must now wait for the newest ring. Otherwise:
+            # Slots that were already waiting must now wait for the newest map. Otherwise:
             # 1. Map 5 moves a slot from node A to us, map 6 moves it back, and map 7 to us again.
             # 2. We apply map 5, and skip to map 7. A is at map 6, and serves the slot.
             # 3. Map 6 is confirmed. If that were enough, we would serve the slot while A does.
-            self._handoff_version = max(self._handoff_version, new.ring_version)
-        elif has_gained_slots and new.ring_version > 0:
-            self._handoff_version = new.ring_version
+            self._handoff_version = max(self._handoff_version, ring_version)
+        elif has_gained_slots and ring_version > 0:
+            self._handoff_version = ring_version
 
     def confirm(self, node: str, incarnation: str, version: int, now: float) -> None:
         """Record a promise that all owners from before map ``version`` have stopped serving.

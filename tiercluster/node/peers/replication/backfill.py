@@ -295,7 +295,7 @@ class Backfill(Job):
         return job.epoch <= 0 or job.epoch != self.sender.epoch(job.node)
 
     def _advance_repair(self, job: _BackfillJob, now: float) -> None:
-        """Read the next batch of keys for a repair, or drop the repair if it is over.
+        """Take the next step of a repair, or drop the repair if it is over.
 
         A repair copies single keys that a node has requested. Those keys are valuable, so they have
         priority over a backfill of whole slots to the same node.
@@ -306,16 +306,22 @@ class Backfill(Job):
             backfill.next_step_at = now + PAUSE_AFTER_REPAIR_S
             backfill.comparison = None
 
-        has_stream = self.sender.epoch(job.node) != 0
-        is_no_longer_replica = job.node != _THIS_NODE and not has_stream
-        is_finished = not job.requested_keys and not job.is_busy and now >= job.next_step_at
-        if is_no_longer_replica or is_finished:
+        if self._is_repair_over(job, now):
             del self._repairs[job.node]
-            return
+        elif self._can_take_step(job, now):
+            self._read_requested_keys(job, now)
 
-        if not self._can_take_step(job, now):
-            return
+    def _is_repair_over(self, job: _BackfillJob, now: float) -> bool:
+        """Return whether all requested keys are copied, or the receiver is no longer a replica."""
+        has_stream = self.sender.epoch(job.node) != 0
+        if job.node != _THIS_NODE and not has_stream:
+            return True
 
+        has_work_left = bool(job.requested_keys) or job.is_busy
+        return not has_work_left and now >= job.next_step_at
+
+    def _read_requested_keys(self, job: _BackfillJob, now: float) -> None:
+        """Start to read the next batch of the entries that a node has asked us to copy to it."""
         limits = self._step_limits(job, now)
         keys = [(key, slot_of(key)) for key in islice(job.requested_keys, limits.entries)]
         query = Query(
@@ -341,24 +347,26 @@ class Backfill(Job):
         if self._repairs.get(job.node) is not job:
             return  # The repair has been cancelled.
 
-        keys_in_flight = self._keys_in_flight()
-        # A key that could not be read yet (TRY_LATER) stays queued for the next step. But if no key
-        # could be read, all are dropped, and the receiver has to ask again.
-        are_all_deferred = all(outcome is TRY_LATER for outcome in outcomes)
-        for (key, slot), outcome in zip(keys, outcomes, strict=True):
-            should_retry = outcome is TRY_LATER and not are_all_deferred
-            if not should_retry:
-                del job.requested_keys[key]
+        self._remove_handled_keys(job, keys, outcomes)
 
-            if not self.store.owned[slot] or not isinstance(outcome, Found):
-                continue
-            # When this node repairs itself, only the values that came from a replica are new to it.
-            is_new_to_receiver = job.node != _THIS_NODE or outcome.tier_index == REMOTE
-            if is_new_to_receiver:
-                self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
+        keys_in_flight = self._keys_in_flight()
+        for (key, slot), outcome in zip(keys, outcomes, strict=True):
+            if self.store.owned[slot] and isinstance(outcome, Found):
+                # If this node repairs itself, it needs only the values that came from a replica.
+                is_already_here = job.node == _THIS_NODE and outcome.tier_index != REMOTE
+                if not is_already_here:
+                    self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
 
         self._charge_for_step(job, now)
         self.tiering.make_room(now)
+
+    def _remove_handled_keys(self, job: _BackfillJob, keys: Keys, outcomes: list[Outcome]) -> None:
+        """Remove a batch of keys from a repair's queue, except those that must be read again."""
+        # If no key at all could be read, give up on the batch. The receiver has to ask again.
+        is_giving_up = all(outcome is TRY_LATER for outcome in outcomes)
+        for (key, _slot), outcome in zip(keys, outcomes, strict=True):
+            if is_giving_up or outcome is not TRY_LATER:
+                del job.requested_keys[key]
 
     def _keys_in_flight(self) -> set[bytes]:
         """Return the keys whose last change may be missing on some holder, or on its disk."""
@@ -366,36 +374,37 @@ class Backfill(Job):
         return set(keys)
 
     def _begin_own_backfill(self, now: float) -> None:
-        """Start to fetch from the replicas what is missing in the slots that this node owns.
-
-        The search for such slots is slow. While clients are being served, it therefore runs only
-        periodically, or when this node has just lost entries.
-        """
-        loss_number = self._completeness.loss_number  # rises whenever this node loses entries
-        has_new_loss = loss_number != self._loss_number_at_last_search
-        can_search_wait = now < self._next_search_at and not has_new_loss
-        if can_search_wait and self.background.has_clients(now):
+        """Start to fetch from the replicas what is missing in the slots that this node owns."""
+        if not self._is_search_due(now):
             return
+        completeness = self._completeness
         self._next_search_at = now + SEARCH_INTERVAL_S
-        self._loss_number_at_last_search = loss_number
+        self._loss_number_at_last_search = completeness.loss_number
 
-        incomplete_slots = [
-            slot for slot in self._completeness.incomplete if self.store.owned[slot]
-        ]
+        incomplete_slots = [slot for slot in completeness.incomplete if self.store.owned[slot]]
         if not incomplete_slots:
             return
 
-        # Where this node is the only holder, there is nothing to fetch.
+        # A slot without replicas has nothing to fetch, so it is as complete as it can get.
         slots_without_replicas = [
             slot for slot in incomplete_slots if not self.replica_reads.exist(slot)
         ]
-        self._completeness.complete_without_source(slots_without_replicas)
+        completeness.complete_without_source(slots_without_replicas)
 
-        slots_to_fetch = set(incomplete_slots).intersection(
-            self._completeness.slots_to_backfill(now)
-        )
+        slots_to_fetch = set(incomplete_slots).intersection(completeness.slots_to_backfill(now))
         if slots_to_fetch:
-            self.begin(_THIS_NODE, tuple(slots_to_fetch), self._completeness.loss_number)
+            self.begin(_THIS_NODE, tuple(slots_to_fetch), completeness.loss_number)
+
+    def _is_search_due(self, now: float) -> bool:
+        """Return whether to search now for the slots in which this node is missing entries.
+
+        The search is slow. While clients are being served, it therefore runs only periodically, or
+        when this node has just lost entries.
+        """
+        has_lost_entries = self._completeness.loss_number != self._loss_number_at_last_search
+        if has_lost_entries or now >= self._next_search_at:
+            return True
+        return not self.background.has_clients(now)
 
     def _list_next_keys(self, job: _BackfillJob, now: float) -> None:
         """Take the next step in finding out which keys to copy.
@@ -637,16 +646,14 @@ class Backfill(Job):
             self.intake.store_or_decline(entry.record(key), slot, entry.expires, now)
             return
 
-        # A replica with a full disk may decline an "optional" entry. It can judge persistent
-        # entries by itself, so those are optional. Any other entry is optional unless it is
-        # popular, which only the owner knows.
-        is_popular = entry.tier_index == HOT and self.store.hot_index.was_read(key, slot)
-        is_optional = bool(entry.flags & PERSISTENT) or not is_popular
-
-        # A write that is not yet safe everywhere must not be declined. The replica also has to
-        # remember it, to resend it if this node dies.
+        # Decide whether a replica with a full disk may decline the entry.
         if key in keys_in_flight or key in self.store.ledger_index.dirty_keys:
-            is_optional = False
+            is_optional = False  # The replica must be able to resend this write if we die.
+        elif entry.flags & PERSISTENT:
+            is_optional = True  # The replica can judge the value of such an entry by itself.
+        else:
+            is_popular = entry.tier_index == HOT and self.store.hot_index.was_read(key, slot)
+            is_optional = not is_popular
 
         # Hot path: this runs for every entry of a backfill.
         self.sender.send_backfill(
@@ -668,8 +675,14 @@ class Backfill(Job):
             job.comparison = None
         job.position %= END_OF_SCAN  # After the last slot, wrap around to the first.
 
-        # Each request said how often the receiver had lost entries so far. Send the lowest of those
-        # numbers back, so that it can tell whether it has lost more during the copying.
+        self._report_copied_slots(job, finished_slots)
+
+    def _report_copied_slots(self, job: _BackfillJob, finished_slots: tuple[int, ...]) -> None:
+        """Tell the receiver of a backfill that these slots are completely copied.
+
+        When it asked for a slot, the receiver said how often it had lost entries so far (its loss
+        number). It gets that number back, to tell whether it has lost more during the copying.
+        """
         loss_numbers = [job.loss_numbers.pop(slot) for slot in finished_slots]
         oldest_loss_number = min(loss_numbers, default=0)
         if job.node == _THIS_NODE:

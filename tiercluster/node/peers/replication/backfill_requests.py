@@ -71,25 +71,29 @@ class BackfillRequests(Job):
         """Ask the owners for the entries of incomplete slots, if there is room for them."""
         me = self.view.me
         if self.replica_state.is_fully_synced or me is None:
-            self._is_requesting_backfill = False
-            self.is_backfill_postponed = False
+            self._reset_status()
             return
         if now < self._request_at:
             return
 
-        # Requests can get lost, so they are repeated. If messages are arriving, a backfill is
-        # probably running already, and the next request can wait longer.
+        self._schedule_next_request(now)
+        self._reset_status()
+        is_out_of_room = self.tiering.pressure & Pressure.NO_ROOM
+        if not is_out_of_room:
+            self._request_backfills(me, now)
+
+    def _reset_status(self) -> None:
+        """Record that no backfill is being requested or postponed."""
+        self._is_requesting_backfill = False
+        self.is_backfill_postponed = False
+
+    def _schedule_next_request(self, now: float) -> None:
+        """Decide when to repeat the requests for backfills, in case they get lost."""
+        # If messages are arriving, a backfill is probably running already, so wait longer.
         are_messages_arriving = self.receiver.applied_messages > self._messages_at_last_request
         interval_s = REQUEST_AGAIN_S if are_messages_arriving else REQUEST_SOON_S
         self._request_at = now + interval_s
         self._messages_at_last_request = self.receiver.applied_messages
-
-        # `_request_backfills` sets these two again if they still apply.
-        self._is_requesting_backfill = False
-        self.is_backfill_postponed = False
-        is_out_of_room = self.tiering.pressure & Pressure.NO_ROOM
-        if not is_out_of_room:
-            self._request_backfills(me, now)
 
     def _request_backfills(self, me: Member, now: float) -> None:
         """Ask each owner to copy the slots in which this node is missing entries.

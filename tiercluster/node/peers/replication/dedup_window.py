@@ -117,20 +117,23 @@ class DeduplicationWindow:
         self.note_message_from(self._node, now)
 
     def _note_new_owner(self, slot: int, now: float) -> None:
-        """Record that a slot has changed its owner.
+        """Record that a slot has changed its owner, which limits the retries that we can recognize.
 
-        This node can vouch for a slot's writes across one change of owner, but not across two. An
-        owner that gets a slot back may have writes that it never replicated.
+        Suppose that a slot moves from node A to B, and now to C. We forget having seen A's writes,
+        and rely only on B's. Otherwise A could get the slot back, with writes that it never
+        replicated.
         """
-        previous_change_at = self._owner_changed_at[slot]
-        self._owner_changed_at[slot] = now
-        seen_since = max(self.sees_all_writes_since[slot], previous_change_at)
+        # Forget the writes from before the outgoing owner (B) got the slot.
+        outgoing_owner_began_at = self._owner_changed_at[slot]
+        seen_since = max(self.sees_all_writes_since[slot], outgoing_owner_began_at)
         self.sees_all_writes_since[slot] = seen_since
 
-        # We saw all writes of the outgoing owner only from the time when no other node could serve.
-        self._saw_last_owner_since[slot] = max(seen_since, self._sole_owner_since[slot])
+        # B's writes are the only ones from the time when A had certainly stopped serving.
+        served_alone_since = self._sole_owner_since[slot]
+        self._saw_last_owner_since[slot] = max(seen_since, served_alone_since)
 
-        # That owner may still be serving, until `note_old_owners_stopped` is called.
+        # The new owner (C) does not serve alone until `note_old_owners_stopped` is called.
+        self._owner_changed_at[slot] = now
         self._sole_owner_since[slot] = math.inf
         self._have_old_owners_stopped = False
 

@@ -120,53 +120,59 @@ class GuestSlots(Job):
         if not self.slots_to_share:
             return
 
-        store = self.store
-        # Keep the slots whose values are still hidden as possibly stale, or are being handed over.
-        suspended_slots = store.ledger_index.suspended_slots.keys()
-        guest_slots = self._owner_by_guest_slot.keys()
-        self.slots_to_share &= suspended_slots | guest_slots
-
-        active_slots = self.slots_to_share.intersection(self._owner_by_guest_slot)
-        if not active_slots:
+        self._forget_slots_without_values()
+        guest_slots = self.slots_to_share.intersection(self._owner_by_guest_slot)
+        if not guest_slots:
             return
 
-        # First, the values must be readable here, and the other nodes must know of them.
-        unfinished_slots = (
-            *store.ledger_index.restoring_slots,
-            *store.completeness.slots_with_unshared_entries,
-        )
-        are_values_available = active_slots.isdisjoint(unfinished_slots)
-        if not are_values_available or not self.returns.are_notices_acknowledged(active_slots):
+        if not self._can_others_fetch(guest_slots):
             self._questions = None  # Earlier answers do not cover the values that are yet to come.
             return
 
-        # Then ask those nodes, one at a time, whether they have fetched the values.
+        # Ask the other nodes, one at a time, whether they have fetched the values.
         if self._questions is None:
-            self._questions = self._build_questions(active_slots)
+            self._questions = self._build_questions(guest_slots)
         elif not self._questions:  # Every node has said yes.
-            self._leave(active_slots)
+            self._leave(guest_slots)
         elif not self._is_asking and now >= self._ask_at:
             self._ask_next_question(self._questions, now)
+
+    def _forget_slots_without_values(self) -> None:
+        """Keep only the slots whose values are still hidden here, or are being handed over."""
+        hidden_slots = self.store.ledger_index.suspended_slots.keys()
+        self.slots_to_share &= hidden_slots | self._owner_by_guest_slot.keys()
+
+    def _can_others_fetch(self, slots: set[int]) -> bool:
+        """Return whether our values in these slots are readable, and the others know of them."""
+        if not slots.isdisjoint(self.store.ledger_index.restoring_slots):
+            return False
+        if not slots.isdisjoint(self.store.completeness.slots_with_unshared_entries):
+            return False
+        return self.returns.are_notices_acknowledged(slots)
 
     def _leave(self, slots: set[int]) -> None:
         """Stop being an extra replica (a guest) of these slots, now that our values are fetched.
 
-        Every lost value must be counted, so this node stays in a slot until that has been done.
+        Some of the values that this node returned with may have been unusable, and so be lost. It
+        stays in a slot until it has counted those losses.
         """
         store = self.store
-        # If nobody knows which keys changed while we were away, our values cannot be restored. Only
-        # a backfill from the owner can then show which of them are lost.
-        unrestorable_slots = {
+        completeness = store.completeness
+
+        # If nobody knows which keys changed while we were away, our values cannot be used. To count
+        # the losses, we then need the owner's entries to be copied here (a backfill).
+        slots_needing_backfill = {
             slot
             for slot, suspension in store.ledger_index.suspended_slots.items()
             if suspension.is_unverifiable
         }
-        # In these slots the backfill has finished, but the counting has not.
-        slots_with_uncounted_losses = store.missing.slots.keys() - store.completeness.incomplete
+        # In these slots that backfill has finished, but the counting has not.
+        slots_being_counted = store.missing.slots.keys() - completeness.incomplete
 
-        # Guest slots are never backfilled, so removing a slot from that set requests a backfill.
-        store.completeness.set_guest_slots(store.completeness.guest_slots - unrestorable_slots)
-        finished_slots = slots - unrestorable_slots - slots_with_uncounted_losses
+        # A slot gets no backfill for as long as it is in `completeness.guest_slots`.
+        completeness.set_guest_slots(completeness.guest_slots - slots_needing_backfill)
+
+        finished_slots = slots - slots_needing_backfill - slots_being_counted
         self.slots_to_share -= finished_slots
 
     def _build_questions(self, slots: set[int]) -> _Questions:
@@ -212,31 +218,30 @@ class GuestSlots(Job):
             self._ask_next_question(questions, now)
 
     def answer(self, question: HasFetched, version: int) -> Answer:
-        """Tell a returning node whether we have fetched the values that it has brought back.
+        """Answer a node that asks whether we have fetched the values that it has offered.
 
-        That node is a guest: an extra replica, which leaves once all others have its values.
+        The asking node has returned after an absence, with values of slots that we now store. It
+        keeps those values available until we acknowledge. Otherwise it asks again later.
 
-        Args:
-            question: The slots that the guest wants to leave.
-            version: The version of the guest's map.
-
-        Returns:
-            An acknowledgment if the guest may leave, and otherwise a request to ask again.
+        ``version`` is the version of the asking node's tier map.
         """
-        slots = set(question.slots)
         if not self.replica_state.has_same_holders_as(version):
             return RETRY_LATER_ANSWER
 
-        # Our own replicas must first know that there is more to fetch. We tell them through
-        # notices, and through the logs of the keys that changed while the guest was away.
-        have_replicas_got_logs = slots.isdisjoint(self.sender.slots_awaiting_logs())
-        if not have_replicas_got_logs or not self.returns.are_notices_acknowledged(slots):
+        slots = set(question.slots)
+        if not self._have_replicas_been_told(slots):
             return RETRY_LATER_ANSWER
 
-        # A node whose disk is out of service may never finish, so the guest does not wait for it.
-        is_expected_to_finish = self.view.me in members_that_must_sync(self.view.map.serving)
+        # If our disk is out of service, we may never finish fetching, so nobody waits for us.
         is_still_fetching = not slots.isdisjoint(self.store.completeness.incomplete)
-        if is_expected_to_finish and is_still_fetching:
+        can_finish = self.view.me in members_that_must_sync(self.view.map.serving)
+        if is_still_fetching and can_finish:
             return RETRY_LATER_ANSWER
 
         return ACK
+
+    def _have_replicas_been_told(self, slots: set[int]) -> bool:
+        """Return whether the other nodes of these slots know that there are values to fetch."""
+        # They need the logs of the keys that have changed, and our notice of the new values.
+        have_received_logs = slots.isdisjoint(self.sender.slots_awaiting_logs())
+        return have_received_logs and self.returns.are_notices_acknowledged(slots)

@@ -146,17 +146,22 @@ class CopyAdmission:
             store.completeness.postpone((slot,), now + SHORT_OUTAGE_S)
             return
 
-        # A miss in a "partly stored" slot asks the other nodes. Mark the slot so if the entry may
-        # be needed here: it took long to compute, another node with a copy is stopping, or this
-        # node owns the slot or may be about to.
-        is_persistent = record.flags & PERSISTENT
-        is_costly = record.flags & COST
-        is_wanted_later = is_costly or (
-            is_persistent and slot in self._second_copies.slots_of_stopping_nodes
-        )
-        is_rebalancing = bool(self._view.map.old_ring)
-        if is_wanted_later or store.owned[slot] or is_rebalancing:
+        if self._may_be_read_here(record, slot):
+            # Mark the slot, so that a miss in it asks the other nodes.
             store.completeness.note_partly_stored((slot,))
+
+    def _may_be_read_here(self, record: Record, slot: int) -> bool:
+        """Return whether this node may later have to find an entry for which it has no room."""
+        # During a rebalance, this node may be about to become the slot's owner.
+        is_rebalancing = bool(self._view.map.old_ring)
+        if self._store.owned[slot] or is_rebalancing:
+            return True
+
+        if record.flags & COST:  # The entry took long to compute.
+            return True
+
+        is_persistent = bool(record.flags & PERSISTENT)
+        return is_persistent and slot in self._second_copies.slots_of_stopping_nodes
 
     def place(self, record: Record, slot: int, expires: float, now: float) -> None:
         """Store a copy of an existing entry, and preserve the entry's known hit count.
@@ -284,17 +289,19 @@ class CopyAdmission:
         Returns:
             The answer for the offering node.
         """
-        may_evict = self._second_copies.evicts(self._view.node, slot, now)
+        # Decide what may be evicted to make room for the entry.
         will_sender_return = offer.returns
-        if offer.is_last:
-            # The sender is leaving with the only copy, so evict anything to save it. If the sender
-            # will return, the entry is not lost, and only cheap entries make way.
-            may_evict = Evicts.CHEAP if will_sender_return else Evicts.ALWAYS
+        if not offer.is_last:
+            may_evict = self._second_copies.evicts(self._view.node, slot, now)
+        elif will_sender_return:  # The sender has the only copy, but is just restarting.
+            may_evict = Evicts.CHEAP
+        else:  # The sender is leaving for good with the only copy.
+            may_evict = Evicts.ALWAYS
 
         state = self._answer_offer(key, slot, worth, may_evict, postponed_slots, now)
 
-        # A miss in a "partly stored" slot asks the other nodes. The mark also tells a sender that
-        # returns later that its entries are needed.
+        # If the entry does not fit, mark its slot as partly stored. A miss in the slot then asks
+        # the other nodes, and a sender that returns learns that its entries are needed.
         must_stay_on_sender = will_sender_return and state in NO_ROOM
         is_missing_on_owner = state == RowState.FULL and self._store.owned[slot]
         if must_stay_on_sender or is_missing_on_owner:
@@ -330,18 +337,8 @@ class CopyAdmission:
         if reason_not_to_fetch is not None:
             return reason_not_to_fetch
 
-        # If the whole slot is going to be copied here (a backfill), do not fetch single entries.
-        me = self._view.me
-        is_backfilling = me is not None and me.is_backfilling
-        has_hidden_copy = store.ledger_index.worth(key, slot) != 0
-        is_left_to_backfill = has_hidden_copy or is_backfilling or slot in postponed_slots
-        if slot in store.completeness.incomplete and is_left_to_backfill:
-            # A backfill does not send hit counts, so remember this one. Otherwise the entry would
-            # seem unread, and could be evicted.
-            expected = self._expected_copies.get(key)
-            if expected is None:
-                expected = _ExpectedCopy(hits_of_worth(worth), Evicts.NEVER, asked_at=-inf)
-            self._expect_copy(key, expected)
+        if self._will_backfill_bring(key, slot, postponed_slots):
+            self._remember_hits(key, hits_of_worth(worth))
             return RowState.LACKING
 
         is_disk_ready = store.ledger_index.is_open and not store.is_loading
@@ -352,6 +349,26 @@ class CopyAdmission:
 
         self._request_copy(key, _ExpectedCopy(hits_of_worth(worth), may_evict, asked_at=now))
         return RowState.WANTED
+
+    def _will_backfill_bring(self, key: bytes, slot: int, postponed_slots: Container[int]) -> bool:
+        """Return whether a missing entry should wait until its whole slot is copied here."""
+        if slot not in self._store.completeness.incomplete:
+            return False
+
+        me = self._view.me
+        is_joining = me is not None and me.is_backfilling
+        has_hidden_copy = self._store.ledger_index.worth(key, slot) != 0
+        return is_joining or has_hidden_copy or slot in postponed_slots
+
+    def _remember_hits(self, key: bytes, hits: int) -> None:
+        """Remember how often an entry has been read, until a backfill brings it here.
+
+        A backfill does not send hit counts. The entry would seem unread, and could be evicted.
+        """
+        expected = self._expected_copies.get(key)
+        if expected is None:
+            expected = _ExpectedCopy(hits, Evicts.NEVER, asked_at=-inf)
+        self._expect_copy(key, expected)
 
     def _request_copy(self, key: bytes, expected: _ExpectedCopy) -> None:
         """Queue a key to be requested from its owner, unless it was requested very recently."""

@@ -22,6 +22,7 @@ from tiercluster.cluster.protocol.messages import (
     MAX_OFFERED_ROWS,
     Kind,
     OfferRows,
+    Reply,
     RowState,
     RowStates,
 )
@@ -72,6 +73,13 @@ class _Disk(NamedTuple):
 def _slot_of_row(row_id: int) -> int:
     """Return the slot that is encoded in a row's id."""
     return row_id >> ROW_BITS
+
+
+def _states_in(reply: Reply | None, key_count: int) -> bytes:
+    """Return a `RowState` byte for each offered key; LACKING where the peer has not replied."""
+    if reply is None or not isinstance(reply.fields, RowStates):
+        return _LACKING * key_count
+    return reply.fields.states[:key_count].ljust(key_count, _LACKING)
 
 
 class CopyStatus(Enum):
@@ -186,27 +194,28 @@ class Offers:
         ``holders_by_slot`` lists the nodes that store each slot. If the disks have changed, the
         offers start over, because a new disk may be missing any row.
         """
-        me = self.view.me
-        is_leaving = me is None or not takes_parts(me)  # It stops, or its disk is not usable.
-        # Normally each row must reach all the other disks. For a leaving node, one disk is enough,
-        # because that member then makes the remaining copies.
-        needs_all = me is not None and counts_as_copy(me)
-
         previous_disks = self._other_disks
         self._other_disks = self._other_disks_by_slot(holders_by_slot)
         self._find_slots_short_of_disks(holders_by_slot)
 
-        is_same_role = is_leaving == self.is_leaving and needs_all == self._needs_all_disks
-        if is_same_role and previous_disks == self._other_disks:
-            return
+        # Normally each row must reach all the other disks. If our own disk is going away, one other
+        # disk is enough, because that member then makes the remaining copies.
+        me = self.view.me
+        is_leaving = me is None or not takes_parts(me)  # It stops, or its disk is not usable.
+        needs_all_disks = me is not None and counts_as_copy(me)
 
-        if needs_all and not self._needs_all_disks:
-            # So far only one of the disks had to confirm each row, so treat all of them as new.
-            previous_disks = [()] * SLOTS
+        has_new_role = is_leaving != self.is_leaving or needs_all_disks != self._needs_all_disks
+        if has_new_role or previous_disks != self._other_disks:
+            if needs_all_disks and not self._needs_all_disks:
+                # So far only one disk had to confirm each row, so treat all disks as new.
+                previous_disks = [()] * SLOTS
+            self._start_over(previous_disks)
+            self.is_leaving = is_leaving
+            self._needs_all_disks = needs_all_disks
+
+    def _start_over(self, previous_disks: Sequence[tuple[_Disk, ...]]) -> None:
+        """Cancel the offers in progress, and plan to offer the rows to the disks that are new."""
         self._recheck_changed_slots(previous_disks)
-
-        self.is_leaving = is_leaving
-        self._needs_all_disks = needs_all
         self.copy_status = CopyStatus.CHECKING
         self._eviction_candidates.clear()  # A new disk has not evicted any of these rows.
         self._current_pass.cancel()
@@ -271,29 +280,36 @@ class Offers:
         A pass offers each such row once. This continues the current pass, or starts a new one.
         """
         self._now = now
-        ledger = self._ledger_index
-        if not ledger.row_count:
-            self._slots_to_recheck.clear()
+        self._note_if_all_copied(now)
 
-        rows_lacking_copies = ledger.worths.lacking.count
-        has_nothing_to_offer = not self._slots_to_recheck and not rows_lacking_copies
-        if has_nothing_to_offer:
-            self.copy_status = CopyStatus.COMPLETE
-            self._eviction_candidates.clear()
-            self._next_pass_at = min(self._next_pass_at, now + MIN_PAUSE_S)
-
-        is_pass_running = not self._current_pass.is_idle
-        if not self._can_offer or ledger.unloaded_slots:
+        is_ledger_loading = bool(self._ledger_index.unloaded_slots)
+        if is_ledger_loading or not self._can_offer:
             self._current_pass.cancel()
-        elif is_pass_running:
+        elif not self._current_pass.is_idle:
             self._current_pass.tick(now)
         elif self.rows_to_copy:
-            # While a member is briefly away, full peers refuse copies. So do not wait for the next
-            # pass if such a member has come or gone.
-            expected_back = self.second_copies.members_expected_back(now)
-            if now >= self._next_pass_at or expected_back != self._members_expected_back:
-                self._members_expected_back = expected_back
-                self._current_pass.start(self._offer_all(), now)
+            self._start_pass_if_due(now)
+
+    def _note_if_all_copied(self, now: float) -> None:
+        """Record that all rows have their copies, if nothing is left to offer."""
+        ledger = self._ledger_index
+        if ledger.row_count == 0:
+            self._slots_to_recheck.clear()
+        if self._slots_to_recheck or ledger.worths.lacking.count > 0:
+            return
+
+        self.copy_status = CopyStatus.COMPLETE
+        self._eviction_candidates.clear()
+        self._next_pass_at = min(self._next_pass_at, now + MIN_PAUSE_S)
+
+    def _start_pass_if_due(self, now: float) -> None:
+        """Start to offer the rows again if the pause is over, or if peers may now accept more."""
+        # While a member is briefly away, full peers refuse copies. So end the pause early if such a
+        # member has come or gone.
+        expected_back = self.second_copies.members_expected_back(now)
+        if now >= self._next_pass_at or expected_back != self._members_expected_back:
+            self._members_expected_back = expected_back
+            self._current_pass.start(self._offer_all(), now)
 
     def _offer_all(self) -> Steps[None]:
         """Offer the other nodes each row that they may be missing, the most valuable rows first.
@@ -574,48 +590,54 @@ class Offers:
 
         while rows and self._now < give_up_at:
             replies = yield from self._offer_once(rows, are_last_copies)
-            self._record_replies(rows, replies, failures)
+            new_failures = self._settle_rows(rows, replies)
+            for key in rows:
+                failures.pop(key, None)  # The new reply replaces that to an earlier offer.
+            failures.update(new_failures)
 
-            rows_in_transit = {
-                key: rows[key] for key in failures if RowState.WANTED in replies[key]
-            }
-            has_made_progress = len(rows_in_transit) < len(rows)
-            if has_made_progress:
+            # Go on only with the rows that a peer is still fetching.
+            offered_count = len(rows)
+            rows = {key: rows[key] for key in new_failures if RowState.WANTED in replies[key]}
+            if len(rows) < offered_count:
                 give_up_at = self._now + OFFER_TIMEOUT_S
-            rows = rows_in_transit
-
-            # Give the peers time to fetch. This also keeps the next batch from starting too early.
-            ask_again_at = self._now + self._poll_interval_s(rows)
-            while rows and self._now < max(ask_again_at, self._throttle.next_batch_at):
-                yield [self._current_pass.next_tick]
+            if rows:
+                yield from self._wait_for_fetching(rows)
 
         return failures
 
-    def _record_replies(
-        self, rows: dict[bytes, int], replies: dict[bytes, set[int]], failures: dict[bytes, int]
-    ) -> None:
-        """Stop offering the rows that now have enough copies, and list the rest in ``failures``.
+    def _wait_for_fetching(self, rows: dict[bytes, int]) -> Steps[None]:
+        """Give the peers time to fetch these rows, and wait until more background work is due."""
+        ask_again_at = self._now + self._poll_interval_s(rows)
+        while self._now < max(ask_again_at, self._throttle.next_batch_at):
+            yield [self._current_pass.next_tick]
+
+    def _settle_rows(
+        self, rows: dict[bytes, int], replies: dict[bytes, set[int]]
+    ) -> dict[bytes, int]:
+        """Stop offering the rows that now have enough copies, and return why the others do not.
 
         A peer replies HELD if it has the row. Any other reply is a reason why it does not.
 
         Args:
             rows: The ids of the rows that were offered, by key.
             replies: By key, the different replies (`RowState`) that the peers gave.
-            failures: By key, why a row is still missing a copy. This is updated in place.
         """
+        failures: dict[bytes, int] = {}
         for key, row_id in rows.items():
-            failures.pop(key, None)
-            is_held_by_any = RowState.HELD in replies[key]
-            reasons_not_held = replies[key] - {RowState.HELD}
-            is_held_by_all = is_held_by_any and not reasons_not_held
+            states = replies[key]
+            if self._needs_all_disks:
+                has_enough_copies = states == {RowState.HELD}
+            else:
+                has_enough_copies = RowState.HELD in states
 
-            has_enough_copies = is_held_by_all if self._needs_all_disks else is_held_by_any
             if has_enough_copies:
                 self._stop_offering(row_id)
                 self._settled_row_count += 1
             elif self._ledger_index.worths.get(row_id):  # The row still exists.
                 # Of several reasons, keep the lowest, which is likely to go away soonest.
-                failures[key] = min(reasons_not_held, default=RowState.LACKING)
+                failures[key] = min(states - {RowState.HELD}, default=RowState.LACKING)
+
+        return failures
 
     def _poll_interval_s(self, rows: dict[bytes, int]) -> float:
         """Return the seconds to wait before asking again whether peers have fetched these values.
@@ -652,14 +674,9 @@ class Offers:
         # on the replies may evict rows.
         yield [self._current_pass.next_tick]
 
-        # Each reply has one `RowState` byte for each key that was offered to that peer.
         states_by_key = defaultdict[bytes, set[int]](set)
         for keys, reply in zip(keys_by_node.values(), replies, strict=True):
-            states = b""
-            if reply is not None and isinstance(reply.fields, RowStates):
-                states = reply.fields.states
-            # A key for which the peer has not replied counts as LACKING.
-            for key, state in zip(keys, states.ljust(len(keys), _LACKING), strict=False):
+            for key, state in zip(keys, _states_in(reply, len(keys)), strict=True):
                 states_by_key[key].add(state)
 
         return states_by_key

@@ -62,6 +62,12 @@ class _HolderChange:
     without_disk: set[str]
     changes_in_flight: Mapping[int, ChangedKeys]
 
+    def leaves_slot_alone(self, old_holders: Sequence[str], new_holders: Sequence[str]) -> bool:
+        """Return whether the same nodes have surely stored a slot without a break."""
+        if self.may_have_skipped_maps:
+            return False  # The slot may have been elsewhere in between.
+        return old_holders == new_holders and self.continuing.issuperset(old_holders)
+
 
 class Peering(Job):
     """Logs which keys change while a node is away, so that it can reuse the rest of its disk."""
@@ -100,29 +106,36 @@ class Peering(Job):
         Args:
             only_persistent: Include only the keys that have a value in this node's ledger.
         """
-        store = self._store
-        changes_by_slot = defaultdict[int, ChangedKeys](ChangedKeys)
+        changes_by_slot = self._unconfirmed_changes(only_persistent=only_persistent)
 
-        # The writes and prefix deletes that a replica has not confirmed.
-        keys, clears = self._sender.changes_in_flight()
-        for key, slot in zip(keys, slots_of(keys), strict=True):
-            if not only_persistent or store.ledger_index.find(key, slot):
-                changes_by_slot[slot].add_key(store.hashes.fingerprint_of(key))
-        for clear in clears:
-            for slot in clear.slots:
-                changes_by_slot[slot].add_prefix(clear.selector, clear.version)
-
-        # Those that were unconfirmed when this node last stopped.
+        # Add the changes that were unconfirmed when this node last stopped.
         for slot, changes in self._in_flight_at_stop.items():
             changes_by_slot[slot].update(changes)
 
-        # Those that were sent to a former replica, until the new one has the log. Otherwise:
+        # Add the changes that went to a former replica, until the new one has our log of changed
+        # keys. Otherwise:
         # 1. We send x = 2 to replica B, which hangs. C replaces B, and we leave before C has our
         #    log, so C does not know that x has changed.
         # 2. We return and restore x = 2, which a client reads. Then B returns and restores x = 1.
         slots_awaiting_logs = self._sender.slots_awaiting_logs()
         for slot in self._changes_in_unconfirmed_logs.keys() & slots_awaiting_logs:
             changes_by_slot[slot].update(self._changes_in_unconfirmed_logs[slot])
+
+        return changes_by_slot
+
+    def _unconfirmed_changes(self, *, only_persistent: bool) -> defaultdict[int, ChangedKeys]:
+        """Return, by slot, the writes and the deletes by prefix that a replica may be missing."""
+        store = self._store
+        keys, prefix_deletes = self._sender.changes_in_flight()
+        changes_by_slot = defaultdict[int, ChangedKeys](ChangedKeys)
+
+        for key, slot in zip(keys, slots_of(keys), strict=True):
+            if not only_persistent or store.ledger_index.find(key, slot):
+                changes_by_slot[slot].add_key(store.hashes.fingerprint_of(key))
+
+        for delete in prefix_deletes:
+            for slot in delete.slots:
+                changes_by_slot[slot].add_prefix(delete.selector, delete.version)
 
         return changes_by_slot
 
@@ -169,10 +182,10 @@ class Peering(Job):
         if not slots_to_hide:
             return
 
-        # A slot may be hidden merely because we skipped a map, and then nobody keeps a log. A
-        # deleted key could come back, so leave those out. Slots set aside earlier do have a log.
-        slots_set_aside = store.ledger_index.suspended_slots.keys()
-        slots_with_log = self._slots_logged_by_others() | slots_set_aside
+        # Rows can be restored only with a log, or a deleted key could come back. Nobody keeps one
+        # for a slot that is hidden merely because we have skipped a map.
+        slots_set_aside_earlier = store.ledger_index.suspended_slots.keys()  # These have a log.
+        slots_with_log = self._slots_logged_by_others() | slots_set_aside_earlier
         restorable_slots = slots_with_log & set(slots_to_hide)
 
         # Record the last map version under which the rows were up to date.
@@ -211,25 +224,17 @@ class Peering(Job):
         old = self._map
         new = self._view.map
         self._map = new
-        self._discard_logs_at = inf if _is_anybody_away(new) else now + LOG_RETENTION_S
-        self._note_absences()
-
-        saved_logs = self._saved_logs  # A previous process's logs are valid for this one map only.
-        self._saved_logs = {}
-
-        # The logs are useless if this node has stopped receiving writes, or if an operator has
-        # replaced the voters by force, which starts a new history of the map.
-        holds_slots = bool(self._replica_state.incarnation)
-        was_reconfigured_by_force = new.recovery != old.recovery
-        if was_reconfigured_by_force or not holds_slots:
-            self._logs.clear()
-        if holds_slots:
+        if self._replica_state.incarnation:  # This node stores slots in the new map.
             self._last_held_version = new.version
 
-        if new.holders_version <= old.version:
-            return []  # No slot has changed its holders.
+        # The logs that the previous process has saved are valid for this one map only.
+        saved_logs = self._saved_logs
+        self._saved_logs = {}
+        self._review_need_for_logs(old, new, now)
 
-        # The logs that the previous process has saved cover the time before the new logs.
+        if new.holders_version <= old.version:
+            return []  # No slot has changed its owner or replicas.
+
         moved_slots = self._update_logs(old, new)
         for slot in saved_logs.keys() & moved_slots:
             self._logs[slot].prepend_saved(saved_logs[slot])
@@ -241,6 +246,19 @@ class Peering(Job):
         owned_slots = [slot for slot in moved_slots if self._store.owned[slot]]
         slots_with_losses = self._note_losses()
         return self._restore_and_export({*owned_slots, *slots_with_losses})
+
+    def _review_need_for_logs(self, old: TierMap, new: TierMap, now: float) -> None:
+        """Decide from a new tier map for how long to keep the logs of changed keys."""
+        # Keep the logs while any member is away, and for a little longer.
+        self._discard_logs_at = inf if _is_anybody_away(new) else now + LOG_RETENTION_S
+        self._note_absences()
+
+        # The logs are useless if this node has stopped receiving writes, or if an operator has
+        # replaced the voters by force, which starts a new history of the map.
+        holds_slots = bool(self._replica_state.incarnation)
+        was_reconfigured_by_force = new.recovery != old.recovery
+        if was_reconfigured_by_force or not holds_slots:
+            self._logs.clear()
 
     def _update_logs(self, old: TierMap, new: TierMap) -> list[int]:
         """Start, extend or drop each slot's log of changed keys, after nodes have come or gone.
@@ -259,11 +277,7 @@ class Peering(Job):
         moved_slots = []
         holder_pairs = zip(_holders_in(old), _holders_in(new), strict=True)
         for slot, (old_holders, new_holders) in enumerate(holder_pairs):
-            # The same holders may still have missed writes: if one of them has restarted, or if the
-            # slot was elsewhere in a map that this node has skipped.
-            has_any_restarted = not change.continuing.issuperset(old_holders)
-            is_surely_same = old_holders == new_holders and not change.may_have_skipped_maps
-            if is_surely_same and not has_any_restarted:
+            if change.leaves_slot_alone(old_holders, new_holders):
                 continue
 
             self._update_log(slot, old_holders, new_holders, change)
@@ -314,16 +328,15 @@ class Peering(Job):
             self._interval_start_versions[slot] = change.new.holders_version
 
         # Only a node that has kept its copy of the slot throughout has seen every change.
-        is_holder = self._view.node in self._replica_state.holders_by_slot[slot]
-        is_copy_new = slot in self._replica_state.reset_slots
-        if not is_holder or is_copy_new:
+        if self._view.node not in self._replica_state.holders_by_slot[slot]:
+            self._logs.pop(slot, None)
+            return
+        if slot in self._replica_state.reset_slots:  # Our copy starts from scratch.
             self._logs.pop(slot, None)
 
-        is_first_map = not change.old.version
-        if not is_holder or not begins_interval or is_first_map:
-            return
-
-        self._begin_log_interval(slot, old_holders, new_holders, change, previous_start)
+        is_first_map = change.old.version == 0
+        if begins_interval and not is_first_map:
+            self._begin_log_interval(slot, old_holders, new_holders, change, previous_start)
 
     def _begin_log_interval(
         self,
@@ -356,14 +369,26 @@ class Peering(Job):
             self._interval_start_versions[slot], last_commits, change.changes_in_flight.get(slot)
         )
 
-        # A returning node restores its rows only if the owner may be missing values. That includes
-        # the values that could not be copied from a node whose disk has failed.
         old_owner_and_departed = (*old_holders[:1], *departed)
-        had_failed_disk = not change.without_disk.isdisjoint(old_owner_and_departed)
-        if self._is_incomplete_owner(slot) or had_failed_disk:
+        self._note_gaps_in_log(slot, old_owner_and_departed, change)
+
+    def _note_gaps_in_log(
+        self, slot: int, previous_nodes: Sequence[str], change: _HolderChange
+    ) -> None:
+        """Record in a slot's log whether values, or earlier changes of keys, may be missing.
+
+        ``previous_nodes`` are the slot's previous owner and the nodes that have just left it.
+        """
+        log = self._logs[slot]
+
+        # A returning node restores its old values only if the owner may be missing some. That
+        # includes the values that could not be copied from a node whose disk has failed.
+        has_any_disk_failed = any(node in change.without_disk for node in previous_nodes)
+        if self._is_incomplete_owner(slot) or has_any_disk_failed:
             log.note_owner_incomplete()
 
         # If this node may not know all earlier changes, the log must not claim to list them.
+        is_copy_new = slot in self._replica_state.reset_slots
         may_have_missed_changes = is_copy_new and change.may_have_skipped_maps
         if may_have_missed_changes or self._recovers_from_replica(slot, change.old):
             log.forget_until(log.began)

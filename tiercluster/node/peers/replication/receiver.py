@@ -321,6 +321,7 @@ class ReplicationReceiver(Job):
         if map_version > self.view.version:
             return _BEHIND
 
+        # The sender, this node and the stream must all be the ones that the message names.
         sender = self.view.map.member(message.node)
         if sender is None or sender.state is not NodeState.UP:
             return OTHER_INCARNATION
@@ -344,7 +345,11 @@ class ReplicationReceiver(Job):
         return ""
 
     def _apply(self, message: Replicate, body: bytes, now: float) -> None:
-        """Apply the next message of an owner's stream, in the order in which it was filled."""
+        """Apply the next message from a slot's owner to this replica.
+
+        A message usually has just writes of single keys. It may also have a delete by prefix, or
+        news about the copying of whole slots (a backfill).
+        """
         # Hot path: the steps that every message needs are written out, to save calls.
         source = self._sources.get(message.node)
         if source is None or source.epoch != message.epoch:
@@ -354,39 +359,35 @@ class ReplicationReceiver(Job):
         source.applied = message.seq
         self.applied_messages += 1
 
+        # 1. Note what the message shows about the owner and its clients.
         if message.durable:  # the number of the last commit to the owner's disk
             self.contact.note_commit(message.node, message.durable)
         self.replica_state.dedup_window.note_message_from(message.node, now)
-
-        # Only a client's write has an idempotency key; those of a backfill are all zeros.
-        has_client_write = message.idempotency_keys != bytes(len(message.idempotency_keys))
-        if has_client_write:
+        all_zeros = bytes(len(message.idempotency_keys))
+        if message.idempotency_keys != all_zeros:  # Only a client's write has such a key.
             self.replica_state.dedup_window.note_write(now)
             if now >= self.background.clients_busy_until:
                 self.background.note_request(now)
 
-        # TTLs count from the time of sending, if known, so that a delay does not lengthen them.
+        # 2. Apply the changes. TTLs count from the sending, so that delays do not lengthen them.
         sent_at = min(message.sent_ms / 1000, now) if message.sent_ms else now
-
         if message.logs:  # of the keys that changed while a node was away
             self.peering.adopt_owner_logs(message.node, message.logs)
         batch = self._apply_ops(message, body, sent_at, now)
-        if message.kept:  # entries on this disk that the owner declares current
-            self._apply_keeps(message, sent_at)
-        if message.kept or message.backfilled:
-            self.unchecked_entries.note_backfill_progress(now)
-        clear = None
+        if message.kept:  # hidden entries on our disk that the owner declares current
+            self._apply_keeps(message, sent_at, now)
+        prefix_delete = None
         if message.cleared and message.prefix:
-            clear = self._apply_clear(message, now)
+            prefix_delete = self._apply_clear(message, now)
 
-        # Track the changes that are not yet on this disk, on the owner's, or on all replicas.
+        # 3. Track the changes that are not yet on our disk, on the owner's, or on all replicas.
         if self.store.ledger_index.dirty_keys or self.store.ledger_index.cleared_selectors:
             self._note_lag(source.lag, message)
         if message.position > message.replicated or message.lag or self.uncommitted:
-            self._add_to_uncommitted(message, batch, clear)
+            self._add_to_uncommitted(message, batch, prefix_delete)
 
         if message.backfilled:  # slots that are now completely copied
-            self._finish_backfill(message)
+            self._finish_backfill(message, now)
         self.tiering.make_room(now)
 
     def _begin_stream(self, message: Replicate) -> _Source:
@@ -413,16 +414,18 @@ class ReplicationReceiver(Job):
         self.purge.clear(message.prefix, slots, message.cleared_version, now)
         return Clear(message.prefix, tuple(slots), message.cleared_version)
 
-    def _finish_backfill(self, message: Replicate) -> None:
+    def _finish_backfill(self, message: Replicate, now: float) -> None:
         """Record that the owner has sent all entries of some slots, and delete the leftovers."""
+        self.unchecked_entries.note_backfill_progress(now)
         self.replica_state.note_backfilled(message.node, message.backfilled, message.loss_number)
         self.store.end_checks(message.backfilled)
 
         complete_slots = set(message.backfilled) - self.store.completeness.incomplete
         self._forget_divergent_writes(complete_slots)
 
-    def _apply_keeps(self, message: Replicate, sent_at: float) -> None:
+    def _apply_keeps(self, message: Replicate, sent_at: float, now: float) -> None:
         """Make visible the entries on this disk that their owner has declared current."""
+        self.unchecked_entries.note_backfill_progress(now)
         for keep in keeps_in(message, sent_at):
             if 0 <= keep.slot < SLOTS and self.replica_state.owner_of(keep.slot) == message.node:
                 self.comparisons.unhide_confirmed_entries(keep)

@@ -21,7 +21,7 @@ values have their own reconciler, `store/parts/replicator.py`.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass
 from math import inf
 
@@ -183,10 +183,7 @@ class Reconciler(Job):
     def tick(self, now: float) -> None:
         """Share recent reads, report oversized values, and go on offering values to other nodes."""
         if now >= self._period_began_at + RECENT_WRITE_S:
-            # The rows that existed one period ago no longer count as recently written.
-            self._last_old_row = self._last_row_at_period_start
-            self._last_row_at_period_start = self._ledger_index.last_row
-            self._period_began_at = now
+            self._age_recent_rows(now)
             self._mark_slots_partly_stored()
 
         if self.recent_reads.is_due(now):
@@ -200,6 +197,12 @@ class Reconciler(Job):
         if self._ledger_index.too_large:
             self._report_too_large()
         self._offers.tick(now)
+
+    def _age_recent_rows(self, now: float) -> None:
+        """Begin a new period. Rows from before the last period no longer count as recent."""
+        self._last_old_row = self._last_row_at_period_start
+        self._last_row_at_period_start = self._ledger_index.last_row
+        self._period_began_at = now
 
     def handle(self, args: NoteReads | RowsEvicted | OfferRows | WantRows, now: float) -> Answer:
         """Handle a peer's report of reads or evictions, or its offer of or request for values.
@@ -248,25 +251,31 @@ class Reconciler(Job):
         A full disk evicts the values that are read least. Only the owner sees the reads, so it has
         to tell the replicas, or they would evict popular values.
         """
-        ledger = self._ledger_index
-        read_counts = self.recent_reads.pop(
-            now, is_wanted=ledger.is_used or self.sender.has_replicas
-        )
+        is_wanted = self._ledger_index.is_used or self.sender.has_replicas
+        read_counts = self.recent_reads.pop(now, is_wanted=is_wanted)
         keys_and_slots = list(zip(read_counts, slots_of(list(read_counts)), strict=True))
-
-        # A row's worth is one integer that packs its hit count, size and computing time. It is 0
-        # for a key that is not in the ledger.
-        worths: dict[bytes, int] = {}
-        for key, slot in keys_and_slots:
-            old_worth = ledger.worth(key, slot) if ledger.is_used else 0
-            worths[key] = with_hits(old_worth, hits_of_worth(old_worth) + read_counts[key])
-            if old_worth:
-                ledger.note_hits(key, slot, hits_of_worth(worths[key]), is_read=True)
+        worth_by_key = self._add_to_hit_counts(keys_and_slots, read_counts)
 
         for node, keys in self._group_by_other_holder(keys_and_slots).items():
             for batch in _in_batches(keys):
-                batch_worths = tuple([worths[key] for key in batch])
-                self._notify(node, Kind.NOTE_READS, NoteReads(self.view.node, batch, batch_worths))
+                worths = tuple([worth_by_key[key] for key in batch])
+                self._notify(node, Kind.NOTE_READS, NoteReads(self.view.node, batch, worths))
+
+    def _add_to_hit_counts(self, keys: Keys, read_counts: Mapping[bytes, int]) -> dict[bytes, int]:
+        """Add recent reads to the hit counts of these keys, and return each key's new worth.
+
+        A worth is one integer that packs a persistent entry's hit count, size and computing time.
+        For a key that is not persistent, the returned worth has only the hit count.
+        """
+        ledger = self._ledger_index
+        worth_by_key = {}
+        for key, slot in keys:
+            old_worth = ledger.worth(key, slot) if ledger.is_used else 0  # 0 if not persistent
+            new_worth = with_hits(old_worth, hits_of_worth(old_worth) + read_counts[key])
+            worth_by_key[key] = new_worth
+            if old_worth:
+                ledger.note_hits(key, slot, hits_of_worth(new_worth), is_read=True)
+        return worth_by_key
 
     def _note_reads(self, note: NoteReads, now: float) -> None:
         """As a replica, record the client reads that an owner reports.
@@ -278,7 +287,7 @@ class Reconciler(Job):
         missing_keys: list[bytes] = []
         for key, slot, worth in zip(note.keys, slots_of(note.keys), note.worths, strict=True):
             # A worth packs a row's hit count, size and computing time into one integer. If the
-            # owner has no row for the key, the size is only a placeholder.
+            # owner has no row for the key, the size is at most 1.
             is_persistent_on_owner = bytes_of_worth(worth) > 1
             if not is_persistent_on_owner:
                 self._note_read_without_row(key, slot, hits_of_worth(worth))
@@ -401,30 +410,44 @@ class Reconciler(Job):
             if expires <= now:
                 continue
 
-            # Would this disk have evicted the value too? That depends on the size of the peer's
-            # disk, and on the band, a rough grade of how valuable the row is. A token (the internal
-            # entry behind a tag) is evicted only once it is unused, so it gets the lowest band.
-            band = band_of_worth(ledger.worths.get(row_id))
-            evicted_band = 0 if is_token(key) else band
-            should_evict = self.store.budget.should_also_evict(
-                evicted_band, report.limit_bytes, report.is_short
-            )
-
             # A recently written value may be newer than the one that the peer has evicted.
             is_recent = _number_of_row(row_id) > self._last_old_row
-
-            if should_evict and not is_recent and ledger.is_open:
+            would_evict = self._would_also_evict(key, row_id, report)
+            if would_evict and ledger.is_open and not is_recent:
                 self._evict(key, slot)
-            elif not self._offers.is_leaving:
-                # Keep the value, and offer it to the peer again.
-                ledger.worths.note_copies(row_id, is_lacking=True)
-                if should_evict and is_valuable(band):
-                    # Evict it after all, if the peer then says that it has no room.
-                    self._offers.evict_if_refused(row_id)
-            elif is_valuable(band):
-                # This node is leaving, so the value is lost. Offering it again would only make the
-                # peer evict another one.
+            else:
+                self._keep_evicted_row(row_id, evicts_if_refused=would_evict)
+
+    def _would_also_evict(self, key: bytes, row_id: int, report: RowsEvicted) -> bool:
+        """Return whether this disk is full enough to evict a row that a peer has evicted.
+
+        That depends on the size of the peer's disk, and on the band, a rough grade of how valuable
+        the row is.
+        """
+        if is_token(key):
+            band = 0  # A token, the entry behind a tag, is evicted only once it is unused.
+        else:
+            band = band_of_worth(self._ledger_index.worths.get(row_id))
+        return self.store.budget.should_also_evict(band, report.limit_bytes, report.is_short)
+
+    def _keep_evicted_row(self, row_id: int, *, evicts_if_refused: bool) -> None:
+        """Keep a row that a peer has evicted, and plan to offer it to that peer again.
+
+        With ``evicts_if_refused``, the row is evicted here after all if the peer has no room.
+        """
+        ledger = self._ledger_index
+        is_row_valuable = is_valuable(band_of_worth(ledger.worths.get(row_id)))
+
+        if self._offers.is_leaving:
+            # This node is going away, so the value is lost. Offering it again would only make the
+            # peer evict another one.
+            if is_row_valuable:
                 ledger.counts["lost_in_handover"] += 1
+            return
+
+        ledger.worths.note_copies(row_id, is_lacking=True)
+        if evicts_if_refused and is_row_valuable:
+            self._offers.evict_if_refused(row_id)
 
     def _evict(self, key: bytes, slot: int) -> None:
         """Remove a value that another holder has evicted; an owner makes its replicas follow."""

@@ -305,22 +305,32 @@ class ReplicaReads:
             if not listing.pending_replies:
                 then(self._finish_listing(listing), now)
 
+        first_slot, first_hash = split_position(first)
         for node, node_slots in slots_by_node.items():
-            first_slot, first_hash = split_position(first)
             request = ReplicaKeys(
                 prefix, tuple(node_slots), slot=first_slot, key_hash=first_hash, most=max_entries
             )
-            is_sent = self.peers.send(
-                node,
-                Kind.REPLICA_KEYS,
-                request,
-                b"",
-                on_reply,
-                now,
-                min_timeout_s=DEFAULT_READ_TIMEOUT_S,
-            )
-            if not is_sent:
-                on_reply(None, now)
+            self._request_keys(node, request, on_reply, now)
+
+    def _request_keys(
+        self,
+        node: str,
+        request: ReplicaKeys,
+        on_reply: Callable[[Reply | None, float], None],
+        now: float,
+    ) -> None:
+        """Ask one replica for a page of keys. ``on_reply`` gets None if that fails or times out."""
+        is_sent = self.peers.send(
+            node,
+            Kind.REPLICA_KEYS,
+            request,
+            b"",
+            on_reply,
+            now,
+            min_timeout_s=DEFAULT_READ_TIMEOUT_S,
+        )
+        if not is_sent:
+            on_reply(None, now)
 
     def _begin_listing(
         self,
@@ -500,15 +510,6 @@ class ReplicaAnswers:
                 return _NO_REPLICA
             return self._build_answer(request, outcomes, is_divergent, now)
 
-        if request.step_bytes:  # This is background work, which is done in limited steps.
-            max_bytes = min(request.step_bytes, self._throttle.batch_limits(now).size_bytes)
-        else:
-            max_bytes = BYTES_PER_TURN
-
-        # Unless this is set, an entry in a tier that is out of service counts as a miss.
-        must_report_failed_tiers = request.must_be_sure or (
-            request.is_backfill and not self.skips_failed_tiers(now)
-        )
         wants_only_metadata = request.heads
         query = Query(
             keys=list(zip(request.keys, slots, strict=True)),
@@ -516,10 +517,23 @@ class ReplicaAnswers:
             origin=origin,
             until=now + DEFAULT_READ_TIMEOUT_S / 2,
             metadata_only=wants_only_metadata and not any(is_divergent),
-            max_bytes=max_bytes,
-            reports_out_of_service=must_report_failed_tiers,
+            max_bytes=self._max_answer_bytes(request, now),
+            reports_out_of_service=self._must_report_failed_tiers(request, now),
         )
         return self.lookup.run(query, now)
+
+    def _max_answer_bytes(self, request: ReplicaGet, now: float) -> int:
+        """Return how many bytes to read for a request. Background work is done in small steps."""
+        is_background_work = bool(request.step_bytes)
+        if is_background_work:
+            return min(request.step_bytes, self._throttle.batch_limits(now).size_bytes)
+        return BYTES_PER_TURN
+
+    def _must_report_failed_tiers(self, request: ReplicaGet, now: float) -> bool:
+        """Return whether an entry in a failed tier is reported as such, instead of as a miss."""
+        if request.must_be_sure:
+            return True
+        return request.is_backfill and not self.skips_failed_tiers(now)
 
     def _build_answer(
         self, request: ReplicaGet, outcomes: list[Outcome], is_divergent: list[bool], now: float

@@ -202,17 +202,15 @@ class ReplicaState:
         """Apply a newer tier map: start and stop storing slots, and hide possibly stale entries.
 
         Returns:
-            Whether the table of holders may have changed.
+            Whether any slot's owner or replicas (its holders) may have changed.
         """
         old = self._map
         self._map = new
         self.reset_slots = set()
 
         me = new.member(self._node)
-        if me is None or me.process != self._process_id:  # This process is not a member.
-            return self._drop_all()
-        if not (me.serves or me.is_backfilling):
-            return self._drop_all()
+        if me is None or not self._should_store_slots(me):
+            return self._drop_all()  # This is a change if we stored any slot until now.
 
         # A node that falls behind receives only the newest map. In one of the maps that it has
         # skipped, it may have been without its slots, and so have missed writes.
@@ -227,13 +225,19 @@ class ReplicaState:
         if starts_empty:
             self._drop_all()
             self.incarnation = me.incarnation
-        elif new.holders_signature == self._holders_signature and not may_have_missed_writes:
+
+        has_new_holders = new.holders_signature != self._holders_signature
+        if not (has_new_holders or starts_empty or may_have_missed_writes):
             return False
 
         self._change_holders(
             old, me, may_have_missed_writes=may_have_missed_writes, starts_empty=starts_empty
         )
         return True
+
+    def _should_store_slots(self, me: Member) -> bool:
+        """Return whether the member with our id is this process, and serves or is being filled."""
+        return me.process == self._process_id and (me.serves or me.is_backfilling)
 
     def _change_holders(
         self, old: TierMap, me: Member, *, may_have_missed_writes: bool, starts_empty: bool
@@ -253,21 +257,13 @@ class ReplicaState:
         self.holders_changed_version = new.version
 
         # A member that has left can no longer deliver the entries that we were expecting from it.
-        previously_running = {member.incarnation for member in old.up}
-        now_running = {member.incarnation for member in new.up}
-        has_any_member_left = not previously_running <= now_running
-        if has_any_member_left:
+        if _has_any_member_left(old, new):
             self._completeness.treat_expected_as_lost()
 
         old_holders_by_slot = self.holders_by_slot
         self._use_holders(new, me.guest_slots)
 
-        # Find the lost slots. A new cluster, which is named after its founder's incarnation, has no
-        # entries to lose.
-        is_new_cluster = new.cluster_id in ("", me.incarnation)
-        joins_existing_cluster = starts_empty and not is_new_cluster
-        if joins_existing_cluster and me.serves and new.copies > 1:
-            # An empty node is made to serve at once only if no member is left to copy from.
+        if starts_empty and _has_nobody_to_copy_from(me, new):
             lost_slots = [slot for slot in range(SLOTS) if self.owner_of(slot) == self._node]
         else:
             lost_slots = self._find_lost_slots(
@@ -480,16 +476,18 @@ class ReplicaState:
                 may_have_missed_writes=may_have_missed_writes,
                 has_skipped_maps=has_skipped_maps,
             )
-            if event is None:
-                continue
+            if event is not None:
+                self.epoch = next_epoch
+                self._apply_event(slot, event)
 
-            self.epoch = next_epoch
-            if event is CopyEvent.OWNER_REPLACED:
-                # The entries stay valid. But the new owner may have writes that we never saw, so we
-                # can no longer tell whether a retried write has been applied.
-                self._forget_writes(slot, event)
-            else:
-                self._reset_copy(slot, event)
+    def _apply_event(self, slot: int, event: CopyEvent) -> None:
+        """Update this node's copy of a slot that it has gained, or whose owner has changed."""
+        if event is CopyEvent.OWNER_REPLACED:
+            # The entries stay valid. But the new owner may have writes that we never saw, so we can
+            # no longer tell whether a retried write has been applied.
+            self._forget_writes(slot, event)
+        else:
+            self._reset_copy(slot, event)
 
     def _event_for(
         self,
@@ -729,6 +727,23 @@ class ReplicaState:
             self.dedup_window.sees_all_writes_since[slot], now
         )
         self.note_time(now)
+
+
+def _has_any_member_left(old: TierMap, new: TierMap) -> bool:
+    """Return whether a member that was running in the old map has stopped or restarted."""
+    now_running = {member.incarnation for member in new.up}
+    return any(member.incarnation not in now_running for member in old.up)
+
+
+def _has_nobody_to_copy_from(empty_member: Member, tier_map: TierMap) -> bool:
+    """Return whether a member that starts empty has found the entries of its slots gone."""
+    # A new cluster, which is named after its founder's incarnation, has no entries to lose.
+    is_new_cluster = tier_map.cluster_id in ("", empty_member.incarnation)
+    if is_new_cluster:
+        return False
+
+    # With replicas, an empty member is made to serve at once only if no other has the entries.
+    return tier_map.copies > 1 and empty_member.serves
 
 
 def _choose_source_replica(replicas: list[str], slot: int, old_owner: str, old: TierMap) -> str:

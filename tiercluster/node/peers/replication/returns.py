@@ -96,16 +96,15 @@ class ReturnNotices(Job):
         self._completeness.clear_unshared_entries(moved_slots)
         self._replica_state.count_lost(moved_slots)
 
-        is_serving = self._view.me in self._view.map.serving
-        recoverable_slots = moved_slots if is_serving else set()
-
-        # Ordinary entries (packed in blocks) are always lost, and persistent ones (in the ledger)
-        # only if they cannot be handed over later.
+        # Ordinary entries are always lost.
         store.removed_counts["unreadable"] += _count_entries(store.packed.index, moved_slots)
-        store.removed_counts["unreadable"] += _count_entries(
-            store.ledger_index.index, moved_slots - recoverable_slots
-        )
-        return recoverable_slots
+
+        # Persistent entries are lost only if this node cannot hand them over later.
+        is_serving = self._view.me in self._view.map.serving
+        if is_serving:
+            return moved_slots
+        store.removed_counts["unreadable"] += _count_entries(store.ledger_index.index, moved_slots)
+        return set()
 
     def tick(self, now: float) -> None:
         """Tell the other nodes when entries that could not be copied to them are readable again.
@@ -115,16 +114,7 @@ class ReturnNotices(Job):
         """
         skipped_slots = self._completeness.slots_with_unshared_entries
         if skipped_slots:
-            is_rebalancing = bool(self._view.map.old_ring)
-            if is_rebalancing and self._store.has_entries_out:
-                # A tier is still out of service. These slots may move away without the entries, so
-                # remember them until the rebalance ends.
-                self._skipped_in_rebalance |= skipped_slots
-
-            # Once the skipped entries are readable, queue a notice for the slots still held here.
-            if self._can_announce:
-                self._slots_to_announce |= skipped_slots.intersection(self._store.kept_slots)
-                self._completeness.clear_unshared_entries(tuple(skipped_slots))
+            self._queue_notices(skipped_slots)
 
         # Send the queued notices. One that is not acknowledged is queued again.
         is_notice_due = self._slots_to_announce and now >= self._next_notice_at
@@ -132,6 +122,18 @@ class ReturnNotices(Job):
         if is_notice_due and holds_slots:
             self._next_notice_at = now + NOTICE_INTERVAL_S
             self._announce_slots(now)
+
+    def _queue_notices(self, skipped_slots: frozenset[int]) -> None:
+        """Queue a notice for slots whose copying skipped entries, once those are readable again."""
+        is_rebalancing = bool(self._view.map.old_ring)
+        is_tier_still_failed = self._store.has_entries_out
+        if is_rebalancing and is_tier_still_failed:
+            # These slots may move away without the entries, so remember them until the end.
+            self._skipped_in_rebalance |= skipped_slots
+
+        if self._can_announce:
+            self._slots_to_announce |= skipped_slots.intersection(self._store.kept_slots)
+            self._completeness.clear_unshared_entries(tuple(skipped_slots))
 
     def _announce_slots(self, now: float) -> None:
         """Send each affected node one notice, with the slots in which there is more to fetch."""

@@ -34,20 +34,20 @@ class TemporaryReplicas:
         stop until it has caught up again.
         """
         previous_stops = self._stopped_at
-        self._stopped_at = {}
+        self._stopped_at = {}  # by restarting member
         for member in tier_map.members:
-            is_returning = member.is_backfilling and member.id in previous_stops
-            if _has_stopped(member) or is_returning:
+            is_catching_up = member.is_backfilling and member.id in previous_stops
+            if _has_stopped(member) or is_catching_up:
                 self._stopped_at[member.id] = previous_stops.get(member.id, now)
         if not self._stopped_at:
             return
 
-        # A slot that this node gains later has lost a copy for another reason, so leave it out.
         held_slots = {slot for slot, nodes in enumerate(holders(tier_map)) if self._node in nodes}
-        newly_stopped = self._stopped_at.keys() - previous_stops.keys()
-        if newly_stopped:
+        has_member_just_stopped = any(node not in previous_stops for node in self._stopped_at)
+        if has_member_just_stopped:
             self._slots_held_since_stop = held_slots
         else:
+            # A slot that we gain only now has nothing to do with the restart, so leave it out.
             self._slots_held_since_stop = held_slots & self._slots_held_since_stop
 
     def expected(self, tier_map: TierMap, now: float) -> set[str]:

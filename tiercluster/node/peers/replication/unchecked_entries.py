@@ -14,7 +14,7 @@ import math
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.entry_store import EPOCH_NOT_KEPT, EntryStore
-from tiercluster.tiermap import Member, NodeState
+from tiercluster.tiermap import NodeState
 
 from .guest_slots import GuestSlots
 
@@ -48,25 +48,21 @@ class UncheckedEntries(Job):
             self._deadline = math.inf
             return
 
+        # Start the timeout, unless it is already running.
         self._deadline = min(self._deadline, now + UNCHECKED_TIMEOUT_S)
         is_overdue = now > self._deadline
-
-        # Drop the entries of slots that have moved away, unless they may still be needed.
-        slots_not_held = {
-            slot for slot in store.unchecked if store.min_epochs[slot] == EPOCH_NOT_KEPT
-        }
-        reserved_slots = self._reserve_slots_for_later(slots_not_held, is_overdue=is_overdue)
-        store.forget_packed(slots_not_held - reserved_slots)
-
-        if is_overdue:
-            slots_to_keep = reserved_slots
-        else:
-            # While a slot is still being copied, its owner may yet confirm the entries.
-            slots_to_keep = reserved_slots | store.completeness.incomplete
-        store.end_checks(store.unchecked - slots_to_keep)  # This removes the unchecked entries.
-
         if is_overdue:
             self._deadline = math.inf
+
+        # Drop the entries of slots that have moved away, unless they may still be needed.
+        moved_slots = {slot for slot in store.unchecked if store.min_epochs[slot] == EPOCH_NOT_KEPT}
+        slots_to_keep = self._reserve_slots_for_later(moved_slots, is_overdue=is_overdue)
+        store.forget_packed(moved_slots - slots_to_keep)
+
+        # While a slot is still being copied here, its owner may yet confirm the entries.
+        if not is_overdue:
+            slots_to_keep = slots_to_keep | store.completeness.incomplete
+        store.end_checks(store.unchecked - slots_to_keep)  # This removes the unchecked entries.
 
     def _reserve_slots_for_later(self, slots: set[int], *, is_overdue: bool) -> set[int]:
         """Return those of these slots whose hidden entries must be kept, although they have moved.
@@ -75,9 +71,7 @@ class UncheckedEntries(Job):
         wait is overdue. After that, it keeps only the slots with persistent values that other nodes
         may be missing.
         """
-        me = self._view.me
-        is_map_about_this_process = not self._view.is_of_predecessor
-        expects_slots_back = me is not None and _expects_slots(me) and is_map_about_this_process
+        expects_slots_back = self._expects_slots_back()
 
         # Persistent values can be restored after any absence, even a stop of the whole cluster. So
         # they have no deadline, and stay until they have been handed over to their slots' nodes.
@@ -88,7 +82,9 @@ class UncheckedEntries(Job):
             return slots
         return slots & self._guest_slots.slots_to_share
 
-
-def _expects_slots(member: Member) -> bool:
-    """Whether the member is likely to get slots back that it has held."""
-    return member.is_backfilling or member.state is NodeState.DOWN or bool(member.out_of_sync)
+    def _expects_slots_back(self) -> bool:
+        """Return whether this node is likely to get back the slots that it has held."""
+        me = self._view.me
+        if me is None or self._view.is_of_predecessor:
+            return False  # The tier map does not describe this process yet.
+        return me.is_backfilling or me.state is NodeState.DOWN or bool(me.out_of_sync)
