@@ -93,14 +93,17 @@ class DiskActivity:
             oldest_s: The age of the oldest command that should take only a few operations.
         """
         oldest_s = max(oldest_s, self._reported_longest_s)
+        if silent_s < MAX_SILENCE_S and oldest_s < MAX_OPERATION_S:
+            return None
 
-        # A disk with the only copies of some values gets longer limits. Finding out whether this is
-        # such a disk is slow, so each condition first checks the shorter, basic limit.
-        if silent_s >= MAX_SILENCE_S and silent_s >= MAX_SILENCE_S * self._timeout_factor:
+        # A disk with the only copies of some values gets longer limits. Finding that out is slow.
+        timeout_factor = self._timeout_factor
+
+        if silent_s >= MAX_SILENCE_S * timeout_factor:
             detail = f"the disk has completed nothing for {silent_s:.0f} s"
             return Failure(FailureKind.TIMEOUT, detail)
 
-        if oldest_s >= MAX_OPERATION_S and oldest_s >= self.longest_s:
+        if oldest_s >= MAX_OPERATION_S * timeout_factor:
             detail = f"an operation on the disk has not ended after {oldest_s:.0f} s"
             return Failure(FailureKind.TIMEOUT, detail)
         return None

@@ -110,6 +110,19 @@ class _TierState:
     since_version: int | None = None
 
 
+def _is_in_service(record: TierRecord) -> bool:
+    """Return whether the tier map shows a tier as working.
+
+    A suspect tier is UP, but only because the cluster has refused to mark it as DOWN.
+    """
+    return record.health is Health.UP and not record.suspect
+
+
+def _is_restored_by_operator(record: TierRecord) -> bool:
+    """Return whether a tier is RECOVERING by an operator's command, which gives no evidence."""
+    return record.health is Health.RECOVERING and not record.evidence
+
+
 class Prober:
     """Schedules the probes of this node's failed tiers, and keeps a flapping tier out of service.
 
@@ -143,35 +156,41 @@ class Prober:
         """
         state = self._states[record.tier]
         has_record_changed = record.since_version != state.since_version
-        was_out = state.health is not Health.UP
+        was_out_of_service = state.health is not Health.UP
         state.health = record.health
         state.since_version = record.since_version
 
-        is_drained = record.admin is AdminState.OUT
-        # A suspect tier has failed, but the cluster has refused to mark it as DOWN.
-        is_in_service = record.health is Health.UP and not record.suspect and not is_tripped
-        # Only an operator's command sets RECOVERING without giving probe results as evidence.
-        was_restored_by_operator = (
-            has_record_changed and record.health is Health.RECOVERING and not record.evidence
-        )
-        # The tier has returned and failed again between two maps.
-        has_failed_again = has_record_changed and was_out and record.health is Health.DOWN
-
-        if is_drained:
-            state.phase = Phase.IN_USE  # A drained tier is not probed.
+        if record.admin is AdminState.OUT:  # A drained tier is not probed.
+            state.phase = Phase.IN_USE
             self._forget_probes(state)
-        elif is_in_service:
+        elif _is_in_service(record) and not is_tripped:
             self._mark_in_service(state, now)
-        elif was_restored_by_operator:
+        elif has_record_changed and _is_restored_by_operator(record):
             self._restart_recovery(state, now)
         elif state.phase is Phase.IN_USE:  # The tier has just gone out of service.
             self._begin_recovery(state, now, jitter)
-        elif has_failed_again and state.success_streak > 0:
+        else:
+            # A tier may have returned and failed again between two maps.
+            has_new_failure = has_record_changed and record.health is Health.DOWN
+            has_failed_again = was_out_of_service and has_new_failure
+            self._continue_recovery(state, record, now, jitter, has_failed_again=has_failed_again)
+
+    def _continue_recovery(
+        self,
+        state: _TierState,
+        record: TierRecord,
+        now: float,
+        jitter: float,
+        *,
+        has_failed_again: bool,
+    ) -> None:
+        """Adjust the probing of a tier that a new tier map still shows as failed."""
+        if has_failed_again and state.success_streak > 0:
             # Its earlier successful probes no longer count.
             self._record_failed_probe(state, error=None, now=now, jitter=jitter)
         elif state.phase is Phase.LATCHED and record.suspect:
-            # The probes were stopped after too many failures, until an operator restores the tier.
-            # But a suspect tier is UP in the map, and cannot be restored, so probe it again.
+            # After too many failures, the probes stop until an operator restores the tier. But an
+            # operator cannot restore a suspect tier, which is UP in the map. So probe it again.
             self._start_hold_down(state, now, jitter)
 
     def on_breaker_opened(self, tier: Tier, now: float) -> None:
@@ -275,19 +294,26 @@ class Prober:
         if state.phase is not Phase.PROBING:
             return steps
 
-        # Report what the successful probes have shown so far.
-        has_passed = self._has_passed_probes(state, now)
-        if has_passed and not self._should_wait_for_other_tiers(state, now):
-            stable_s = now - state.first_success_at
-            steps.append(ProposeRecovered(state.tier, state.success_streak, stable_s))
-        elif state.success_streak > 0 and state.health is Health.DOWN:
-            steps.append(ProposeRecovering(state.tier))
+        proposal = self._proposal_after_successes(state, now)
+        if proposal is not None:
+            steps.append(proposal)
 
         # Only one probe runs at a time.
         if is_probe_due and state.probe_sent_at is None:
             state.probe_sent_at = now
             steps.append(ProbeNow(state.tier))
         return steps
+
+    def _proposal_after_successes(self, state: _TierState, now: float) -> Step | None:
+        """Return the change of health that a failed tier's successful probes justify, if any."""
+        has_passed = self._has_passed_probes(state, now)
+        if has_passed and not self._should_wait_for_other_tiers(state, now):
+            stable_s = now - state.first_success_at
+            return ProposeRecovered(state.tier, state.success_streak, stable_s)
+
+        if state.success_streak > 0 and state.health is Health.DOWN:
+            return ProposeRecovering(state.tier)
+        return None
 
     def _has_passed_probes(self, state: _TierState, now: float) -> bool:
         """Return whether enough probes in a row have succeeded, over a long enough time."""

@@ -310,7 +310,8 @@ class TierFailover:
         for step in steps:
             record = member.tier(step.tier)
             proposal = self._proposal_for_step(record, step)
-            if proposal is not None and (record.suspect or step.tier not in proposals):
+            is_failure_pending = step.tier in proposals and not record.suspect
+            if proposal is not None and not is_failure_pending:
                 proposals[step.tier] = proposal
 
         return list(proposals.values())

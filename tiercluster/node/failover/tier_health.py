@@ -197,12 +197,14 @@ class TierHealth:
 
         writable = []
         for tier_index, tier_state in zip(TIER_INDEXES, self.tiers, strict=True):
-            # A draining tier still accepts entries if no other tier does. A draining disk always
-            # accepts them, because its drain may take long and there is no tier below it.
-            is_open = tier_state.is_readable and not tier_state.is_read_only
-            is_needed_while_draining = not is_any_usable or tier_state.tier is Tier.COLD
-            if tier_state.is_usable or (is_open and is_needed_while_draining):
+            if tier_state.is_usable:
                 writable.append(tier_index)
+            elif tier_state.is_draining and not tier_state.is_read_only:
+                # A draining tier is written only as a last resort. The disk always is that, because
+                # its drain may take long and there is no tier below it.
+                is_last_resort = tier_state.tier is Tier.COLD or not is_any_usable
+                if is_last_resort:
+                    writable.append(tier_index)
         return tuple(writable)
 
     @property

@@ -111,16 +111,7 @@ class Drains(Job):
 
     def update(self, now: float) -> None:
         """Begin the drains that the tier map asks for, and drop those that it has ended."""
-        me = self.view.me
-        has_draining_tier = me is not None and any(
-            record.admin is AdminState.DRAINING for record in me.tiers
-        )
-
-        # A drain reports the entries that are lost while it runs, so note the count at its start.
-        if not has_draining_tier:
-            self._losses_accounted_for = None
-        elif self._losses_accounted_for is None:
-            self._losses_accounted_for = self._loss_count
+        self._track_losses_during_drains()
 
         may_drain = not self._are_entries_still_needed
         for tier_index, tier in zip(TIER_INDEXES, self._tier_health.tiers, strict=True):
@@ -129,6 +120,17 @@ class Drains(Job):
                 self._begin_drain(tier_index, record.generation, now)
             else:
                 self._drains.pop(tier_index, None)
+
+    def _track_losses_during_drains(self) -> None:
+        """Note how many entries had been lost when draining began. A drain reports later losses."""
+        me = self.view.me
+        records = me.tiers if me is not None else ()
+        is_any_tier_draining = any(record.admin is AdminState.DRAINING for record in records)
+
+        if not is_any_tier_draining:
+            self._losses_accounted_for = None
+        elif self._losses_accounted_for is None:  # Draining has just begun.
+            self._losses_accounted_for = self._loss_count
 
     @property
     def _are_entries_still_needed(self) -> bool:
@@ -148,13 +150,14 @@ class Drains(Job):
         A tier gets a new ``generation`` whenever it is emptied, and each needs its own drain.
         """
         previous = self._drains.get(tier_index)
-        if previous is not None:
-            if previous.generation == generation:
-                return
-            if previous.result is not None and self._losses_accounted_for is not None:
-                # The previous drain had finished, but its report never reached the tier map. So the
-                # new drain has to report those lost entries again.
-                self._losses_accounted_for -= previous.result.left_behind
+        if previous is not None and previous.generation == generation:
+            return
+
+        # The previous drain may have finished without its report reaching the tier map. The new
+        # drain then has to report the same lost entries again.
+        unreported_result = previous.result if previous is not None else None
+        if unreported_result is not None and self._losses_accounted_for is not None:
+            self._losses_accounted_for -= unreported_result.left_behind
 
         self._drains[tier_index] = _Drain(
             tier_index=tier_index,
@@ -253,7 +256,7 @@ class Drains(Job):
         if evacuation is None or self._has_finished_moving(drain) or not self._throttle.allows(now):
             return
 
-        if evacuation.moved:
+        if evacuation.moved:  # Show the operator that the drain is making progress.
             remaining_count = self.store.count(drain.tier_index)
             self.background.progress.advance(("tier", drain.tier_index), remaining_count)
 
@@ -344,24 +347,25 @@ class Drains(Job):
 
     def _are_others_synced(self, drain: _Drain) -> bool:
         """Return whether the other members have all their copies, so that a tier may close."""
+        if not self.sender.has_replicas:
+            return False
+
         view = self.view
         others = [member for member in view.map.serving if member is not view.me]
-        have_all_our_writes = all(view.node not in member.out_of_sync for member in others)
+        has_any_missed_our_writes = any(view.node in member.out_of_sync for member in others)
+        if has_any_missed_our_writes:
+            return False
 
-        # Each must have reported, under the current tier map, that it has all its entries. At least
-        # one member must have done so.
+        # Each must have reported, under the current tier map, that it has all its entries.
         synced_version_by_member = self.sender.contact.fully_synced_version
         synced_versions = {
             synced_version_by_member.get(member.id) for member in members_that_must_sync(others)
         }
-        are_fully_synced = synced_versions == {view.version}
+        if synced_versions != {view.version}:  # This includes the case that there are no others.
+            return False
 
-        return (
-            self.sender.has_replicas
-            and have_all_our_writes
-            and are_fully_synced
-            and self._is_next_in_line(drain)  # No other member is about to give up its copies.
-        )
+        # No other member may be about to give up its copies.
+        return self._is_next_in_line(drain)
 
     def _are_parts_moved(self, drain: _Drain) -> bool:
         """Return whether the drain need not wait for parts of large values to be copied.
@@ -378,37 +382,38 @@ class Drains(Job):
         return not (self.part_replicator.stranded_count and could_be_accepted_later)
 
     def _close_if_ready(self, drain: _Drain, now: float) -> None:
-        """Finish a drain by closing its tier, once the entries are safe or waiting is pointless.
-
-        Waiting is pointless if a forced drain has timed out, or the tier has been unreadable for
-        OUTAGE_S.
-        """
-        record = self._tier_health.tiers[drain.tier_index].record
-        has_timed_out = record is not None and record.drain_mode is DrainMode.GIVEN_UP
-        is_tier_dead = now > drain.readable_at + OUTAGE_S
-        is_waiting_pointless = has_timed_out or is_tier_dead
-
+        """Finish a drain by closing its tier, once the entries are safe or waiting is pointless."""
         are_entries_safe = self._are_entries_safe(drain)
         is_all_safe = are_entries_safe and self._are_parts_moved(drain)  # parts of large values
-        if not is_all_safe and not is_waiting_pointless:
+        if not (is_all_safe or self._is_waiting_pointless(drain, now)):
             return
 
         # If the whole node is drained, other members have just taken over its slots. Closing a tier
         # changes the tier map, which would slow them down, so wait a moment.
         me = self.view.me
-        is_handed_over = me is not None and me.handed_over and not has_timed_out
+        is_handed_over = me is not None and me.handed_over and not self._has_timed_out(drain)
         if is_handed_over and now < drain.began_at + AFTER_HAND_OVER_S:
             return
 
-        # Entries that are still in the tier are not lost if other members have copies of them.
-        is_replicated = (
-            drain.tier_index == COLD
-            and self.sender.has_replicas
-            and are_entries_safe
-            and not self.store.completeness.slots_with_unshared_entries
-        )
+        is_replicated = are_entries_safe and self._is_replicated_disk(drain.tier_index)
         drain.result = self._count_result(drain, has_other_copies=is_handed_over or is_replicated)
         self._close_tier(drain.tier_index, partial(self._report, drain), now)
+
+    def _is_waiting_pointless(self, drain: _Drain, now: float) -> bool:
+        """Return whether a forced drain has timed out, or the tier has long been unreadable."""
+        is_tier_dead = now > drain.readable_at + OUTAGE_S
+        return is_tier_dead or self._has_timed_out(drain)
+
+    def _has_timed_out(self, drain: _Drain) -> bool:
+        """Return whether the tier map says that a forced drain has run out of time."""
+        record = self._tier_health.tiers[drain.tier_index].record
+        return record is not None and record.drain_mode is DrainMode.GIVEN_UP
+
+    def _is_replicated_disk(self, tier_index: TierIndex) -> bool:
+        """Return whether a tier is the disk, and none of its entries was kept from the replicas."""
+        if tier_index != COLD or not self.sender.has_replicas:
+            return False
+        return not self.store.completeness.slots_with_unshared_entries
 
     def _are_entries_safe(self, drain: _Drain) -> bool:
         """Return whether the drain need not wait for other members to get copies of its entries."""

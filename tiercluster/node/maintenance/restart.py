@@ -438,12 +438,13 @@ class Startup(Job):
             self.state = DiskState.NO_INDEX
             report = _NOTHING_TO_KEEP
 
-        # Decoding is slow, so do it before joining. The report names the tier map under which the
-        # values were stored, so that the node does not join a cluster that would erase them.
-        if self.found_on_disk.index:
-            self._prepare_index(self.found_on_disk.index, ledger)
-            if self._has_values:
-                report = replace(report, values_map=read_snapshot(self.found_on_disk.index).map)
+        index = self.found_on_disk.index
+        if index:
+            self._prepare_index(index, ledger)  # Decoding is slow, so do it before joining.
+
+        if index and self._has_values:
+            # Name the values' tier map, so that the node joins no cluster that would erase them.
+            report = replace(report, values_map=read_snapshot(index).map)
         self.outbox.control(report)
 
     @property
@@ -501,12 +502,13 @@ class Startup(Job):
             self._reopen_at = inf
 
         if has_ledger:
-            # Only the non-persistent entries are gone, so record that their files are empty.
+            # Keep the index. Only the non-persistent entries are gone, so their files are empty.
             if self.found_on_disk is not None:
                 self.found_on_disk = replace(self.found_on_disk, oldest=0, size_bytes=0)
             return False
 
-        if self.saved_entry_count == 0 and self._found_ledger is None:
+        had_contents = self.saved_entry_count > 0 or self._found_ledger is not None
+        if not had_contents:
             return False
 
         # Forget the index. If it were loaded, other nodes would not resend the entries that it
@@ -626,22 +628,27 @@ class Startup(Job):
         if self._is_disk_current(me, disk):
             return Validity.CURRENT
 
-        tier_health = self.store.tier_health
         has_index = bool(disk.opened.index)
-        if has_index and self._has_values and not self.view.map.descends_from(disk.snapshot.map):
-            return Validity.FOREIGN  # Had the disk opened earlier, the node would not have joined.
+        if has_index:
+            saved_map = disk.snapshot.map
+            if self._has_values and not self.view.map.descends_from(saved_map):
+                # Had the disk opened earlier, the node would not have joined.
+                return Validity.FOREIGN
+            if saved_map.cluster_id != self.view.map.cluster_id:
+                return Validity.UNWANTED
 
-        is_of_other_cluster = has_index and disk.snapshot.map.cluster_id != self.view.map.cluster_id
-        if is_of_other_cluster or tier_health.is_drained(COLD):
+        if self.store.tier_health.is_drained(COLD):
             return Validity.UNWANTED
-
-        # To be checked, the saved entries must be loaded. That is impossible if the disk opened so
-        # late that new entries have been stored meanwhile, because a key could then exist twice.
-        can_load_index = tier_health.tiers[COLD].is_usable and self.store.entry_count == 0
-        if can_load_index and self._can_be_checked(disk):
+        if self._can_load_saved_entries() and self._can_be_checked(disk):
             return Validity.OUTDATED
-
         return Validity.UNCHECKABLE
+
+    def _can_load_saved_entries(self) -> bool:
+        """Return whether the disk is in service, and this process has stored nothing yet.
+
+        If the disk opens so late that new entries have been stored, a key could exist twice.
+        """
+        return self.store.tier_health.tiers[COLD].is_usable and self.store.entry_count == 0
 
     def _is_disk_current(self, me: Member, disk: _OpenedDisk) -> bool:
         """Return whether the disk has slots of this node, and has missed no acknowledged write."""
@@ -676,28 +683,29 @@ class Startup(Job):
             self._keep_only_parts(now)
 
     def _hide_until_checked(self, disk: _OpenedDisk, slots: Sequence[int]) -> None:
-        """Hide the saved entries of these slots until other nodes confirm that they are current.
-
-        Persistent entries have a second way back. They are "suspended", with a record of when they
-        were last up to date. Other nodes log which keys have changed since then, and the unchanged
-        entries can be restored.
-        """
-        store = self.store
-        header = disk.header
+        """Hide the saved entries of these slots until other nodes confirm that they are current."""
+        # The ledger of persistent entries is invalid if writes were acknowledged without it.
         me = self.view.members[self.view.node]
-
-        # The ledger is invalid if writes were acknowledged without it before the crash.
         is_ledger_invalid = (
             self.has_crashed and disk.snapshot.map.version <= me.ledger_invalid_until
         )
-
         if not is_ledger_invalid:
-            # Entries that the previous process had already suspended keep their earlier record.
-            for slot, (baseline, changed_keys) in header.suspended.items():
-                store.suspend({slot: Baseline(*baseline)}, {slot: ChangedKeys.of(changed_keys)})
-            store.suspend(self._find_baselines(disk.snapshot, slots), header.changes_in_flight)
+            self._suspend_persistent_entries(disk, slots)
 
-        store.hide_until_checked(slots)
+        self.store.hide_until_checked(slots)
+
+    def _suspend_persistent_entries(self, disk: _OpenedDisk, slots: Sequence[int]) -> None:
+        """Set aside the persistent entries of these slots, so that they can be restored later.
+
+        Each slot gets a record of when it was last up to date, its baseline. Other nodes log which
+        keys have changed since then, and the unchanged entries can be restored.
+        """
+        # Entries that the previous process had already set aside keep their earlier baseline.
+        for slot, (baseline, changed_keys) in disk.header.suspended.items():
+            self.store.suspend({slot: Baseline(*baseline)}, {slot: ChangedKeys.of(changed_keys)})
+
+        baselines = self._find_baselines(disk.snapshot, slots)
+        self.store.suspend(baselines, disk.header.changes_in_flight)
 
     def _find_baselines(self, snapshot: SlotSnapshot, slots: Sequence[int]) -> dict[int, Baseline]:
         """Return, by slot, the last tier map version and commit at which the disk was up to date.
@@ -764,17 +772,30 @@ class Startup(Job):
         valid_slots = self._valid_slots(snapshot)
         is_ledger_missing = bool(header.ledger_commits) and not self._is_ledger_current(header)
 
-        # Load the entries. If any are missing, they could be from any slot, so mark all slots as
-        # incomplete. Other nodes then fill them.
-        removed_before = store.removed_counts.total()
-        self.adopt(disk.opened, range(SLOTS), now)
-        has_lost_entries = store.removed_counts.total() > removed_before
-        if is_ledger_missing or has_lost_entries:
+        lost_count = self._load_all_entries(disk, now)
+        if is_ledger_missing or lost_count > 0:
+            # The missing entries could be from any slot, so have other nodes fill all slots.
             snapshot = replace(snapshot, incomplete=snapshot.slots)
+        self._hide_invalid_slots(disk, valid_slots)
 
-        unvalidated_slots = [slot for slot in range(SLOTS) if slot not in valid_slots]
-        self._hide_until_checked(disk, unvalidated_slots)
-        owned_slots = self._still_owned_slots(snapshot)
+        # Continue replication, beginning with the changes that replicas may have missed.
+        store.resume_checks(snapshot.incomplete)
+        unreplicated = read_unreplicated(disk.opened.index, self.wall, now)
+        self._resume_replication(snapshot, unreplicated, min_epochs=[0] * SLOTS)
+        if is_ledger_missing:
+            store.completeness.mark_rows_unknown(valid_slots)
+
+    def _load_all_entries(self, disk: _OpenedDisk, now: float) -> int:
+        """Load the saved entries of all slots, and return how many turned out to be lost."""
+        removed_before = self.store.removed_counts.total()
+        self.adopt(disk.opened, range(SLOTS), now)
+        return self.store.removed_counts.total() - removed_before
+
+    def _hide_invalid_slots(self, disk: _OpenedDisk, valid_slots: frozenset[int]) -> None:
+        """Hide the loaded entries outside ``valid_slots``, as other nodes may have newer ones."""
+        self._hide_until_checked(disk, [slot for slot in range(SLOTS) if slot not in valid_slots])
+
+        owned_slots = self._still_owned_slots(disk.snapshot)
         self._inherit_change_logs(disk, owned_slots)
 
         # If a replica's values replace ours, answer nobody until our disk records that. Otherwise:
@@ -783,14 +804,7 @@ class Startup(Job):
         # 3. The client now reads the older value.
         slots_taken_from_replicas = owned_slots - valid_slots
         if slots_taken_from_replicas:
-            store.ledger_index.delay_all_answers()
-
-        # Continue replication, beginning with the changes that replicas may have missed.
-        store.resume_checks(snapshot.incomplete)
-        unreplicated = read_unreplicated(disk.opened.index, self.wall, now)
-        self._resume_replication(snapshot, unreplicated, min_epochs=[0] * SLOTS)
-        if is_ledger_missing:
-            store.completeness.mark_rows_unknown(valid_slots)
+            self.store.ledger_index.delay_all_answers()
 
     def _inherit_change_logs(self, disk: _OpenedDisk, owned_slots: frozenset[int]) -> None:
         """Continue the previous process's logs of changed keys, for the slots that we still own.
@@ -887,18 +901,21 @@ class Startup(Job):
         if not self._has_missed_no_write(snapshot):
             return valid_slots
 
-        # In the other slots, the owner resends its last writes, which makes the copies equal. An
-        # owner that has crashed cannot do so, which is harmless only if it had nothing to resend.
+        # In the other slots, the owner resends its last writes, which makes the copies equal.
+        unreliable_owners = self._members_unable_to_resend()
+        return valid_slots.union(
+            slot for slot in snapshot.slots if _owner(saved_holders[slot]) not in unreliable_owners
+        )
+
+    def _members_unable_to_resend(self) -> set[str]:
+        """Return the members that have crashed while their replicas may have lacked some writes."""
         crashed_members = {
             member.id
             for member in self.view.map.members
             if member.saved_incarnation and member.has_crashed
         }
-        owners_with_nothing_to_resend = self.view.previous.stop.replicated
-        unreliable_owners = crashed_members.difference(owners_with_nothing_to_resend)
-        return valid_slots.union(
-            slot for slot in snapshot.slots if _owner(saved_holders[slot]) not in unreliable_owners
-        )
+        members_with_nothing_to_resend = self.view.previous.stop.replicated
+        return crashed_members.difference(members_with_nothing_to_resend)
 
     def _intact_members(self) -> set[str]:
         """Return the ids of the members that have kept all their entries through the last stop."""
@@ -950,31 +967,40 @@ class Startup(Job):
             min_epochs: By slot, the epoch (a counter stored with each entry) below which entries
                 are hidden.
         """
-        store = self.store
-        replica_state = self.replica_state
         new_incarnations = self._new_incarnations(snapshot)
         resumed_map = self._map_to_resume_from(snapshot, new_incarnations)
-        min_epoch_by_slot = {slot: min_epochs[slot] for slot in self._valid_slots(snapshot)}
-        valid_slots = min_epoch_by_slot.keys()
+        valid_slots = self._valid_slots(snapshot)
+        valid_min_epochs = {slot: min_epochs[slot] for slot in valid_slots}
+        self._take_over_slots(snapshot, resumed_map, valid_min_epochs)
 
-        # Take the slots over. Set aside the persistent entries of the invalid slots, so that the
-        # unchanged ones can be restored later.
+        self._resend_changes(unreplicated, new_incarnations)
+
+        # Do not resend in a slot whose owner may have gone on without us: that would undo writes.
+        invalid_slots = set(range(SLOTS)) - valid_slots
+        self.sender.uncommitted.pop(invalid_slots)
+
+    def _take_over_slots(
+        self, snapshot: SlotSnapshot, resumed_map: TierMap, valid_min_epochs: dict[int, int]
+    ) -> None:
+        """Start to store the slots of the previous process again, and hide possibly stale entries.
+
+        ``valid_min_epochs`` has the slots whose entries are still valid. Each has the epoch (a
+        counter stored with each entry) below which its entries were hidden already.
+        """
+        store = self.store
+        replica_state = self.replica_state
+
         incomplete_replica_slots = snapshot.incomplete - snapshot.owned
-        store.completeness.mark_rows_known(valid_slots - incomplete_replica_slots)
-        replica_state.resume(resumed_map, min_epoch_by_slot, snapshot.incomplete)
-        self.peering.suspend()
+        store.completeness.mark_rows_known(valid_min_epochs.keys() - incomplete_replica_slots)
+        replica_state.resume(resumed_map, valid_min_epochs, snapshot.incomplete)
 
-        # Hide the entries that may be stale.
+        # Hide the entries of the other slots. Set aside the persistent ones first, so that those
+        # which have not changed can be restored later.
+        self.peering.suspend()
         store.set_min_epochs(replica_state.min_epochs, replica_state.epoch)
         if not store.is_disk_readable:
             store.completeness.mark_incomplete(store.kept_slots, COLD)
         self.receiver.use_min_epochs()
-
-        # Queue the changes that the replicas may be missing.
-        self._resend_changes(unreplicated, new_incarnations)
-        # Do not resend in a slot whose owner may have gone on without us: that would undo writes.
-        invalid_slots = set(range(SLOTS)) - valid_slots
-        self.sender.uncommitted.pop(invalid_slots)
 
     def _new_incarnations(self, snapshot: SlotSnapshot) -> dict[str, str]:
         """Map the old incarnation of each member that is back with its disk to its new one."""

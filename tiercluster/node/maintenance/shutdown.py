@@ -329,15 +329,20 @@ class Shutdown(Job):
             total_count=self._count_entries_to_save(),
         )
 
-        # If the disk hangs, we have already waited for it. Subtract that time from the timeout,
-        # because `docker stop` kills the process after 10 s.
-        last_progress_at = self._deadline - self._grace_s  # Progress renews the deadline.
-        stalled_s = now - last_progress_at
-        index_write_s = len(clean_stop.index) / SLOWEST_BYTES_PER_S
-        timeout_s = max(SYNC_ALLOWANCE_S, SERVICE_DEADLINE_S - stalled_s) + index_write_s
-
         make_request = partial(ColdClose, marker=clean_stop.marker, index=clean_stop.index)
+        timeout_s = self._close_timeout_s(len(clean_stop.index), now)
         self.cold_queue.submit(make_request, on_closed, now, timeout_s)
+
+    def _close_timeout_s(self, index_bytes: int, now: float) -> float:
+        """Return how long the disk may take to write an index of this size, and to close.
+
+        If the disk hangs, the shutdown has already waited for it. That time is subtracted, because
+        `docker stop` kills the process after 10 s.
+        """
+        last_progress_at = self._deadline - self._grace_s  # Progress renews the deadline.
+        already_waited_s = now - last_progress_at
+        closing_s = max(SERVICE_DEADLINE_S - already_waited_s, SYNC_ALLOWANCE_S)
+        return closing_s + index_bytes / SLOWEST_BYTES_PER_S
 
     def _count_saved_entries(self, clean_stop: _CleanStop) -> int:
         """Return how many entries the next process will find, if closing the store succeeds."""
@@ -372,24 +377,17 @@ class Shutdown(Job):
             saved_count: How many entries are on the disk, if it has closed successfully.
             total_count: How many entries a stop without any loss would have saved.
         """
-        has_failed = isinstance(outcome, Failure)
-        has_marker = clean_stop.marker is not None and not has_failed  # The stop was clean.
-        if has_failed:
-            saved_count = 0
-        elif isinstance(outcome, ColdWritten):
-            # The oldest blocks may have been evicted to make room for the index.
-            log = self.store.log
-            saved_count -= log.evict(min(outcome.oldest, log.end))
+        has_marker = clean_stop.marker is not None and not isinstance(outcome, Failure)
+        saved_count = self._correct_saved_count(saved_count, outcome)
 
-        # The changes that the disk has missed go into the report, and are saved elsewhere. If this
-        # process never used the disk, it passes on those that the previous process has left.
+        # The changes that the disk has missed go into the report, and are saved elsewhere.
         missed_changes = self._collect_missed_changes(now)
-        if missed_changes is None:
+        if missed_changes is None:  # Pass on any that the previous process has left.
             missed_changes = self.startup.missed_changes
         else:
             missed_changes = missed_changes._replace(has_marker=has_marker)
             if not has_marker:
-                saved_count = self._committed_rows  # The persistent entries survive regardless.
+                saved_count = self._committed_rows  # Only the persistent entries survive.
 
         lost_count = max(0, total_count - saved_count)
         is_intact = has_marker and lost_count == 0
@@ -405,6 +403,17 @@ class Shutdown(Job):
         )
         self._phase = _Phase.OVER
         self.outbox.control(self.closed)
+
+    def _correct_saved_count(self, planned_count: int, outcome: ColdResult) -> int:
+        """Return how many of the entries that were to be saved are on the disk after it closed."""
+        if isinstance(outcome, Failure):
+            return 0
+        if isinstance(outcome, ColdWritten):
+            # The oldest blocks may have been evicted to make room for the index.
+            log = self.store.log
+            evicted_count = log.evict(min(outcome.oldest, log.end))
+            return planned_count - evicted_count
+        return planned_count
 
     def _collect_missed_changes(self, now: float) -> MissedChanges | None:
         """Collect the changes of persistent entries that have not reached the ledger on disk.
@@ -451,28 +460,34 @@ class Shutdown(Job):
         The marker tells the next process that it may trust the index of entries. If that cannot be
         promised, neither is written, and the next process starts as after a crash.
         """
-        # If this process has not loaded the disk yet, its index would wrongly say that the disk is
-        # empty. Stale rows are entries that have changed in memory, but not on the disk.
-        is_unopened = self.startup.is_opening or self.startup.has_crashed
-        if is_unopened or self.ledger_writer.has_stale_rows:
+        # If this process has not loaded the disk yet, its index would say that the disk is empty.
+        if self.startup.is_opening or self.startup.has_crashed:
+            return _NO_CLEAN_STOP
+        if (
+            self.ledger_writer.has_stale_rows
+        ):  # Entries have changed in memory, but not on the disk.
             return _NO_CLEAN_STOP
 
+        previous_stop = self._find_untouched_clean_stop()
+        if previous_stop is not None:
+            return previous_stop
+
         tier_health = self.store.tier_health
-        cold_tier = tier_health.tiers[COLD]
-
-        # If the disk is still as the previous process closed it, write back its marker and index.
-        untouched_disk = self.startup.found_on_disk  # None once it has been loaded or wiped
-        if untouched_disk is not None:
-            was_closed_cleanly = untouched_disk.marker is not None
-            if was_closed_cleanly and not cold_tier.is_taken_out:
-                return _CleanStop(untouched_disk.marker, untouched_disk.index)
-
-        if not cold_tier.is_readable:
+        if not tier_health.tiers[COLD].is_readable:
             return _NO_CLEAN_STOP
 
         incarnation = self.snapshot.incarnation or self.process_id
         marker = (incarnation, tier_health.generation(COLD))
         return _CleanStop(marker, self._build_index(now))
+
+    def _find_untouched_clean_stop(self) -> _CleanStop | None:
+        """Return the previous process's marker and index, if the disk is still as it left it."""
+        disk = self.startup.found_on_disk  # None once it has been loaded or wiped
+        if disk is None or disk.marker is None:
+            return None
+        if self.store.tier_health.tiers[COLD].is_taken_out:
+            return None
+        return _CleanStop(disk.marker, disk.index)
 
     def _build_index(self, now: float) -> bytes:
         """Encode the index of the entries on disk, from which the next process can reload them.

@@ -216,7 +216,9 @@ class ShardCore:
 
         # Hot path: the frequent events are told by their exact type, which is faster than `match`.
         if type(event) is events.Requested:
-            self._handle_request(event.identity, event.request, now, event.has_room)
+            self._handle_request(
+                event.identity, event.request, now, event.is_within_connection_limit
+            )
         elif type(event) is events.TurnEnded:
             if now >= self.next_turn_at or self.has_work:
                 self._end_turn(event, now)
@@ -261,42 +263,42 @@ class ShardCore:
         self._jobs.extend_timeouts(pause_s - self._longest_normal_gap_s)
 
     def _end_turn(self, turn: events.TurnEnded, now: float) -> None:
-        """End a turn (one iteration of the event loop): run the timers, and send pending writes."""
+        """End a turn (one iteration of the event loop): do the pending work, and plan the next.
+
+        A tick is one run of the timers and the background jobs.
+        """
         self.has_work = False
 
-        # Run the timers and the background jobs (a tick) if they are due. If the disk or a peer has
-        # just answered, the jobs can continue at once.
-        can_jobs_continue = (
-            self._had_background_work and turn.is_answered and self._has_input_for_jobs
-        )
+        # 1. Tick if that is due, or if a job was waiting for an answer that has just arrived.
+        has_job_got_answer = turn.is_answered and self._has_input_for_jobs
         self._has_input_for_jobs = False
-        is_tick_due = now >= self.next_turn_at or can_jobs_continue
+        is_tick_due = now >= self.next_turn_at or (self._had_background_work and has_job_got_answer)
         if is_tick_due and not turn.is_long:  # After a long turn, waiting requests come first.
             self._tick(now)
 
-        # Send what this turn has gathered: urgent pings, and the writes to replicate.
+        # 2. Send what this turn has gathered: urgent pings, and the writes to replicate.
         if self._heartbeats.are_extra_pings_due:
             self._heartbeats.send_extra_pings(now, self._is_fully_synced(now))
         self._sender.flush(now)
 
-        # Commit the changes of persistent entries, if that is due.
-        ledger_writer = self.engine.ledger_writer
-        has_ledger = self.engine.store.ledger_index.is_used
-        if has_ledger and (now >= self.next_turn_at or ledger_writer.is_urgent):
-            ledger_writer.tick(now)
+        # 3. Commit the changes of persistent entries to the disk, if that is due.
+        engine = self.engine
+        has_ledger = engine.store.ledger_index.is_used
+        if has_ledger and (now >= self.next_turn_at or engine.ledger_writer.is_urgent):
+            engine.ledger_writer.tick(now)
 
-        # Plan the next turn: soon if work is under way, else at the next heartbeat or job.
-        work_due_at = self.engine.work_due_at
-        self._had_background_work = now >= work_due_at
-        if self._had_background_work or self._sender.is_busy or self._replies.deferred:
+        # 4. Decide for how long the loop may sleep.
+        work_due_at = engine.work_due_at
+        has_background_work = now >= work_due_at
+        self._had_background_work = has_background_work
+        if is_tick_due and turn.is_long:
+            self.next_turn_at = now  # Make up for the tick that was skipped.
+        elif has_background_work and self._jobs.is_ready(now):
+            self.next_turn_at = now
+        elif has_background_work or self._sender.is_busy or self._replies.deferred:
             self.next_turn_at = self._last_tick_at + TICK_S
         else:
             self.next_turn_at = min(self._heartbeat_schedule.due, work_due_at)
-
-        # Do not sleep at all if the tick was postponed, or a job can continue at once.
-        is_tick_postponed = is_tick_due and turn.is_long
-        if is_tick_postponed or (self._had_background_work and self._jobs.is_ready(now)):
-            self.next_turn_at = now
 
     def _tick(self, now: float) -> None:
         """Run everything that is due: pings, reports, expiries, and the background work."""
@@ -329,17 +331,23 @@ class ShardCore:
         schedule = self._heartbeat_schedule
         schedule.beat(now)
         self._heartbeats.ping_due(now, schedule.due, self._is_fully_synced(now))
+
         self.engine.replica_reads.use_timeout_multiplier(self._lease.timeout_multiplier)
         self._report_turn(now)
-
-        # Until the previous owners of our slots have stopped, one of them could apply a write
-        # without our knowledge. The handling of retried writes needs to know when that ended.
-        have_previous_owners_stopped = now >= self._ownership.old_owners_stopped_at
-        if have_previous_owners_stopped:
-            self.engine.replica_state.dedup_window.note_old_owners_stopped(now)
+        self._note_if_previous_owners_stopped(now)
         self._report_serving(now)
+        self._tell_clients_of_quorum(now)
 
-        # Tell the clients if the quorum is lost. A planned stop of the cluster does not count.
+    def _note_if_previous_owners_stopped(self, now: float) -> None:
+        """Tell the handling of retried writes once the slots' previous owners have stopped.
+
+        Until then, one of those nodes could apply a write without our knowledge.
+        """
+        if now >= self._ownership.old_owners_stopped_at:
+            self.engine.replica_state.dedup_window.note_old_owners_stopped(now)
+
+    def _tell_clients_of_quorum(self, now: float) -> None:
+        """Tell the clients if the quorum is lost. A planned stop of the cluster does not count."""
         is_planned_stop = self.view.map.is_stopped and self.engine.shutdown.is_begun
         has_lost_quorum = self._lease.has_lost_quorum(now) and not is_planned_stop
         self._subscribers.push_quorum(has_lost_quorum, now)
@@ -363,20 +371,17 @@ class ShardCore:
         missing copies. The caller sets ``must_run_all`` now and then, so that even idle jobs can
         check their timers.
         """
-        if not must_run_all:
-            has_background_work = self.engine.work_due_at != inf
-            if not has_background_work:
-                self._sender.tick(now)  # Lost replication messages must still be resent.
-                return
+        if not must_run_all and self.engine.work_due_at == inf:  # No job has anything to do.
+            self._sender.tick(now)  # Lost replication messages must still be resent.
+            return
 
-            is_full_tick_recent = now < self._last_full_tick_at + FULL_TICK_S
-            should_spare_clients = is_full_tick_recent and self._background.has_clients(now)
-            if should_spare_clients and self._jobs.allows_brief_tick:
-                self._jobs.tick_briefly(now)
-                return
-
-        self._last_full_tick_at = now
-        self._jobs.tick(now)
+        is_full_tick_due = must_run_all or now >= self._last_full_tick_at + FULL_TICK_S
+        should_spare_clients = not is_full_tick_due and self._background.has_clients(now)
+        if should_spare_clients and self._jobs.allows_brief_tick:
+            self._jobs.tick_briefly(now)
+        else:
+            self._last_full_tick_at = now
+            self._jobs.tick(now)
 
     # --- requests ---------------------------------------------------------------------------------
 
@@ -390,41 +395,39 @@ class ShardCore:
         self.has_work = True
 
     def _handle_request(
-        self, identity: bytes, request: Request, now: float, has_room: bool
+        self, identity: bytes, request: Request, now: float, is_within_connection_limit: bool
     ) -> None:
         """Serve a request, and note whether it leaves work for the end of this loop iteration.
 
-        ``identity`` identifies the connection. ``has_room`` is False for a connection beyond the
-        node's limit, which can get the tier map but no data.
+        ``identity`` identifies the connection on which the request has arrived.
         """
         kind = request.kind
-        deadline = request.deadline_ms / 1000
-        is_data_request = kind in DATA_KINDS
+        is_data_request = kind in DATA_KINDS  # a read or a write of entries
         keys = keys_of(request) if is_data_request else ()
-        # The origin says where to send the answer. Its client id is None until a write sets it.
-        # Hot path: keyword arguments would be slower.
+        deadline = request.deadline_ms / 1000
+        # The origin says where to send the answer. Hot path: keyword arguments would be slower.
         origin = Origin(identity, request.rid, kind, deadline, None, keys, self.view.version)
 
-        if is_data_request:
-            # Only real clients keep the heartbeats frequent, not the peers' background work.
-            if request.client != NO_CLIENT:
-                self._heartbeat_schedule.note_request(now)
-            # Background work gives way to clients, so its budget must know how busy they keep us.
-            if now >= self._background.clients_busy_until and kind not in _BACKGROUND_KINDS:
-                self._background.note_request(
-                    now, estimate_work_s(len(request.body), checks=len(keys))
-                )
-                origin.counted_at = now
-            self._requests.serve(origin, request, now, has_room)
-        else:
+        if not is_data_request:
             self._serve_non_data_request(origin, request, now)
+            self.has_work = True
+            return
 
-        # A GET, or a SET or INCR without replicas, usually leads to nothing but its answer. The
-        # work at the end of the turn can then be skipped.
+        # While there are clients, heartbeats are more frequent, and background work gives way.
+        if request.client != NO_CLIENT:
+            self._heartbeat_schedule.note_request(now)
+        if now >= self._background.clients_busy_until and kind not in _BACKGROUND_KINDS:
+            work_s = estimate_work_s(len(request.body), checks=len(keys))
+            self._background.note_request(now, work_s)
+            origin.counted_at = now
+
+        self._requests.serve(origin, request, now, is_within_connection_limit)
+
+        # A GET, or a write without replicas, usually leaves no work: its only effect is its answer.
         is_simple = kind is _GET or (kind in _SIMPLE_WRITES and not self._sender.has_replicas)
         outbox = self._outbox
         has_only_answered = is_simple and len(outbox) == 1 and type(outbox[0]) is ToClient
-        # A GET may have claimed missing keys for its client to compute. Claims are replicated.
+        # But a GET may have claimed missing keys for its client to compute, which is replicated.
         may_have_claims_to_send = origin.claims and self._sender.is_busy
         if not has_only_answered or may_have_claims_to_send or self.engine.tiering.was_full:
             self.has_work = True
@@ -754,12 +757,7 @@ class ShardCore:
         report = replace(report, is_news=essentials != self._reported_essentials)
         self._reported_essentials = essentials
 
-        # Our pings pass parts of the report on to the peers. They also say whether this node has
-        # entries that the peers may lack, but that it cannot offer yet.
-        has_suspended = (
-            bool(engine.store.ledger_index.suspended_slots) or engine.returns.has_skipped_entries
-        )
-        self._heartbeats.report(report, has_suspended=has_suspended)
+        self._update_pings(report)
 
         # For the control worker, add whether a stopping node had all its entries, and any losses.
         if engine.store.is_frozen_for_shutdown:
@@ -768,6 +766,13 @@ class ShardCore:
         if losses_by_cause:
             report = replace(report, lost=tuple(losses_by_cause.items()))
         self._outbox.append(ToControl(report))
+
+    def _update_pings(self, report: ShardTurn) -> None:
+        """Update what this node's pings tell the peers about its progress and its entries."""
+        # The peers must know if we have entries that they may lack, but that we cannot offer yet.
+        has_hidden_entries = bool(self.engine.store.ledger_index.suspended_slots)
+        has_suspended = has_hidden_entries or self.engine.returns.has_skipped_entries
+        self._heartbeats.report(report, has_suspended=has_suspended)
 
     def _build_turn_report(self, now: float) -> ShardTurn:
         """Collect the facts for the shard's periodic report. `ShardTurn` describes each field."""

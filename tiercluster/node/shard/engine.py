@@ -561,13 +561,13 @@ class ShardEngine:
             self._slow_disk.record(answer.timing, now)
             return
 
-        # After most answers, such as that to a write, more entries can move from memory to disk. An
-        # ordinary read frees no room, so skip that work for it, unless writers are waiting. A read
-        # for a "second chance" is not ordinary: it rescues entries that are about to be evicted.
+        # Most answers, such as that to a write, free room for moving more entries to the disk. A
+        # read does not, unless it rescues entries that are about to be evicted (a second chance).
         is_ordinary_read = isinstance(answer, ColdBlocks) and not self._second_chance.is_reading
         self.cold_queue.receive(answer, now)
 
-        if not is_ordinary_read or self.tiering.held_writers:
+        are_writers_waiting_for_room = self.tiering.held_writers
+        if not is_ordinary_read or are_writers_waiting_for_room:
             self._second_chance.tick(now)
             self.tiering.rebalance(now)
 

@@ -58,12 +58,13 @@ class Requested:
 
     Attributes:
         identity: Identifies the connection.
-        has_room: False for a connection beyond the limit, which can get the map but no data.
+        is_within_connection_limit: False if the node has too many connections, so that this one can
+            get the map but no data.
     """
 
     identity: bytes
     request: Request
-    has_room: bool = True
+    is_within_connection_limit: bool = True
 
 
 @dataclass(slots=True)

@@ -263,13 +263,9 @@ class ShardLoop:
         identity: bytes,
         frames: list[bytes],
         sender: Credential = ANYBODY,
-        has_room: bool = True,
+        is_within_connection_limit: bool = True,
     ) -> None:
-        """Decode a request and handle it, or refuse it if it is malformed.
-
-        ``identity`` identifies the connection. ``has_room`` is False for a connection beyond the
-        node's limit.
-        """
+        """Decode and handle a request from the connection ``identity``, unless it is malformed."""
         try:
             request = decode_request(frames)
         except WireError as error:
@@ -284,7 +280,7 @@ class ShardLoop:
             )
             self._step(refusal, self._clock())
         else:
-            self.request_received(identity, request, sender, has_room)
+            self.request_received(identity, request, sender, is_within_connection_limit)
 
     def frames_arriving(self, identity: bytes) -> None:
         """Tell a client or a peer that more of its long request has arrived.
@@ -296,9 +292,13 @@ class ShardLoop:
         self._step(Intercepted(identity, 0, Kind.RECEIVING, Status.OK, Ack()), now)
 
     def request_received(
-        self, identity: bytes, request: Request, sender: Credential = ANYBODY, has_room: bool = True
+        self,
+        identity: bytes,
+        request: Request,
+        sender: Credential = ANYBODY,
+        is_within_connection_limit: bool = True,
     ) -> None:
-        """Check the recipient and the sender's rights; then defer the request or handle it."""
+        """Handle a request from the connection ``identity`` now, or else postpone or refuse it."""
         now = self._clock()
 
         # The request may be meant for another node that had this address before.
@@ -307,38 +307,49 @@ class ShardLoop:
             self._refuse_misdirected(identity, request, now)
             return
 
-        # A credential lists the kinds of request for which its rights have to be checked.
-        if request.kind in sender.checked:
-            refusal = self._access.refusal(sender, request.kind, request.fields)
-            if refusal is not None:
-                status, fields = refusal
-                self._core.reports.count("forbidden")
-                self._step(Intercepted(identity, request.rid, request.kind, status, fields), now)
+        if request.kind in sender.checked:  # This kind of request needs a check of rights.
+            authorized_request = self._authorize(identity, request, sender, now)
+            if authorized_request is None:
                 return
-
-            # Some requests must carry their sender along, for checks that are made later. A read
-            # may instead lose its claims on missing keys, if the sender may not write those keys.
-            if request.kind in KINDS_WITH_SENDER:
-                request = bind(sender, request)
-            else:
-                request = without_denied_claims(sender, request)
+            request = authorized_request
 
         # Before a client sends a large write, it may ask this node to reserve memory for it.
-        if request.slow:
-            if request.slow.asked_bytes:
+        large_write = request.slow
+        if large_write:
+            if large_write.asked_bytes:
                 self._reservations.ask(identity, request, now)
                 return
             self._reservations.note_write(identity, request, now)
 
-        # Defer a large request late in the turn, or a read whose client is not taking its answers.
+        # Postpone a large request if the loop is short of time, or a read if its client is slow.
         is_out_of_time = now >= self._serve_bulk_until
         may_have_to_wait = (
             is_out_of_time or self._unread_answers.size_bytes or self._backlog.held_reads
         )
-        if may_have_to_wait and has_room and self._try_to_defer(identity, request, is_out_of_time):
-            return
+        if may_have_to_wait and is_within_connection_limit:
+            is_postponed = self._try_to_defer(identity, request, is_out_of_time)
+            if is_postponed:
+                return
 
-        self._step(Requested(identity, request, has_room), now)
+        self._step(Requested(identity, request, is_within_connection_limit), now)
+
+    def _authorize(
+        self, identity: bytes, request: Request, sender: Credential, now: float
+    ) -> Request | None:
+        """Return the request as its sender's rights allow it, or refuse it and return None."""
+        refusal = self._access.refusal(sender, request.kind, request.fields)
+        if refusal is not None:
+            status, fields = refusal
+            self._core.reports.count("forbidden")
+            self._step(Intercepted(identity, request.rid, request.kind, status, fields), now)
+            return None
+
+        # Some requests must carry their sender along, for checks that are made later.
+        if request.kind in KINDS_WITH_SENDER:
+            return bind(sender, request)
+
+        # A read may claim missing keys, to compute them. Drop that if it may not write the keys.
+        return without_denied_claims(sender, request)
 
     def _refuse_misdirected(self, identity: bytes, request: Request, now: float) -> None:
         """Refuse a request that is meant for the node which had this address before.

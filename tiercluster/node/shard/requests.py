@@ -137,44 +137,46 @@ class Requests:
 
     # --- requests ---------------------------------------------------------------------------------
 
-    def serve(self, origin: Origin, request: Request, now: float, has_room: bool = True) -> None:
+    def serve(
+        self, origin: Origin, request: Request, now: float, is_within_connection_limit: bool = True
+    ) -> None:
         """Check that this node may serve a read or a write, and carry it out at most once.
 
         A client that gets no answer sends its write again. To the same node, it sends the same
         request id (``rid``). To a new owner, it sends a new id, and the first one in ``prior``.
-
-        ``has_room`` is False if the request's connection is beyond the node's limit.
         """
         if request.kind in WRITES:
-            # Ids are forgotten after a while, but the first attempt may still be waiting then.
-            is_duplicate = self.retries.answers.knows(request.client, request.rid) or (
-                request.retry and self._replies.is_write_deferred(request.client, request.rid)
-            )
+            is_duplicate = self.retries.answers.knows(request.client, request.rid)
+            if request.retry and not is_duplicate:
+                # The first attempt may have been waiting for so long that its id has expired.
+                is_duplicate = self._replies.is_write_deferred(request.client, request.rid)
             if is_duplicate:
                 self._answer_duplicate(origin, request, now)
                 return
 
+            # The write's id will be remembered for as long as a retry may arrive.
             if not origin.deadline:
                 origin.deadline = now + MAX_CALL_S
-            # The write's id is remembered for as long as a retry may arrive.
             origin.remembered_until = origin.deadline
 
             if request.slow or request.retry:  # `slow` is set for a write over a slow link
                 prepared_write = self._prepare_slow_or_retried_write(origin, request, now)
                 if prepared_write is None:
-                    return
+                    return  # It has been refused.
                 request = prepared_write
 
+        if not is_within_connection_limit:
+            self._refuse_admission(origin, request, _TOO_MANY_CONNECTIONS, now)
+            return
+
         slots = slots_of(origin.keys)
-        admission = self._gate.check(request, slots, now) if has_room else _NO_ROOM
+        admission = self._gate.check(request, slots, now)
         if admission is not ADMITTED:
             self._refuse_admission(origin, request, admission, now)
-        elif not request.prior:  # no earlier attempt was sent to another owner
-            self._apply(origin, request, slots, now)
-        elif is_set(request):
-            self._retry_set(origin, request, slots, now)
+        elif request.prior:
+            self._retry_at_new_owner(origin, request, slots, now)
         else:
-            self._retry_other_write(origin, request, slots, now)
+            self._apply(origin, request, slots, now)
 
     def _answer_duplicate(self, origin: Origin, write: Request, now: float) -> None:
         """Answer a write that has arrived before under the same id, without applying it again."""
@@ -287,6 +289,15 @@ class Requests:
             self._replies.defer(origin, now)
         else:
             self._answer_when_safe(origin, answer, now)
+
+    def _retry_at_new_owner(
+        self, origin: Origin, request: Request, slots: Sequence[int], now: float
+    ) -> None:
+        """Handle a write that was first sent to another owner, which may have applied it."""
+        if is_set(request):
+            self._retry_set(origin, request, slots, now)
+        else:
+            self._retry_other_write(origin, request, slots, now)
 
     def _retry_set(
         self, origin: Origin, request: Request, slots: Sequence[int], now: float
@@ -583,14 +594,17 @@ class Requests:
             slot = slot_of(origin.keys[0]) if len(origin.keys) == 1 else None
             saved_answer = SavedAnswer(status, fields, slot, self._engine.replica_state.epoch)
             self.retries.answers.finish(origin.client, origin.rid, saved_answer)
-
-            # A retry may have arrived on another connection while this write was waiting.
             if self._waiting_duplicates:
-                duplicate = self._waiting_duplicates.pop((origin.client, origin.rid), None)
-                if duplicate is not None and duplicate.identity != origin.identity:
-                    self._send_saved_answer(duplicate, saved_answer, now)
+                self._answer_waiting_duplicate(origin, saved_answer, now)
 
         self._replies.send(origin, status, fields, body, now)
+
+    def _answer_waiting_duplicate(self, origin: Origin, answer: SavedAnswer, now: float) -> None:
+        """Also answer a write's retry, if it arrived on another connection while we waited."""
+        assert origin.client is not None
+        duplicate = self._waiting_duplicates.pop((origin.client, origin.rid), None)
+        if duplicate is not None and duplicate.identity != origin.identity:
+            self._send_saved_answer(duplicate, answer, now)
 
 
 def keys_of(request: Request) -> Sequence[bytes]:
@@ -627,7 +641,9 @@ _HANDOFF = Admission(
 )
 _STALE_MAP = Admission(Status.STALE_MAP, "these keys have another owner in the newer map")
 _FENCED = Admission(Status.FENCED, "quorum is lost")
-_NO_ROOM = Admission(Status.SHED, "this node has as many connections as its open file limit allows")
+_TOO_MANY_CONNECTIONS = Admission(
+    Status.SHED, "this node has as many connections as its open file limit allows"
+)
 
 
 class RequestGate:

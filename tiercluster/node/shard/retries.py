@@ -366,19 +366,22 @@ class Retries:
         """
         answers = self.answers
         application = request.sender.application
-        may_have_lost_direct_write = answers.may_have_forgotten(deadline, application)
-        if not request.prior:  # all earlier attempts were sent to this node
-            return may_have_lost_direct_write
+        was_sent_to_other_owner = bool(request.prior)
+        if not was_sent_to_other_owner:
+            return answers.may_have_forgotten(deadline, application)
 
-        # An earlier attempt went to another owner, and the retry says when. Our record of it can be
-        # gone only if we have dropped any write that arrived after that time.
+        # Our record can be gone only if we have dropped a write that came after the first attempt.
         first_sent_at = request.began_ms / 1000
         if not answers.has_forgotten_since(first_sent_at):
             return False
+        if is_set(request):
+            return True
 
-        # We would have recorded that attempt as a replica, apart from the application's own writes.
-        may_have_lost_replicated_write = answers.may_have_forgotten(deadline, REPLICATED)
-        return is_set(request) or may_have_lost_direct_write or may_have_lost_replicated_write
+        # Dropped records are tracked by application, and separately for writes that came to us as a
+        # replica.
+        return any(
+            answers.may_have_forgotten(deadline, source) for source in (application, REPLICATED)
+        )
 
     def earlier_answer(
         self, request: Request, slots: Sequence[int], now: float
