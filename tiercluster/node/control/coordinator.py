@@ -451,9 +451,10 @@ class Coordinator:
         new_map = state.map
         have_voters_changed = new_map.voters_since != old_map.voters_since
 
-        # Update this node's own role. A map that lists no voters says nothing about that.
+        # Update this node's own role.
         should_vote = self._settings.id in new_map.voter_ids
-        has_wrong_role = bool(new_map.voter_ids) and should_vote != self._quorum.is_voter
+        are_voters_known = bool(new_map.voter_ids)
+        has_wrong_role = are_voters_known and should_vote != self._quorum.is_voter
         if have_voters_changed or has_wrong_role:
             self._quorum.use_role(should_vote)
 
@@ -883,17 +884,19 @@ class Coordinator:
         # An idle node sleeps longer between two ticks.
         self._is_idle = self._lifecycle.is_ready and self._detector.is_idle and not is_busy
 
+        # If its storage and operators need no attention either, the ticks skip most checks.
+        if self._is_idle and self._is_storage_quiet() and self._admin.is_idle:
+            self._skip_checks_until = now + SKIP_CHECKS_S
+        else:
+            self._skip_checks_until = None
+
+    def _is_storage_quiet(self) -> bool:
+        """Return whether this node's tiers are healthy, and no keys are moving to other members."""
         tier_map = self._state.map
         me = tier_map.member(self._settings.id)
         is_being_drained = me is not None and me.is_draining_all_tiers
         are_keys_moving = tier_map.is_rebalancing or is_being_drained
-        is_storage_quiet = not are_keys_moving and self._tiers.are_all_healthy
-
-        # If its storage needs no attention either, the ticks skip most checks for a while.
-        if self._is_idle and is_storage_quiet and self._admin.is_idle:
-            self._skip_checks_until = now + SKIP_CHECKS_S
-        else:
-            self._skip_checks_until = None
+        return not are_keys_moving and self._tiers.are_all_healthy
 
     @property
     def is_behind(self) -> bool:

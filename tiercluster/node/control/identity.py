@@ -325,7 +325,8 @@ class Identity:
         # The ids and incarnations of our members at whose address another cluster has answered.
         self._foreign_incarnations: dict[str, str] = {}
 
-        # If the Raft log ends before the saved map's version, it was restored from an old backup.
+        # Begin to check our Raft log against the saved map. If the log ends before that map's
+        # version, it was restored from an old backup.
         self.rollback: SplitBrainDetected | None = None  # set once that is proved
         self._barriers_sent = 0
         self._backup_check: _BackupCheck | None = None

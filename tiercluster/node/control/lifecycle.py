@@ -149,9 +149,11 @@ class Lifecycle:
 
         me = self.joining.member
         proposal = None
-        if self.stopping.has_shard_ended:  # The node no longer serves, and is about to exit.
+        if self.stopping.has_shard_ended:
+            # The node no longer serves, so tell the cluster that it is about to exit.
             proposal = self.stopping.leave_proposal()
         elif self.stopping.is_stopping and me is not None:
+            # The node is still a member, so tell the cluster how far its stop has come.
             proposal = self.stopping.stop_proposal(me)
         elif is_caught_up and may_join and self._should_join(now):
             proposal, log_lines = self.joining.try_to_join(state, now, wall)

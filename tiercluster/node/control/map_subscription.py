@@ -185,6 +185,7 @@ class MapSubscriber:
         if subscribe_request_id is None:
             return  # It could not be sent, so the next call tries again.
 
+        # The renewal counts only if the question about the quorum could be sent too.
         status_request_id = self._send(Kind.STATUS, StatusQuery(brief=True))
         if status_request_id is not None:
             self._renewed_at = now

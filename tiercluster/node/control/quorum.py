@@ -221,7 +221,7 @@ class QuorumStatus:
         worker = self._raft_counters or RaftCounters()
         can_compare = self.is_voter and bool(tier_map.voter_ids) and bool(worker.voters)
 
-        # Both also record the map version in which those voters were chosen.
+        # The worker's "group" is the map version in which its voters were chosen.
         are_equal = worker.voters == tier_map.voter_ids and worker.group == tier_map.voters_since
 
         if are_equal or not can_compare:
@@ -512,8 +512,11 @@ class QuorumStatus:
         reason_not_voting = self._explain_why_not_voting()
         is_voting = reason_not_voting is None
         status = self._leader_status
-        is_from_local_worker = status.term > 0  # A status from another member has term 0.
         counters = self._raft_counters or RaftCounters()
+
+        # This node may see the quorum itself, or only have been told of it by another member.
+        is_from_local_worker = status.term > 0  # A status from another member has term 0.
+        sees_quorum_itself = status.quorum and is_voting and is_from_local_worker
 
         return ConsensusReport(
             leader=status.leader,
@@ -521,7 +524,7 @@ class QuorumStatus:
             voting=is_voting,
             note=reason_not_voting or "",
             digest_mismatches=map_mismatches + counters.digest_mismatches,
-            is_first_hand=status.quorum and is_voting and is_from_local_worker,
+            is_first_hand=sees_quorum_itself,
             failed_frames=counters.failed_frames,
             other_voters=self._mismatched_voters or "",
             is_log_stuck=self._is_stalled and not self._is_on_etcd,

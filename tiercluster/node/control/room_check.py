@@ -239,12 +239,15 @@ class RoomCheck:
         if not is_new_machine:
             return tier_map.copies / total_weight
 
-        # A small cluster keeps no replicas. But other nodes may be joining now, unseen by us, and
-        # make it large enough. Compute the share for both cases, and take the worse one.
+        # A cluster keeps replicas only once it has MIN_MEMBERS_FOR_COPIES members. If it has fewer,
+        # the missing ones may be joining right now, unseen by us. Assume that they have our weight.
         members_after_join = len(tier_map.present) + 1
         unseen_node_count = max(0, MIN_MEMBERS_FOR_COPIES - members_after_join)
+        weight_with_unseen_nodes = total_weight + unseen_node_count * weight
+
+        # We cannot tell whether they will come, so take the worse case.
         share_without_replicas = 1 / total_weight
-        share_with_replicas = tier_map.replicas / (total_weight + unseen_node_count * weight)
+        share_with_replicas = tier_map.replicas / weight_with_unseen_nodes
         return max(share_without_replicas, share_with_replicas)
 
     def _decline(self, reason: str, advice: str, tier_map: TierMap) -> list[Action]:

@@ -332,17 +332,16 @@ class NamespaceEntries:
             batch = hot.policy.keys[start : start + BATCH_KEYS]
             keys = [key for key in batch if key.startswith(prefixes)]
 
-            # Find each key's position in the tier's arrays. Drop the keys for which that is 0,
-            # which means expired or invalidated.
+            # Find each key's position in the tier's arrays. It is 0 if expired or invalidated.
             positions = store.visible_positions(keys, slots_of(keys), self._clock())
-            keys = list(compress(keys, positions))
-            positions = [position for position in positions if position]
+            live_keys = list(compress(keys, positions))
+            live_positions = [position for position in positions if position]
 
-            # Bring the array with the times of last use up to date. The tier may have grown.
+            # The tier may have grown, so extend the array that has each entry's time of last use.
             store.accounts.cover(len(hot.values))
             if is_first_pass:
-                self._note_recent_reads(positions)
-            yield self._make_hot_chunk(keys, positions)
+                self._note_recent_reads(live_positions)
+            yield self._make_hot_chunk(live_keys, live_positions)
 
     def _note_recent_reads(self, positions: list[int]) -> None:
         """Update the time of last use of those hot entries whose read counter is above zero.
@@ -486,10 +485,10 @@ class NamespaceEntries:
             # An entry's rank is its row number, plus _PROTECTED_RANK if it is to be evicted last.
             row_number = rank % _PROTECTED_RANK
             row_id = slot << ROW_BITS | row_number
-            only_this_hash = range(key_hash, key_hash + 1)
+            hashes_to_search = range(key_hash, key_hash + 1)  # We know the exact hash.
 
             # This hides the row until the disk has deleted it, so that no crash brings it back.
-            return ledger_index.discard_paced(slot, address_of_row(row_id), only_this_hash)
+            return ledger_index.discard_paced(slot, address_of_row(row_id), hashes_to_search)
 
         return self._list_indexed(lambda: ledger_index.index, evict)
 

@@ -728,6 +728,6 @@ def _in_batches(keys: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
 
 
 def _offer_name_source(totals: _Totals, size_class: int, slot: int, address: int) -> None:
-    """Choose this entry to read its namespace's name from, if it is the smallest so far."""
+    """Choose this entry to read its namespace's name from, if it is the cheapest to read so far."""
     if totals.name_source is None or size_class < totals.name_source.size_class:
         totals.name_source = _NameSource(size_class, NeedsFetch(slot, address))

@@ -148,9 +148,8 @@ class Quotas(Job):
         """
         if namespace not in self._accounts:
             self._accounts[namespace] = Account(namespace)
-            self._scanned_epoch = (
-                None  # Scan the store again, for this namespace's internal entries.
-            )
+            # Have the store scanned again, for this namespace's internal entries.
+            self._scanned_epoch = None
 
         account = self._accounts[namespace]
         share_bytes = int(limit_bytes * slot_share)
@@ -260,7 +259,7 @@ class Quotas(Job):
             if account not in self._rounds_in_progress:
                 self._rounds_in_progress[account] = self._run_round(account)
 
-        # Continue a round in progress. If there is none, begin a routine one.
+        # Continue a round in progress. If there is none, measure a namespace whose turn it is.
         if self._rounds_in_progress:
             waiting_accounts = list(self._rounds_in_progress)
         else:
@@ -319,16 +318,16 @@ class Quotas(Job):
         for work_us in steps:
             remaining_us -= work_us
             if remaining_us <= 0:
-                self._rounds_in_progress[account] = (
-                    steps  # Continue later, after the other namespaces.
-                )
+                # Continue later. The round is now last in the dict, so the others go first.
+                self._rounds_in_progress[account] = steps
                 return
 
     # --- a round ----------------------------------------------------------------------------------
 
     def _run_round(self, account: Account) -> Steps:
         """Measure a namespace and evict its excess, yielding the microseconds of each step."""
-        # Writes go on between the steps, so note how things stand at the start.
+        # Writes go on between the steps, so note how things stand at the start. An unchanged store
+        # need not be measured again, and only the writes up to now are sure to be measured.
         began_at = self._now
         store_state = self._store_state
         written_bytes = account.written_bytes
@@ -337,13 +336,8 @@ class Quotas(Job):
         entries = NamespaceEntries(self._store, account, clock=lambda: self._now)
         work_us = yield from entries.choose_protection_cutoff()
 
-        # Measure the entries in each of the four places that store them.
-        areas = _Areas(
-            packed=AreaRanking(entries.packed, MAX_KEPT_ENTRIES),  # in compressed blocks
-            persistent=AreaRanking(entries.persistent, MAX_KEPT_ENTRIES),  # in the database
-            shared=AreaRanking(entries.shared),  # in internal namespaces
-            hot=AreaRanking(entries.hot, MAX_KEPT_ENTRIES),  # in memory
-        )
+        # Measure the entries in each of the places (areas) that store them.
+        areas = _areas_of(entries)
         for area in areas:
             work_us += yield from area.count()
         account.note_count(sum(area.size_bytes for area in areas), written_bytes)
@@ -419,6 +413,16 @@ class Quotas(Job):
                 self._accounts.charge((record.key,), (record.value,))
 
 
+def _areas_of(entries: NamespaceEntries) -> _Areas:
+    """Prepare to measure a namespace's entries in each of the four places that store them."""
+    return _Areas(
+        packed=AreaRanking(entries.packed, MAX_KEPT_ENTRIES),  # in compressed blocks
+        persistent=AreaRanking(entries.persistent, MAX_KEPT_ENTRIES),  # in the database
+        shared=AreaRanking(entries.shared),  # in internal namespaces
+        hot=AreaRanking(entries.hot, MAX_KEPT_ENTRIES),  # in memory
+    )
+
+
 def _evict(
     account: Account,
     hot: AreaRanking,
@@ -443,18 +447,31 @@ def _evict(
     # 2. The entries in memory come next, because they are the newest and most frequently read.
     remaining_room = max(unprotected_room - hot.size_bytes - unevictable_bytes, 0)
 
-    # 3. The other areas share the rest equally, because their entries' ages cannot be compared. The
-    #    smallest goes first, so that the room that it does not need passes to the larger ones.
-    smallest_first = sorted(other_areas, key=lambda area: area.size_bytes - protected_bytes[area])
-    areas_left = len(other_areas)
-    for area in smallest_first:
-        unprotected_bytes = area.size_bytes - protected_bytes[area]
-        allowed_bytes = min(unprotected_bytes, remaining_room / areas_left)
-        remaining_room -= allowed_bytes
-        areas_left -= 1
+    # 3. The ordinary entries of the other areas share the rest.
+    unprotected_bytes = {area: area.size_bytes - protected_bytes[area] for area in other_areas}
+    for area, allowed_bytes in _share_equally(remaining_room, unprotected_bytes).items():
         yield from area.shrink(account, protected_bytes[area] + allowed_bytes)
 
     yield from hot.shrink(account, unprotected_room)
+
+
+def _share_equally(
+    room_bytes: float, wanted_bytes: dict[AreaRanking, float]
+) -> dict[AreaRanking, float]:
+    """Divide room equally among storage areas, but give none more than it wants.
+
+    For example, areas that want 1, 8 and 9 bytes get 1, 4 and 4 out of 9. The shares are equal
+    because the ages of entries in different areas cannot be compared.
+    """
+    shares = {}
+    areas_left = len(wanted_bytes)
+
+    # The smallest goes first, so that the room that it does not need passes to the larger ones.
+    for area in sorted(wanted_bytes, key=lambda area: wanted_bytes[area]):
+        shares[area] = min(wanted_bytes[area], room_bytes / areas_left)
+        room_bytes -= shares[area]
+        areas_left -= 1
+    return shares
 
 
 class _Areas(NamedTuple):

@@ -360,8 +360,8 @@ def _may_take_slot_from_holder(before: TierMap, after: TierMap) -> bool:
 def _may_replace_holder(before: TierMap, after: TierMap) -> bool:
     """Return whether a member may stop storing a slot, because another takes its place.
 
-    That happens if the hash ring changes, or if the slot's regular replica is back.
-    It does not happen merely because some member fails, or begins to copy entries.
+    That happens, for example, if the hash ring changes or the slot's regular replica is back. It
+    does not happen merely because some member fails, or begins to copy entries.
     """
     has_placement_changed = before.ring != after.new_ring or before.copies != after.copies
     has_failed_disk_returned = bool(before.excluded_disks - after.excluded_disks)
@@ -413,8 +413,8 @@ def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
     if not has_temporary_replicas:
         return False
 
-    # More replicas going out of sync must not count, since that happens in each failover. A node
-    # that skipped such a map would distrust its replicas, which may be the only copies left.
+    # Only a return to sync counts. Replicas go out of sync in each failover, and a node that missed
+    # such a map would then distrust its own copies, which may be the only ones left.
     if any(_is_back_in_sync(old, new) for old, new in old_and_new):
         return True
 

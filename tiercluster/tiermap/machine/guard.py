@@ -191,15 +191,7 @@ def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str | None:
     A slow tier is better than none. A slow disk, for example, is taken out only if all other disks
     are healthy, and there are at least MIN_OTHER_TIERS of them.
     """
-    # The members on one host may share the slow disk. If the cluster can do without that whole
-    # host, only the members on other hosts need to be healthy.
-    ignored_ids = {ref.node}
-    slow_member = tier_map.member(ref.node)
-    if slow_member is not None:
-        same_host = [m for m in tier_map.present if m.machine == slow_member.machine]
-        if share_dispensable_domain(tier_map, same_host):
-            ignored_ids = {member.id for member in same_host}
-
+    ignored_ids = _members_that_may_share_disk(tier_map, ref.node)
     others = [member for member in tier_map.present if member.id not in ignored_ids]
     for member in others:
         problem = _why_cannot_take_over(member, ref.tier)
@@ -212,6 +204,22 @@ def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str | None:
     if len(others) < MIN_OTHER_TIERS:
         return f"fewer than {MIN_OTHER_TIERS} other {ref.tier} tiers would be left"
     return None
+
+
+def _members_that_may_share_disk(tier_map: TierMap, node: str) -> set[str]:
+    """Return the ids of the members that need not be healthy if this node's slow tier goes out.
+
+    The members on one host may share the slow disk. So they are all exempt, provided that the
+    cluster can do without that whole host. Otherwise only the node itself is.
+    """
+    slow_member = tier_map.member(node)
+    if slow_member is None:
+        return {node}
+
+    same_host = [member for member in tier_map.present if member.machine == slow_member.machine]
+    if not share_dispensable_domain(tier_map, same_host):
+        return {node}
+    return {member.id for member in same_host}
 
 
 def _why_cannot_take_over(member: Member, tier: Tier) -> str | None:

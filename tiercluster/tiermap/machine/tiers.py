@@ -311,14 +311,7 @@ def _start_tier_drain(record: TierRecord, member: Member, command: Drain) -> Tie
 
     if record.admin is AdminState.DRAINING:
         # Repeating the command can only turn a normal drain into a forced one.
-        if command.force and record.drain_mode is DrainMode.NORMAL:
-            return replace(
-                record,
-                drain_mode=DrainMode.FORCED,
-                reason="drain forced",
-                reason_code=ReasonCode.DRAIN_FORCED,
-            )
-        return record
+        return _force_drain(record) if command.force else record
 
     # OUT tells an operator that the disk may be unplugged. So on a running node, even a failed tier
     # is DRAINING until the node reports that it has closed the tier.
@@ -339,6 +332,18 @@ def _start_tier_drain(record: TierRecord, member: Member, command: Drain) -> Tie
         reason = "drain requested"
     return replace(
         record, admin=admin, drain_mode=mode, reason=reason, reason_code=code, evidence=()
+    )
+
+
+def _force_drain(record: TierRecord) -> TierRecord:
+    """Return the record of a draining tier with its drain forced, unless it was forced before."""
+    if record.drain_mode is not DrainMode.NORMAL:
+        return record
+    return replace(
+        record,
+        drain_mode=DrainMode.FORCED,
+        reason="drain forced",
+        reason_code=ReasonCode.DRAIN_FORCED,
     )
 
 

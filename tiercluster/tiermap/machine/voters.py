@@ -178,22 +178,30 @@ def _refusal_of_pending_change(tier_map: TierMap) -> str | None:
         return f"there are {MAX_VOTERS} voters, which is the limit"
 
     # A node may run several members (its shards), but only one of them may vote.
-    node_by_member = tier_map.first_shard_ids()
-    new_voter = tier_map.voter_change.learner  # empty if a voter is being removed
-    for voter in next_voters:
-        is_on_same_node = node_by_member[voter.id] == node_by_member.get(new_voter)
-        if voter.id != new_voter and is_on_same_node:
-            return f"{voter.id} is already a voter, and the shards of a node share one vote"
+    sibling = _voter_on_node_of_new_voter(tier_map)
+    if sibling is not None:
+        return f"{sibling.id} is already a voter, and the shards of a node share one vote"
 
     if not next_voters:
         return f"{tier_map.voter_change.node} is the only voter: add another one first"
 
     down = [voter.id for voter in next_voters if voter.state is not NodeState.UP]
-    if 2 * len(down) >= len(next_voters):
+    if len(down) >= len(next_voters) / 2:
         return (
             f"of the {len(next_voters)} resulting voters, {', '.join(down)} would be down, which "
             "leaves no majority: start them first, or remove them as voters"
         )
+    return None
+
+
+def _voter_on_node_of_new_voter(tier_map: TierMap) -> Member | None:
+    """Return another voter that runs on the same node as the member that is to get a vote."""
+    node_by_member = tier_map.first_shard_ids()
+    new_voter = tier_map.voter_change.learner  # empty if a voter is being removed
+    for voter in tier_map.next_voters:
+        is_on_same_node = node_by_member[voter.id] == node_by_member.get(new_voter)
+        if is_on_same_node and voter.id != new_voter:
+            return voter
     return None
 
 

@@ -301,7 +301,8 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         response_times = self._SyncObj__lastResponseTime.values()
         responsive_peers = len([time for time in response_times if time > cutoff])
         voter_count = len(self.otherNodes) + 1
-        return 2 * (responsive_peers + 1) > voter_count  # The leader counts itself.
+        responsive_voters = responsive_peers + 1  # The leader counts itself.
+        return responsive_voters > voter_count / 2
 
     def pause_s(self) -> float:
         """Return how many seconds the event loop may sleep if no message arrives."""
@@ -1046,7 +1047,8 @@ class Digests:
             peer,
         )
 
-        if 2 * len(self._differing_peers) > self._voters:
+        does_majority_differ = len(self._differing_peers) > self._voters / 2
+        if does_majority_differ:
             peers = sorted(self._differing_peers)
             raise DigestError(
                 f"this member's map after Raft log entry {index} differs from that of {peers}: "

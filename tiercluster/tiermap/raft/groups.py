@@ -193,7 +193,7 @@ def founder_commands(directory: Path) -> list[bytes] | None:
     if not is_sole_voter:
         return None
 
-    # Each of these two files holds a state from before the log's first entry.
+    # The log is not the whole history if either of these files holds a state that precedes it.
     has_earlier_state = (directory / "known").exists() or (directory / "snapshot").exists()
     if has_earlier_state or not (directory / "journal").exists():
         return None
