@@ -18,7 +18,7 @@ from functools import cached_property, lru_cache
 from types import CodeType, FunctionType
 from typing import Any, Final
 
-from tiercluster.memoize.code.bytecode import Event, analyze
+from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.instructions import SUBSCRIPT, instructions_of
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.code.variable_uses import Access, Use
@@ -402,39 +402,57 @@ def _write_kinds(cls: type, name: str) -> frozenset[_WriteKind]:
 
 def _classify_writes(method: CodeType, name: str, is_user_class: bool) -> Iterator[_WriteKind]:
     """Yield the kind of each write that a method makes to ``self.<name>`` or to its contents."""
-    # Each event holds one use of a variable, and says whether that use is conditional.
-    events = [event for event in analyze(method).events if isinstance(event.action, Use)]
-    uses = [event.action for event in events if isinstance(event.action, Use)]
     self_name = method.co_varnames[0]
 
-    for index, (event, use) in enumerate(zip(events, uses, strict=True)):
+    for index, (use, always_runs) in enumerate(_uses_in_order(method)):
         path = use.full_attribute_path  # ("_model", "limit") for ``self._model.limit``
         is_about_attribute = use.name == self_name and path[:1] == (name,)
         if not is_about_attribute:
             continue
 
-        if use.access is not Access.WRITE:
+        is_assignment = use.access is Access.WRITE
+        if not is_assignment:
             calls_mutating_method = len(path) > 1 and _MUTATING_METHOD.fullmatch(path[-1])
             if calls_mutating_method:  # ``self._model.fit(x)``
                 yield _WriteKind.MUTATE
         elif len(path) == 1:  # ``self._model = ...``
-            is_after_check = _follows_check(method, event)
+            is_after_check = _follows_check(method, always_runs=always_runs)
             yield _classify_assignment(
                 method, name, is_after_check=is_after_check, is_user_class=is_user_class
             )
         elif path[1] == SUBSCRIPT:  # ``self._squares[key] = ...``
-            is_memo = _follows_check(method, event) and _stores_memo_item(uses, index)
-            yield _WriteKind.MEMOIZE if is_memo else _WriteKind.MUTATE
-        elif is_user_class:  # ``self._model.limit = ...``
-            # This is a real change only if the new value comes from the method's arguments.
-            assigned_name = name if path[-1] == SUBSCRIPT else path[-1]
-            if _assigns_from_arguments(method, assigned_name):
-                yield _WriteKind.MUTATE
+            yield _classify_item_assignment(method, index, always_runs=always_runs)
+        elif is_user_class and _assigns_part_from_arguments(method, path):
+            yield _WriteKind.MUTATE  # ``self._model.limit = limit``
 
 
-def _follows_check(method: CodeType, write: Event) -> bool:
+def _uses_in_order(method: CodeType) -> list[tuple[Use, bool]]:
+    """Return each use of a variable in a method, with whether every call gets to that use."""
+    events = analyze(method).events
+    return [(action, always_runs) for action, always_runs in events if isinstance(action, Use)]
+
+
+def _classify_item_assignment(method: CodeType, index: int, *, always_runs: bool) -> _WriteKind:
+    """Classify ``self.table[key] = value``, which is at ``index`` among the method's uses."""
+    uses = [use for use, _ in _uses_in_order(method)]
+    if _follows_check(method, always_runs=always_runs) and _stores_memo_item(uses, index):
+        return _WriteKind.MEMOIZE
+    return _WriteKind.MUTATE
+
+
+def _assigns_part_from_arguments(method: CodeType, path: Sequence[str]) -> bool:
+    """Return whether a write like ``self._model.limit = x`` stores one of the method's arguments.
+
+    Only then is it a real change. ``path`` is the left side, here ``("_model", "limit")``.
+    """
+    assigns_item = path[-1] == SUBSCRIPT  # ``self._model.limits[key] = x``
+    written_name = path[0] if assigns_item else path[-1]
+    return _assigns_from_arguments(method, written_name)
+
+
+def _follows_check(method: CodeType, *, always_runs: bool) -> bool:
     """Return whether a method makes a write only after a check like ``if self._model is None``."""
-    return not write.always_runs and checks_before_writing(method, writer=method)
+    return not always_runs and checks_before_writing(method, writer=method)
 
 
 def _classify_assignment(

@@ -144,20 +144,24 @@ def remember_fills(before: Fingerprint, after: Fingerprint) -> None:
     that nothing else in the object has changed.
     """
     for entry_id, entry in _new_or_changed_entries(before, after).items():
-        # A real cache gets the same value each time. If the value varies, it must stay in keys,
-        # unless it is only metadata such as a timestamp.
-        remembered = _fills.get(entry_id)
-        had_other_value = remembered is not None and remembered.digest != entry.digest
-        if had_other_value and entry.role is not AttributeRole.METADATA:
-            continue
+        if _varies_between_calls(entry_id, entry):
+            continue  # it is not a real cache, so it must stay in keys
 
-        # Lazy loading may have overwritten a placeholder, such as ``_is_loaded = False``. To stay
-        # the same, later keys must use the placeholder's hash instead of the new value's.
-        placeholder_digest = None
+        # Lazy loading may have overwritten an initial value, such as ``_is_loaded = False``. To
+        # stay the same, later keys must use the hash of that initial value.
+        initial_digest = None
         if entry.role is AttributeRole.LAZY_VALUE and entry_id in before.cache_entries:
-            placeholder_digest = before.cache_entries[entry_id].digest
+            initial_digest = before.cache_entries[entry_id].digest
 
-        _fills.put(entry_id, Fill(entry.name, entry.digest, replaced_digest=placeholder_digest))
+        _fills.put(entry_id, Fill(entry.name, entry.digest, replaced_digest=initial_digest))
+
+
+def _varies_between_calls(entry_id: bytes, entry: CacheEntry) -> bool:
+    """Return whether an earlier call has put another value into the same entry of a cache."""
+    if entry.role is AttributeRole.METADATA:
+        return False  # metadata, such as a timestamp, is allowed to vary
+    remembered = _fills.get(entry_id)
+    return remembered is not None and remembered.digest != entry.digest
 
 
 def accept_if_only_fills(before: Fingerprint, after: Fingerprint) -> bool:

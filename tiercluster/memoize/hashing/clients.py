@@ -201,10 +201,11 @@ class Settings:
 
             if self._is_setting(cls, name, role, value):
                 setting = self._describe_attribute(name, value)
-                if setting is not None:
+                if setting is not None:  # None stands for a lock, a pool or the like
                     description.append([name, setting])
             elif role in (AttributeRole.STATE, AttributeRole.CACHED_PROPERTY):
-                # The user's code or a mock matters even here. The caller hashes it separately.
+                # This is internal state, but it may hide a mock or a hook of the user's. Collect
+                # those, so that the caller can hash them.
                 self.external_objects += _find_user_and_native_objects(
                     value, self._client_class, MAX_DEPTH
                 )
@@ -372,17 +373,16 @@ def _find_user_and_native_objects(value: Any, client_class: type, max_depth: int
     if has_base(cls, _TRANSPORT_CLASSES):  # a lock, an event loop, an SSL context, etc.
         return []
 
-    # Descend only into containers, and into the helper objects of the client's library.
+    # Search only inside containers, and inside the helper objects of the client's library.
     if cls is dict:
         children = list(islice(value.values(), MAX_OPTIONS))
     elif cls in (list, tuple):
         children = list(value[:MAX_OPTIONS])
-    elif not _is_part_of_client(value, client_class):
-        return [value] if _is_user_mock_or_native(value) else []
-    elif may_be_client(cls):
-        return []  # a reference back to a client
+    elif _is_part_of_client(value, client_class):
+        refers_back_to_client = may_be_client(cls)
+        children = [] if refers_back_to_client else list(attributes(value).values())
     else:
-        children = list(attributes(value).values())
+        return [value] if _is_user_mock_or_native(value) else []
 
     if max_depth <= 0:
         return []

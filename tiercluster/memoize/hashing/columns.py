@@ -340,9 +340,8 @@ class _HashedViews:
         self.element_count = 0
 
 
-_views: dict[
-    int, _HashedViews
-] = {}  # by the id of the array that owns the memory, while that lives
+# By the id of the array that owns the memory, for as long as that array lives.
+_views: dict[int, _HashedViews] = {}
 
 
 def digest_of_object_array(array: Any, hash_elements: Callable[[Column], bytes]) -> bytes:
@@ -367,24 +366,27 @@ def digest_of_object_array(array: Any, hash_elements: Callable[[Column], bytes])
     if previous is not None and previous.pointer_checksum == checksum([array.ravel()]):
         return previous.digest
 
-    outdated = views.by_layout.pop(layout, None)
-    if outdated is not None:
+    # Forget the outdated hash, if there is one.
+    if views.by_layout.pop(layout, None) is not None:
         views.element_count -= array.size
 
     copy = array.flatten()
-    elements = copy.tolist()
+    array_digest, is_reusable = _hash_objects(copy.tolist(), hash_elements)
+    if is_reusable:
+        # The copy keeps the elements alive, so that no other object can get one of their addresses.
+        views.by_layout[layout] = _HashedView(copy, checksum([copy]), array_digest)
+        views.element_count += array.size
+    return array_digest
+
+
+def _hash_objects(elements: Column, hash_elements: Callable[[Column], bytes]) -> tuple[bytes, bool]:
+    """Return the hash of an array's elements, and whether all of them are immutable."""
     types = set(map(type, elements))
     if types <= PRIMITIVES:
         result = digest(digest_of_primitives(batch, types) for batch in batches(elements))
     else:
         result = hash_elements(elements)
-
-    if _are_immutable(elements, types):
-        # The copy keeps the elements alive, so that no other object can get one of their addresses.
-        pointer_checksum = checksum([copy])
-        views.by_layout[layout] = _HashedView(copy, pointer_checksum, digest=result)
-        views.element_count += array.size
-    return result
+    return result, _are_immutable(elements, types)
 
 
 def _hashed_views_of(array: Any) -> _HashedViews:

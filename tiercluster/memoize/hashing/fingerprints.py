@@ -107,6 +107,7 @@ MAX_INLINE: Final = 16  # a container of this many primitives is described anew 
 LRU_CACHE_WRAPPER: Final[type] = type(cache(len))  # what `functools.lru_cache` returns
 
 _PICKLE_PROTOCOL = 4
+_WHOLE_ATTRIBUTE = ()  # the `_DeferredEntry.key` of a cache that is not a dict of results
 _INLINE_CONTAINERS = frozenset((tuple, list, dict, set))
 _DICT_TYPES = (dict, OrderedDict, defaultdict)
 _METHOD_DESCRIPTORS = (MethodDescriptorType, WrapperDescriptorType, ClassMethodDescriptorType)
@@ -225,15 +226,17 @@ class _Graph:
 
         # The internal caches of objects, such as cached properties, are hashed after the walk.
         self.deferred_cache_entries: list[_DeferredEntry] = []
-        # When each object with such a cache was visited, given as the ``object_count`` at the time.
-        self.first_visits_of_cache_owners: dict[int, int] = {}  # by id
+
+        # Two objects that differ only in those caches get the same description. So to tell
+        # ``[a, a]`` from ``[a, b]``, we note when (at which ``object_count``) each was visited.
+        self.first_visits_of_cache_owners: dict[int, int] = {}  # by the id of the object
         self.repeated_cache_owners: list[tuple[int, int]] = []  # (later visit, first visit)
 
         # Further findings, which are returned with the hash.
         self.mutable_objects: list[Any] = []  # lists, dicts and the like, once for each occurrence
-        self.user_objects: list[ObjectSnapshot] = []
-        self.stream_positions: list[StreamPosition] = []
-        self.unsorted_matrix_digests: list[bytes] = []
+        self.user_objects: list[ObjectSnapshot] = []  # to name a changed attribute in a warning
+        self.stream_positions: list[StreamPosition] = []  # of each `BytesIO` and `StringIO`
+        self.sparse_matrix_digests: list[bytes] = []  # of each SciPy matrix, in its present order
         self.environment: list[tuple[str, str | None]] = []  # the variables that the value names
 
     def enqueue(self, value: Any, context: _Context) -> list[Any]:
@@ -487,10 +490,10 @@ class Hasher:
         """
         graph = self._graph
         value_id = id(value)
-        may_have_been_visited = (
-            value_id in graph.descriptions or self._earlier_references or self._enclosing_graphs
-        )
-        if may_have_been_visited:
+
+        # Hot path: look for an earlier description only if there can be one.
+        has_hashed_other_values = self._earlier_references or self._enclosing_graphs
+        if value_id in graph.descriptions or has_hashed_other_values:
             previous = self._find_previous_description(value_id)
             if previous is not None:
                 return previous
@@ -513,8 +516,8 @@ class Hasher:
         if contains_caches:
             graph.first_visits_of_cache_owners[value_id] = position_in_walk
 
-        # If the object contains itself, it has got a serial number as its description by now.
-        if value_id not in graph.descriptions:
+        has_serial_number = value_id in graph.descriptions  # it has turned out to contain itself
+        if not has_serial_number:
             graph.descriptions[value_id] = ["value", digest_of(description)]
             graph.kept_alive.append(value)
         return graph.descriptions[value_id]
@@ -918,7 +921,8 @@ class Hasher:
         has_type_arguments = cls.__dictoffset__ and _any_has_key(map(vars, records), ALIAS)
         if has_type_arguments:  # as instances of ``Box[int]`` have
             return None
-        if issubclass(cls, dict | tuple) and sum(map(len, records)) > max_length:
+        has_too_many_items = issubclass(cls, dict | tuple) and sum(map(len, records)) > max_length
+        if has_too_many_items:
             return None
 
         try:
@@ -940,8 +944,8 @@ class Hasher:
         # Without ``__eq__``, code can tell an object from an equal copy. So each object gets a
         # serial number, by which it is recognized if it occurs again.
         if is_compared_by_identity(cls):
-            may_be_sentinel = not all(attribute_dicts)  # an object without any attributes
-            if may_be_sentinel or not self._are_all_new(records):
+            has_empty_object = not all(attribute_dicts)  # a sentinel needs a rule of its own
+            if has_empty_object or not self._are_all_new(records):
                 return None
             self._assign_numbers(records)
         return [*attribute_columns, other_contents]
@@ -1005,14 +1009,17 @@ class Hasher:
         ``name`` and ``value`` are those of the attribute that holds the cache. A dict of earlier
         results is queued item by item, and any other cache as a whole.
         """
-        # A dict's key is wrapped in a tuple, so that ``()`` can mean "the whole attribute".
+        is_not_loaded = value is None and role is not AttributeRole.CACHED_PROPERTY
+        if is_not_loaded:
+            return  # only a cached property can have None as its real result
+
+        # A dict's key is wrapped in a tuple, so that no key can be mistaken for `_WHOLE_ATTRIBUTE`.
         keys_and_values: list[tuple[tuple[Any, ...], Any]]
-        if role is AttributeRole.MEMO and type(value) in _DICT_TYPES:
+        is_dict_of_results = role is AttributeRole.MEMO and type(value) in _DICT_TYPES
+        if is_dict_of_results:
             keys_and_values = [((key,), item) for key, item in list(value.items())]
-        elif value is None and role is not AttributeRole.CACHED_PROPERTY:
-            return  # None means "not loaded yet", except as the result of a cached property
         else:
-            keys_and_values = [((), value)]
+            keys_and_values = [(_WHOLE_ATTRIBUTE, value)]
 
         graph = self._graph
         for key, item in keys_and_values:
@@ -1064,13 +1071,13 @@ class Hasher:
         caches.all_entries.update(fingerprint.cache_entries)  # it may have caches of its own
 
         filled_by_function = find_fill(entry_id, entry)
-        if filled_by_function is None:
+        if filled_by_function is None:  # the program may have assigned it, so it goes into the key
             caches.entries_in_key.append([entry_id, fingerprint.digest])
             caches.first_error = caches.first_error or fingerprint.hashing_error
             self._merge_child(child)
         elif filled_by_function.replaced_digest:
-            # The function has overwritten a placeholder, such as ``_is_loaded = False``. Use the
-            # placeholder's hash, so that the key stays the same.
+            # The function has overwritten an initial value, such as ``_is_loaded = False``. Use the
+            # hash of that initial value, so that the key stays the same.
             caches.entries_in_key.append([entry_id, filled_by_function.replaced_digest])
 
     def _hash_with_volatile_state(
@@ -1086,12 +1093,12 @@ class Hasher:
         stream_offsets = [position.offset for position in graph.stream_positions]
         volatile_state = [
             caches,
-            self._find_shared_objects(),
-            graph.environment,
+            self._find_shared_objects(),  # ``f(a, a)`` differs from ``f(a, a.copy())``
+            graph.environment,  # the values of the environment variables that the value names
             stream_offsets,
-            *graph.unsorted_matrix_digests,
+            *graph.sparse_matrix_digests,  # SciPy may sort a matrix in place while reading it
         ]
-        if not any(volatile_state):
+        if not any(volatile_state):  # most values have none of these
             return digest_without_caches
         return digest_of([digest_without_caches, volatile_state])
 
@@ -1139,12 +1146,9 @@ class Hasher:
         if is_from_torch and hasattr(value, "requires_grad"):
             self.has_tensors = True
 
-        # An array of Python objects holds only pointers, so hash the objects themselves.
-        if type_name == "numpy.ndarray" and value.dtype.kind == "O" and not value.dtype.metadata:
-            hash_elements = partial(self._hash_separately, hash_by={})
-            digest = columns.digest_of_object_array(value, hash_elements)
-            is_fortran_order = value.flags.fnc
-            return [type_name, value.shape, is_fortran_order, digest]
+        is_numpy_array = type_name == "numpy.ndarray"
+        if is_numpy_array and value.dtype.kind == "O" and not value.dtype.metadata:
+            return self._describe_object_array(value)
 
         cls: type = type(value)
         serializer = library_shape(cls)  # knows how to split this type into its components
@@ -1163,6 +1167,13 @@ class Hasher:
             return self._describe_sparse_matrix(type_name, value, split, unsorted_digest=digest)
         return [type_name, digest]
 
+    def _describe_object_array(self, array: Any) -> list[Any]:
+        """Describe a numpy array of Python objects. It holds only pointers, so hash the objects."""
+        hash_elements = partial(self._hash_separately, hash_by={})
+        digest = columns.digest_of_object_array(array, hash_elements)
+        is_fortran_order = array.flags.fnc
+        return ["numpy.ndarray", array.shape, is_fortran_order, digest]
+
     def _describe_sparse_matrix(
         self,
         type_name: str,
@@ -1175,7 +1186,7 @@ class Hasher:
         SciPy sorts the indices in place during many read-only operations, which must not look like
         a mutation. The hash of the matrix as it is, ``unsorted_digest``, still goes into the key.
         """
-        self._graph.unsorted_matrix_digests.append(unsorted_digest)
+        self._graph.sparse_matrix_digests.append(unsorted_digest)
 
         def hash_sorted_matrix() -> bytes:
             components = list(split(with_sorted_indices(matrix)))
@@ -1259,18 +1270,9 @@ class Hasher:
         wrapt_decorator = peek_attribute(wrapper, "_self_wrapper")
         functions = self._describe_items((wrapped, wrapt_decorator), max_depth)
 
-        # The wrapper's attributes are the decorator's options, except for private ones that its
-        # methods assign later. Those hold a cache or compiled code.
-        state = callables.wrapper_state(wrapper)
-        options = {
-            name: option
-            for name, option in state.attrs.items()
-            if not (name.startswith("_") and is_written(cls, name))
-        }
-        state = state._replace(attrs=options)
-        described_options = self._describe_state(
-            wrapper, state, _Context(OwnedBy.DECORATOR), max_depth
-        )
+        options = _decorator_options_of(wrapper)
+        context = _Context(OwnedBy.DECORATOR)
+        described_options = self._describe_state(wrapper, options, context, max_depth)
         return ["wrapper", cls.__name__, functions, described_options]
 
     def _add_definition(self, definition: Any, name: Symbol) -> str:
@@ -1422,19 +1424,19 @@ class Hasher:
         contents = self._describe_state(value, state, self._context_inside(value), max_depth)
 
         # An instance of ``Box[int]`` keeps that type in its ``__dict__``.
-        generic_alias = vars(value).get(ALIAS) if cls.__dictoffset__ else None
-        type_hint = generic_alias
-        if generic_alias:
-            type_hint = self.describe(type_structure(generic_alias), max_depth)
+        has_dict = cls.__dictoffset__ != 0
+        type_hint = vars(value).get(ALIAS) if has_dict else None
+        if type_hint:
+            type_hint = self.describe(type_structure(type_hint), max_depth)
 
-        # `_describe_class` refuses a class that neither its name nor its code can identify. That
-        # check is needed here, because attributes alone say nothing about the class.
         if state.is_read_directly or is_user_code(cls):
-            return ["object", self._describe_class(cls), contents, type_hint]
-
-        # The state came from a library's ``__reduce__``, which also names the object's constructor.
-        # That identifies the object, so any class will do.
-        return ["object", self.describe_any_class(cls), contents, type_hint]
+            # Attributes say nothing about the class, so refuse a class that we cannot identify.
+            class_description = self._describe_class(cls)
+        else:
+            # The state came from a library's ``__reduce__``, which also names the object's
+            # constructor. That identifies the object, so any class will do.
+            class_description = self.describe_any_class(cls)
+        return ["object", class_description, contents, type_hint]
 
     def _singleton_name(self, value: Any) -> str | None:
         """Return the name of a library's module-level object, such as ``polars.col``, or None."""
@@ -1606,6 +1608,23 @@ def _may_apply_to_any(hash_by: HashBy, classes: Iterable[type]) -> bool:
         return any(issubclass(cls, classes_with_rules) for cls in candidates)
     except TypeError:  # a protocol with attributes supports only `isinstance`
         return True
+
+
+def _decorator_options_of(wrapper: Any) -> State:
+    """Return the state of the object that a library's decorator has wrapped a function in.
+
+    The private attributes that the object's methods assign later are left out. They hold a cache
+    or compiled code, and not options.
+    """
+    cls: type = type(wrapper)
+    state = callables.wrapper_state(wrapper)
+
+    options = {}
+    for name, value in state.attrs.items():
+        is_internal = name.startswith("_") and is_written(cls, name)
+        if not is_internal:
+            options[name] = value
+    return state._replace(attrs=options)
 
 
 def _is_generated_for_user(cls: type) -> bool:

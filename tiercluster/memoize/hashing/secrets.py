@@ -177,7 +177,10 @@ def masked_attributes(attrs: dict[str, Any], left_out: dict[str, str]) -> dict[s
             continue
         if type(value) is not dict:
             result[name] = mask(value)
-        elif any(mask(item) is not item for item in value.values()):  # it holds a credential
-            # Other dicts are not copied, because the hash must show if a dict occurs twice.
+            continue
+
+        # Copy a dict only if necessary, because the hash must show if one dict occurs twice.
+        holds_credential = any(mask(item) is not item for item in value.values())
+        if holds_credential:
             result[name] = {header: mask(item) for header, item in value.items()}
     return result

@@ -46,9 +46,8 @@ from tiercluster.values.shape_registry import registered_shape
 from .cache_attributes import AttributeRole, cache_roles, names_in_library
 from .columns import PRIMITIVES, SCALARS
 
-MAX_DATA_DEPTH: Final = (
-    6  # a deeper attribute that a pickle omits is taken for a library's machinery
-)
+# A deeper attribute that a pickle omits is taken for a library's machinery.
+MAX_DATA_DEPTH: Final = 6
 
 _PICKLE_PROTOCOL = 4  # protocol 5 hands out buffers instead of values
 _NEW_ARGS_METHODS = ("__getnewargs_ex__", "__getnewargs__")
@@ -99,16 +98,16 @@ def state_of(value: Any) -> State:
     if base is object and is_user_code(cls) and _is_immutable_class(cls):
         return _state_of_immutable(value)
 
-    # A pure Python object keeps all its state in attributes.
-    if _has_no_native_data(base):
-        if is_user_code(cls):  # its ``__getstate__`` may omit attributes that affect results
-            return _state_from_attributes(value)
-        if not _customizes_pickling(cls):
-            return _state_from_attributes(value)
+    # A pure Python object keeps all its state in attributes. Read those directly, unless a library
+    # says how to pickle the object. The user's own ``__getstate__`` may omit state that matters.
+    is_pure_python = _has_no_native_data(base)
+    if is_pure_python and (is_user_code(cls) or not _customizes_pickling(cls)):
+        return _state_from_attributes(value)
 
     # Otherwise, rely on what the library would pickle.
     state = _state_from_pickle_protocol(value)
-    if base.__module__ == "pandas._libs.tslibs.offsets":  # their pickle omits the holiday calendar
+    is_pandas_offset = base.__module__ == "pandas._libs.tslibs.offsets"
+    if is_pandas_offset:  # its pickle omits the holiday calendar
         return State(state.attrs, extras=(*state.extras, calendar_of(value)))
     return state
 
@@ -548,25 +547,29 @@ def _data_missing_from_pickle(
     if not missing_names:
         return {}
 
-    # Skip a value that the pickle has under another name, or as an argument of the constructor.
+    pickled_ids = _ids_of_pickled_objects(reduction, hashed)
+    skipped_names = set(cache_roles(cls, tuple(attrs)))  # caches differ among equal objects
+    if type(hashed.get("__dict__")) is dict:  # pydantic pickles its fields under this key
+        skipped_names.update(hashed["__dict__"])
+
+    missing_data = {}
+    for name in missing_names:
+        is_pickled_elsewhere = id(attrs[name]) in pickled_ids  # as under another name
+        if name in skipped_names or is_pickled_elsewhere:
+            continue
+        if _PROCESS_SPECIFIC_NAME.search(name):  # such as ``_pid`` or ``_fd``
+            continue
+        if _holds_only_data(attrs[name], MAX_DATA_DEPTH):
+            missing_data[name] = attrs[name]
+    return missing_data
+
+
+def _ids_of_pickled_objects(reduction: _Reduction, hashed: Mapping[str, Any]) -> set[int]:
+    """Return the ids of the constructor's arguments, the pickled state and the hashed values."""
     pickled = [*(reduction.arguments or ()), *hashed.values(), reduction.state]
     if type(reduction.state) is tuple:
         pickled += reduction.state
-    pickled_ids = {id(part) for part in pickled if type(part) not in PRIMITIVES}
-
-    # Skip caches, which differ among equal objects, and what pydantic pickles under "__dict__".
-    skipped_names = set(cache_roles(cls, tuple(attrs)))
-    if type(hashed.get("__dict__")) is dict:
-        skipped_names.update(hashed["__dict__"])
-
-    return {
-        name: attrs[name]
-        for name in missing_names
-        if name not in skipped_names
-        and id(attrs[name]) not in pickled_ids
-        and not _PROCESS_SPECIFIC_NAME.search(name)  # such as ``_pid`` or ``_fd``
-        and _holds_only_data(attrs[name], MAX_DATA_DEPTH)
-    }
+    return {id(part) for part in pickled if type(part) not in PRIMITIVES}
 
 
 def _holds_only_data(value: Any, max_depth: int) -> bool:

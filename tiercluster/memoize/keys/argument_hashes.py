@@ -105,13 +105,12 @@ class ArgumentHasher:
             if type(argument.value) not in PRIMITIVES:  # it is hashed again after the run
                 mutable_arguments.append((argument, fingerprint))
 
-            # `invalidate` finds results by their prefix, which must therefore be stable. So the
-            # prefix omits default values, which may be edited, and caches such as cached
-            # properties.
-            if argument.default is Parameter.empty or not self._is_default(argument, fingerprint):
-                prefix_parts.append(
-                    (argument.position_or_keyword, fingerprint.digest_without_caches)
-                )
+            # `invalidate` finds results by their prefix, so the prefix must be stable. It omits
+            # default values, which may be edited, and caches such as cached properties.
+            has_default = argument.default is not Parameter.empty
+            if has_default and self._is_default(argument, fingerprint):
+                continue
+            prefix_parts.append((argument.position_or_keyword, fingerprint.digest_without_caches))
 
         call.group_prefix = self.key_prefix(prefix_parts)
         call.hashed_arguments = [mutable_arguments]  # only a batch has several such lists

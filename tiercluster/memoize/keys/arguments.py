@@ -174,25 +174,27 @@ class Parameters:
             name = parameter.name
             value = values[name]
 
-            if parameter.kind not in VARIADIC:
+            if parameter.kind not in VARIADIC:  # an ordinary parameter
                 position_or_keyword = self._positions_or_keywords[position]
                 arguments.append(Argument(position_or_keyword, name, value, parameter.default))
-                continue
-
-            # ``ignore=["kwargs"]`` leaves out all of the function's own ``**kwargs``. It must not
-            # apply to a decorator's ``wrapper(*args, **kwargs)``, where those hold every argument.
-            if name in self._ignored and self._wrapper_signature == self._wrapped_signature:
-                continue
-
-            if parameter.kind is Parameter.VAR_KEYWORD:
+            elif name in self._ignored and self._has_own_variadics():
+                continue  # ``ignore=["kwargs"]`` leaves out all the items
+            elif parameter.kind is Parameter.VAR_KEYWORD:  # ``**kwargs``
                 arguments += [Argument(keyword, keyword, item) for keyword, item in value.items()]
-            else:
+            else:  # ``*args``
                 # If a decorator passes ``*args`` on unchanged, the items can be named after the
                 # parameters of the function that it wraps.
                 wrapped = self._wrapped_signature
                 can_name_items = not self._are_args_shifted and fits(wrapped, args, kwargs)
                 arguments += self._expand_star_args(name, value, position, can_name_items)
         return arguments
+
+    def _has_own_variadics(self) -> bool:
+        """Return whether ``*args`` and ``**kwargs`` are the function's own, not a decorator's.
+
+        In a decorator's ``wrapper(*args, **kwargs)``, they hold every argument of the call.
+        """
+        return self._wrapper_signature == self._wrapped_signature
 
     def _expand_star_args(
         self, parameter_name: str, values: Sequence[Any], first_position: int, is_matched: bool

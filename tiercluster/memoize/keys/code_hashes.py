@@ -161,18 +161,21 @@ class CodeHasher:
 
         all_code = list(code_so_far)
         for _, definition in sorted_definitions:
-            if id(definition) not in batch_cache:
-                batch_cache[id(definition)] = self._analyze_passed_code(definition, all_code)
-            self.check_fully_hashed(batch_cache[id(definition)])
-            all_code.append(batch_cache[id(definition)])
+            analysis = batch_cache.get(id(definition))
+            if analysis is None:
+                analysis = self._analyze_passed_code(definition, all_code)
+                batch_cache[id(definition)] = analysis
+            self.check_fully_hashed(analysis)
+            all_code.append(analysis)
 
         digests = {}
         for symbol, definition in sorted_definitions:
+            code_digest = batch_cache[id(definition)].digest
+
             # A notebook may define ``Order`` twice with the same code. An instance of the old class
             # fails ``isinstance(order, Order)``, and so needs a key of its own. To tell the classes
             # apart, also hash the names by which the code refers to this very class object.
             names_in_code = [code.definitions.class_labels.get(id(definition)) for code in all_code]
-            code_digest = batch_cache[id(definition)].digest
             digests[Symbol(SymbolKind.CODE, symbol)] = digest_of([code_digest, names_in_code])
         return all_code, digests
 
@@ -305,7 +308,7 @@ class CodeHasher:
     def find_code_outside_key(
         self, call: Call, definitions: Iterable[tuple[str, ...]]
     ) -> Iterator[HiddenInput]:
-        """Yield a complaint for each class or function that a run has used, but its key lacks.
+        """Yield a hidden input for each class or function that a run has used, but its key lacks.
 
         For example, a pickled model names the user's transformer class. Loading the model runs that
         class's code, although the cached function never mentions it. An edit would go unnoticed.
@@ -320,22 +323,29 @@ class CodeHasher:
                 continue
 
             defining_module = module_name(vars(module))
+            if _is_definition_in_key(call, defining_module, qualname):
+                continue
+
             name = qualname.rpartition(".")[2]
             full_name = f"{defining_module}.{qualname}"
-
-            # The name does not tell whether it is a class or a function, so look for both.
-            as_class = Symbol(SymbolKind.CLASS, f"{defining_module}.{name}")
-            as_function = Symbol(SymbolKind.FUNCTION, full_name)
-            is_in_key = any(
-                as_class in code.digests_by_symbol or as_function in code.digests_by_symbol
-                for code in call.reachable_code
-            )
-            if not is_in_key and not self._settings.tracking.is_untracked(name, full_name):
+            if not self._settings.tracking.is_untracked(name, full_name):
                 yield HiddenInput(
                     f"it finds {full_name} through a pickle or by name, so tiercluster cannot "
                     "check that code for edits",
                     f"Pass depends_on=[{qualname}]",
                 )
+
+
+def _is_definition_in_key(call: Call, module: str, qualname: str) -> bool:
+    """Return whether a call's key covers the class or function of this name."""
+    # The name does not tell whether it is a class or a function, so look for both.
+    name = qualname.rpartition(".")[2]
+    as_class = Symbol(SymbolKind.CLASS, f"{module}.{name}")
+    as_function = Symbol(SymbolKind.FUNCTION, f"{module}.{qualname}")
+    return any(
+        as_class in code.digests_by_symbol or as_function in code.digests_by_symbol
+        for code in call.reachable_code
+    )
 
 
 def _with_most_summaries(reaches: Sequence[Reach]) -> Reach | None:

@@ -90,13 +90,16 @@ class DefaultKeys:
         self.settings = settings
         self._watch_option = watch
 
+        # Each of these hashes one kind of input for the key.
         self.arguments = ArgumentHasher(settings)
         self.code = CodeHasher(settings)
         self.external = ExternalInputs(settings)
         self.libraries = LibraryInputs(settings, self.code)
-        # This checker is for use without a call, so it knows no environment variables that the code
-        # names. `dict` serves as the function that returns those.
-        self.input_checker = InputChecker(settings.checkout, settings.tracking.untracked, dict)
+
+        # This tells whether the inputs of a stored result have changed. It is for use without a
+        # call, so it knows of no environment variables that a call's code names.
+        untracked = settings.tracking.untracked
+        self.input_checker = InputChecker(settings.checkout, untracked, _no_variables)
 
         # The same call may have several stored results (*variants*), computed from different files
         # or environments. Only the first is read, until the function is known to have others.
@@ -395,9 +398,8 @@ class DefaultKeys:
             call.modules = shared.modules
             call.arguments = (argument, *other_arguments)
             if type(item) not in PRIMITIVES:
-                call.hashed_arguments = [
-                    [(argument, fingerprint)]
-                ]  # to detect if the function mutates it
+                # Keep the hash, to detect if the function mutates the item.
+                call.hashed_arguments = [[(argument, fingerprint)]]
                 call.modules = shared.modules | hasher.modules
 
             # If the item holds code, paths or tensors, or is also in a variable, its key says so.
@@ -504,22 +506,26 @@ class DefaultKeys:
         """
         shared_key_suffix = str(call.key).removeprefix(call.group_prefix)
         shared_code = call.reachable_code
+
+        # 1. Hash the item's code, and PyTorch's settings if the item has tensors. For now, the call
+        # lists only the item's code, so that the shared code's files are not read for each item.
         all_code, code_digests = self.code.hash_definitions(
             contents.definitions, shared_code, code_cache
         )
-        digests = {**call.inputs, **code_digests}
-
-        # 1. Derive a key from the item alone. Meanwhile, the call lists only the item's own code,
-        # so that the files of the shared code are not read again for each item.
-        call.reachable_code = all_code[len(shared_code) :]
+        item_code = all_code[len(shared_code) :]
+        call.reachable_code = item_code
         call.paths = contents.paths
         call.has_tensors = contents.has_tensors
+
+        digests = {**call.inputs, **code_digests}
         if call.uses_tensors:
             digests[_TORCH_MODE] = digest_of(torch_state)
+
+        # 2. Add the item's files and ``depends_on``. That gives a key for the item alone.
         call.inputs = digests | self.external.evaluate_dependencies(call)
         item_key = self.complete(call).key
 
-        # 2. Combine that key with the part that all items share.
+        # 3. Combine that key with the part that all items share, and list the shared code again.
         call.key = _format_key(call, digest_of([shared_key_suffix, item_key]))
         call.reachable_code = all_code
 
@@ -631,6 +637,10 @@ class DefaultKeys:
             for name, value in variables.items()
             if not self.settings.tracking.is_untracked(name, f"env:{name}")
         }
+
+
+def _no_variables() -> dict[str, str]:
+    return {}
 
 
 def _format_key(call: Call, inputs_digest: bytes) -> str:

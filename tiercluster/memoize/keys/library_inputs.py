@@ -72,16 +72,13 @@ class _Checklist:
         # What to hash besides patches: settings, environment variables, compiled code, docstrings.
         self.setting_groups = global_settings.groups_for(third_party, self._names)
         self.variables = KeyVariables(third_party) if third_party else None
-        self.extension_digests = {
-            symbol: digest
-            for symbol, digest in hash_extension_modules(modules).items()
-            if not tracking.is_untracked(symbol.name, f"package:{symbol.name}")
-        }
+        self.extension_digests = _hash_tracked_extensions(modules, tracking)
         self.has_docstring_reader = any(map(may_read_docstrings, packages))
 
         # Where to look for patches. That includes pandas even if the code never imports it, since a
         # library or a pickle may return a DataFrame.
-        self._packages = third_party | (packages & sys.stdlib_module_names)
+        standard_library = packages & sys.stdlib_module_names
+        self._packages = third_party | standard_library
         may_get_any_object = bool(third_party) or "pickle" in packages
         self._other_packages = _ACCESSOR_LIBRARIES if may_get_any_object else ()
 
@@ -89,12 +86,15 @@ class _Checklist:
         self.guards = Guards()
         self._guard_against_new_patches(uses, modules, third_party)
         self.patches = self.find_patches()
+        self._guard_against_replaced_patches()
+        self.has_guards = not self.guards.is_empty
+
+        self.patch_code = [(patch.label, patch.content) for patch in self.patches]
+
+    def _guard_against_replaced_patches(self) -> None:
         for patch in self.patches:
             read_member = partial(vars(patch.owner).get, patch.name)
             self.guards.expect(read_member, read_member())
-
-        self.patch_code = [(each.label, each.content) for each in self.patches]
-        self.has_guards = not self.guards.is_empty
 
     def _guard_against_new_patches(
         self, uses: Sequence[LibraryUse], modules: set[str], libraries: set[str]
@@ -136,28 +136,19 @@ class LibraryInputs:
         Raises:
             NoKey: A setting, or a variable of a patch, cannot be hashed.
         """
-        # Find out what has to be hashed for the libraries that the call's code uses.
-        digests: dict[Symbol, bytes] = {}
+        # The checklist says what has to be hashed for the libraries that the call's code uses.
         for code in call.reachable_code:  # hot path: a generator would slow each hit down
             call.libraries += (code.library_use,)
         checklist = self._checklist_for(call)
 
-        # A patch may use further libraries, which may have patches too. So repeat this until no
-        # more turn up. Each round hashes all patches so far, and replaces the previous hashes.
-        hashed_patch_count = 0
-        while len(checklist.patch_code) > hashed_patch_count:
-            hashed_patch_count = len(checklist.patch_code)
-            call.reachable_code, digests = self._code.hash_definitions(
-                {_PATCH_CODE: checklist.patch_code}, call.reachable_code, batch_cache={}
-            )
-            code_of_patches = call.reachable_code[-1]
-            call.libraries += (code_of_patches.library_use,)
-            checklist = self._checklist_for(call)
+        digests: dict[Symbol, bytes] = {}
+        if checklist.patch_code:
+            digests, checklist = self._hash_patches(call, checklist)
 
         if checklist.extension_digests:  # of compiled extension modules
             digests |= checklist.extension_digests
 
-        if checklist.variables is not None:
+        if checklist.variables is not None:  # the environment variables that the libraries read
             for name, digest in checklist.variables.read().items():
                 if not self._settings.tracking.is_untracked(name, f"env:{name}"):
                     digests[Symbol(SymbolKind.OTHER, f"environment variable {name}")] = digest
@@ -173,6 +164,32 @@ class LibraryInputs:
         if checklist.has_docstring_reader and (docstrings := _docstrings_in(call.reachable_code)):
             digests[_DOCSTRINGS] = digest_of(docstrings)
         return digests
+
+    def _hash_patches(
+        self, call: Call, checklist: _Checklist
+    ) -> tuple[dict[Symbol, bytes], _Checklist]:
+        """Hash the user's monkey patches, and add their code and their libraries to the call.
+
+        A patch may use further libraries, which may have patches too. So we repeat the search until
+        no more patches turn up.
+
+        Returns:
+            The hashes, and a new checklist that also covers the libraries that the patches use.
+        """
+        while True:
+            # Each round hashes all the patches so far, and so replaces the previous hashes.
+            patches = checklist.patch_code
+            call.reachable_code, digests = self._code.hash_definitions(
+                {_PATCH_CODE: patches}, call.reachable_code, batch_cache={}
+            )
+
+            code_of_patches = call.reachable_code[-1]
+            call.libraries += (code_of_patches.library_use,)
+            checklist = self._checklist_for(call)
+
+            has_found_more = len(checklist.patch_code) > len(patches)
+            if not has_found_more:
+                return digests, checklist
 
     def _checklist_for(self, call: Call) -> _Checklist:
         checklist = self._checklists.get(call.libraries)
@@ -241,6 +258,15 @@ class LibraryInputs:
         after = self._hash_settings(settings)
         differences = before.items() ^ after.items()
         return sorted({symbol.name for symbol, _digest in differences})
+
+
+def _hash_tracked_extensions(modules: set[str], tracking: Tracking) -> dict[Symbol, bytes]:
+    """Hash the compiled extensions among these modules, except those in ``untracked=``."""
+    return {
+        symbol: digest
+        for symbol, digest in hash_extension_modules(modules).items()
+        if not tracking.is_untracked(symbol.name, f"package:{symbol.name}")
+    }
 
 
 def _is_in_key(patch: MonkeyPatch, call: Call) -> bool:

@@ -92,26 +92,18 @@ class Loaders:
         """
         self._watch = watch
         self._inheritance = inheritance
-        self._hits_before: dict[Any, int] = {}
-        self._changes_before: dict[Any, int] = {}
+        self._hits_before: dict[Any, int] = {}  # how often each helper had returned an old value
+        self._changes_before: dict[Any, int] = {}  # how often its values had been modified
 
         for memoized in _memoized_functions_of(call):
             info = memoized.cache_info()
             self._hits_before[memoized] = info.hits
+            _bring_history_up_to_date(memoized, value_count=info.currsize, misses=info.misses)
 
-            # The history lists the files that the helper has read. It ends with `cache_clear`.
-            history = _histories.setdefault(memoized, _History())
-            was_cleared = info.currsize == 0 or info.misses < history.misses_after_last_call
-            if was_cleared:
-                history = _histories[memoized] = _History()
-
-            # If it has run since the last cached call, we did not see which files it read.
-            if info.currsize > 0 and info.misses != history.misses_after_last_call:
-                history.has_run_outside_cached_calls = True
-
-            # Hash its values, to notice if the run modifies them.
+            # Hash the helper's values, to notice if the run modifies them.
             values = memo_values.values_of(memoized, hash_by={})
-            values.update(memoized, is_by_cached_call=bool(RUNNING))
+            is_inside_cached_call = bool(RUNNING)
+            values.update(memoized, is_by_cached_call=is_inside_cached_call)
             self._changes_before[memoized] = values.change_count
 
     def record(
@@ -170,27 +162,23 @@ class Loaders:
         Returns:
             The reasons, if any, why changes to the helper's values would go unnoticed.
         """
+        # The helper's counters show what it has done during the run.
         info = memoized.cache_info()
         history = _histories.setdefault(memoized, _History(has_run_outside_cached_calls=was_filled))
         has_loaded_new_value = info.misses != history.misses_after_last_call
         has_returned_old_value = info.hits > self._hits_before.get(memoized, 0)
 
-        # Hash its values again. New ones are this run's if we know which ones it had before.
-        are_earlier_values_known = memoized in self._hits_before or not was_filled
-        values = memo_values.values_of(memoized, hash_by={})
-        changes_before = self._changes_before.get(memoized, values.change_count)
-        values.update(
-            memoized,
-            is_by_cached_call=are_earlier_values_known,
-            may_change_new_values=has_loaded_new_value and _changes_values_of(call, memoized),
+        values, were_values_modified = self._hash_values_again(
+            call, memoized, was_filled=was_filled, has_loaded_new_value=has_loaded_new_value
         )
 
         if has_returned_old_value:  # The files that it has read earlier are inputs of this run.
             self._add_earlier_inputs(history)
 
         hidden_inputs: list[HiddenInput] = []
-        if has_returned_old_value or has_loaded_new_value:
-            if values.change_count > changes_before:  # The run has modified a value.
+        was_called = has_returned_old_value or has_loaded_new_value
+        if was_called:
+            if were_values_modified:
                 hidden_inputs.append(_describe_change(memoized))
             hidden_inputs += self._record_values(memoized, values, history)
             self._record_folders_in(values)
@@ -199,6 +187,31 @@ class Loaders:
         self._remember_inputs(history, [innermost(memoized)], arguments)
         history.misses_after_last_call = info.misses
         return hidden_inputs
+
+    def _hash_values_again(
+        self, call: Call, memoized: Any, *, was_filled: bool, has_loaded_new_value: bool
+    ) -> tuple[memo_values.MemoValues, bool]:
+        """Hash the values of a `functools.cache` helper after a run.
+
+        ``was_filled`` says that the helper was discovered only during the run, but had values
+        before.
+
+        Returns:
+            The hashed values, and whether the run has modified any of them.
+        """
+        values = memo_values.values_of(memoized, hash_by={})
+        changes_before = self._changes_before.get(memoized, values.change_count)
+
+        # We can attribute the new values to this run only if we know which ones were there before.
+        was_hashed_before_run = memoized in self._hits_before
+        are_earlier_values_known = was_hashed_before_run or not was_filled
+
+        values.update(
+            memoized,
+            is_by_cached_call=are_earlier_values_known,
+            may_change_new_values=has_loaded_new_value and _changes_values_of(call, memoized),
+        )
+        return values, values.change_count > changes_before
 
     def _record_folders_in(self, values: memo_values.MemoValues) -> None:
         """Record the folders that a helper's values name, since native code may have got them."""
@@ -260,35 +273,66 @@ class Loaders:
         """
         name = memo_values.name_of(memoized)
         short_name = name.rpartition(".")[2]
-        untracked_entry = f"loaded:{short_name}"  # with this in ``untracked=``, the user opts out
-
-        # A large cache is not hashed. That is safe if its values are immutable, and if either we
-        # saw them all being loaded, or the helper only calculates.
-        is_large = memoized.cache_info().currsize > memo_values.MAX_ENTRIES
-        has_too_many = values.has_too_many  # it is large, and has mutable values
-        if is_large and history.has_run_outside_cached_calls:
-            has_too_many |= not memo_values.depends_only_on_arguments(memoized)
-
+        has_too_many = _has_too_many_to_check(memoized, values, history)
         hashes_by_key = dict(values.valid_states())
-        if not (hashes_by_key or has_too_many):
-            return
-        if self._watch.exclusions.excludes_name(untracked_entry):
-            return
+        if not hashes_by_key and not has_too_many:
+            return  # there is nothing to record or to report
+        if self._watch.exclusions.excludes_name(f"loaded:{short_name}"):
+            return  # the user has opted out with ``untracked=``
+
         self._watch.memo_values.update(
             {(name, key): hashes for key, hashes in hashes_by_key.items()}
         )
 
         if has_too_many:
             problem = f"more than {memo_values.MAX_ENTRIES} values, too many to check for changes"
+            yield _describe_uncheckable(short_name, problem)
         elif memo_values.UNHASHABLE in values.current_states().values():
             problem = "values from outside any cached call, which cannot be checked"
-        else:
-            return
-        yield HiddenInput(
-            f"{short_name} holds {problem}",
-            f"List the files that {short_name} reads in depends_on=, and never change its values",
-            name=untracked_entry,
-        )
+            yield _describe_uncheckable(short_name, problem)
+
+
+def _bring_history_up_to_date(memoized: Any, *, value_count: int, misses: int) -> None:
+    """Record what has happened to a `functools.cache` helper since the last cached call.
+
+    The helper's history lists the files that it has read. The program may since have cleared the
+    helper's cache, or called the helper directly. The counters from ``cache_info()`` show both.
+    """
+    history = _histories.setdefault(memoized, _History())
+
+    was_cleared = value_count == 0 or misses < history.misses_after_last_call
+    if was_cleared:  # its old values are gone, so their files no longer matter
+        history = _History()
+        _histories[memoized] = history
+
+    has_run_since = value_count > 0 and misses != history.misses_after_last_call
+    if has_run_since:  # we did not see which files it read
+        history.has_run_outside_cached_calls = True
+
+
+def _has_too_many_to_check(
+    memoized: Any, values: memo_values.MemoValues, history: _History
+) -> bool:
+    """Return whether a `functools.cache` helper has too many values to hash, and that is unsafe.
+
+    It is safe to skip the values if they are immutable, and we know what went into them.
+    """
+    if values.has_too_many:  # the cache is large, and has mutable values
+        return True
+
+    # We know what went into a value if we saw it being loaded, or if the helper only calculates.
+    is_large = memoized.cache_info().currsize > memo_values.MAX_ENTRIES
+    if is_large and history.has_run_outside_cached_calls:
+        return not memo_values.depends_only_on_arguments(memoized)
+    return False
+
+
+def _describe_uncheckable(helper_name: str, problem: str) -> HiddenInput:
+    return HiddenInput(
+        f"{helper_name} holds {problem}",
+        f"List the files that {helper_name} reads in depends_on=, and never change its values",
+        name=f"loaded:{helper_name}",
+    )
 
 
 def _changes_values_of(call: Call, memoized: Any) -> bool:

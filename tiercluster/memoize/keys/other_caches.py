@@ -71,7 +71,7 @@ def _values_around(function: FunctionType) -> Iterator[Any]:
 
 
 def _describe_if_cached(value: Any) -> HiddenInput | None:
-    """Return a complaint if a value is a user's function that another library caches.
+    """Return a hidden input if a value is a user's function that another library caches.
 
     That library may return an outdated result without our knowledge.
     """

@@ -37,7 +37,7 @@ def check_memos(
     guessed: Mapping[InputId, bytes],
     seen: Mapping[InputId, bytes],
 ) -> Iterator[HiddenInput]:
-    """Yield a complaint for each in-memory cache (*memo*) whose inputs have changed.
+    """Yield a hidden input for each in-memory cache (*memo*) whose inputs have changed.
 
     For example, a `functools.cache` helper has read a file, and the file was then edited. The
     helper still returns the old contents, so a result that is computed from them must not be
@@ -50,7 +50,8 @@ def check_memos(
         seen: The hashes of the inputs that the run has read itself.
     """
     for memo, code_digest in _memos_of(call):
-        first_digests = _input_digests_of(memo)  # each input's hash when the memo was filled
+        # The hash that each input had when the memo was filled. Later calls compare with these.
+        first_digests = _input_digests_of(memo)
 
         # What the run has just read did not come from the memo, so it cannot be outdated.
         for name, digest in seen.items():

@@ -125,18 +125,24 @@ class Trust:
         if self._ttl_s is not None:
             traces = {keys[index]: entry.metadata.trace for index, entry in entries.items()}
             expired_keys = yield from self.find_expired(traces)
-            for index in [index for index in entries if keys[index] in expired_keys]:
+            expired_indexes = [index for index in entries if keys[index] in expired_keys]
+            for index in expired_indexes:
                 del entries[index]
 
-        # The results in a batch mostly have the same trace, which is then checked only once. Each
-        # trace ends with a signature of its own, so cut that off before comparing them.
+        # The results in a batch mostly have the same trace, so check each distinct trace only once.
         accepted_traces = set[bytes]()
         for index, entry in list(entries.items()):
-            signed_trace = entry.metadata.trace
-            if not signed_trace or signed_trace[:-SIGNATURE_BYTES] in accepted_traces:
+            signed = entry.metadata.trace
+            if not signed:
+                continue  # the result has no inputs to check
+
+            without_signature = signed[:-SIGNATURE_BYTES]  # each result has its own signature
+            if without_signature in accepted_traces:
                 continue
-            if (yield from self.accepts(keys[index], signed_trace)):
-                accepted_traces.add(signed_trace[:-SIGNATURE_BYTES])
+
+            is_valid = yield from self.accepts(keys[index], signed)
+            if is_valid:
+                accepted_traces.add(without_signature)
             else:
                 del entries[index]
 
@@ -151,43 +157,47 @@ class Trust:
 
         # Only a result that was stored with a longer or an unknown TTL can be too old.
         has_custom_key = not self._keys.scheme.has_variants
-        longer_ttls = {}
+        original_ttls = {}  # of those results, by key
         for encoded_key, signed in traces.items():
             if has_custom_key and not signed:
                 continue  # the user may have set this value under the custom key
             trace = unpack_trace(signed[:-SIGNATURE_BYTES]) if signed else Trace()
-            if trace is not None and (trace.ttl_s is None or trace.ttl_s > self._ttl_s):
-                longer_ttls[encoded_key] = trace.ttl_s
-        if not longer_ttls:
+            if trace is None:
+                continue  # it is malformed, and `accepts` refuses it
+            if trace.ttl_s is None or trace.ttl_s > self._ttl_s:
+                original_ttls[encoded_key] = trace.ttl_s
+        if not original_ttls:
             return set()
 
         # A result's age is its original TTL minus the time that it has left. Asking for that time
         # takes another request, but needs no synchronized clocks.
-        peek = PeekOp(list(longer_ttls))
-        yield peek
+        peek = PeekOp(list(original_ttls))
+        yield peek  # the caller sends the request, and fills in ``peek.ttls``
         return {
             encoded_key
             for encoded_key, remaining_s in zip(peek.keys, peek.ttls, strict=True)
-            if _is_older_than(self._ttl_s, longer_ttls[encoded_key], remaining_s)
+            if _is_older_than(self._ttl_s, original_ttls[encoded_key], remaining_s)
         }
 
     def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
-        """Return whether a cached result is still valid, given its signed trace in ``data``.
+        """Return whether a cached result is still valid, and if so, prepare for the hit.
 
-        If so, the call is a hit, and this also arranges to repeat the side effects of the original
-        run.
+        ``data`` is the result's trace, which lists the inputs that the result depends on, followed
+        by a signature. A hit also has to repeat some side effects of the original run.
         """
         trace = unpack_trace(data[:-SIGNATURE_BYTES])  # `_find_changes` verifies the signature
         if trace is None:
             return False  # the data is malformed
 
-        if not self._is_known_to_hold(trace):  # a quick check, for traces that list only libraries
+        # A trace that lists only libraries can be checked quickly. Any other needs a full check.
+        if not self._is_known_to_hold(trace):
             changed = yield from self._find_changes_without_blocking(encoded_key, data, trace)
             if changed:
                 self._note_refusal(encoded_key, changed)
                 return False
 
-        # Another result of this call may have been refused. Cancel the warning that it will run.
+        # If we have refused another stored result for this call, a warning is waiting to say that
+        # the function will run. It will not run after all, so cancel that warning.
         if self._changes_to_announce:
             self._changes_to_announce.put(without_variant(encoded_key), ())
 

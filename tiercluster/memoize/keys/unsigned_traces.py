@@ -76,15 +76,8 @@ class InputAllowlist:
         if setting_values:
             self._mentioned = collect_call_strings(function, call, extra_values=setting_values)
 
-        # A file's name may be one word of a string, as in the command "sort data/a.txt".
-        self._call_strings = self._mentioned.possible_names()
-        words = [word for text in self._call_strings for word in text.split()]
-        self._call_strings.update(word for word in words if "." in word)
-
-        # A path may be joined from the segments of those strings and of the working directory.
-        self._known_segments = {part for text in self._call_strings for part in text.split("/")}
-        self._known_segments.update(files.working_directory().split("/"))
-        self._known_segments.update(("", os.curdir, os.pardir))
+        self._call_strings = _with_file_names_inside(self._mentioned.possible_names())
+        self._known_segments = _path_segments_in(self._call_strings)
 
         self._files_in_allowed_listings: set[str] = set()
         self._check_counts = Counter[tuple[int, int, bytes]]()  # by device, inode and glob pattern
@@ -259,26 +252,30 @@ class InputAllowlist:
         if not self._is_named_by_call(recorded, path):
             return False
 
-        # Our call must mention the pattern too, either as it was recorded or as code would spell
-        # it.
+        # Our call must mention the pattern too, as it was recorded or as code would spell it.
         pattern = os.fsdecode(recorded.pattern)
         pattern_in_code = self._pattern_as_in_code(pattern, path)
-        if pattern_in_code not in self._glob_patterns and pattern not in self._glob_patterns:
+        is_mentioned = pattern in self._glob_patterns or pattern_in_code in self._glob_patterns
+        if not is_mentioned:
             return False
 
         is_recursive = "**" in pattern
         if is_recursive and not files.is_searchable(path):
             return False
 
-        # Also allow the matching files. But not for a bare "*", which would allow every file.
         is_spelled_out = any(text.endswith(pattern_in_code) for text in self._call_strings)
-        if is_spelled_out and pattern_in_code != "*":
-            listing = Listing(path, pattern)
-            names = listing.names()
-            if not files.is_hidden(pattern):
-                names = [name for name in names if not files.is_hidden(name)]
-            self._files_in_allowed_listings.update(listing.paths_of(names))
+        matches_every_file = pattern_in_code == "*"
+        if is_spelled_out and not matches_every_file:
+            self._allow_matching_files(path, pattern)
         return True
+
+    def _allow_matching_files(self, directory: str, pattern: str) -> None:
+        """Allow the files that match a pattern, but no hidden ones unless it asks for them."""
+        listing = Listing(directory, pattern)
+        names = listing.names()
+        if not files.is_hidden(pattern):
+            names = [name for name in names if not files.is_hidden(name)]
+        self._files_in_allowed_listings.update(listing.paths_of(names))
 
     def _pattern_as_in_code(self, recorded_pattern: str, directory: str) -> str:
         """Return a glob pattern as the call's own code would spell it.
@@ -345,6 +342,19 @@ class InputAllowlist:
                 if path is not None:
                     companions.update(files.companion_files(path))
         return companions
+
+
+def _with_file_names_inside(texts: set[str]) -> set[str]:
+    """Add the words that may name files, such as "data/a.txt" in the command "sort data/a.txt"."""
+    return texts | {word for text in texts for word in text.split() if "." in word}
+
+
+def _path_segments_in(texts: set[str]) -> set[str]:
+    """Return the segments from which code with these strings may join a path."""
+    segments = {segment for text in texts for segment in text.split("/")}
+    segments.update(files.working_directory().split("/"))
+    segments.update(("", os.curdir, os.pardir))
+    return segments
 
 
 def _is_public_system_file(path: str) -> bool:
