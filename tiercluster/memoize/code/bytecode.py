@@ -229,15 +229,16 @@ def _include_nested_code(outer: CodeAnalysis, nested_code: CodeType) -> CodeAnal
     # only the lookups whose keys come from the enclosing function.
     inner_uses = tuple(use.with_known_keys(nested_code.co_freevars) for use in inner.uses)
 
-    # Likewise, remove the mark which says that a field of an f-string holds a known argument.
+    # Likewise for ``lambda year: f"{year}.csv"``. The string's template has a mark which says that
+    # its field is a parameter. That is not a parameter of the outer function, so drop the mark.
     inner_strings = {text.replace(PARAMETER, "") for text in inner.strings}
+    closure_variables = outer.assigned_closure_variables | inner.assigned_closure_variables
 
     return outer._replace(
         uses=outer.uses + inner_uses,
         imports=outer.imports + inner.imports,
         assigned=outer.assigned | inner.assigned,
-        assigned_closure_variables=outer.assigned_closure_variables
-        | inner.assigned_closure_variables,
+        assigned_closure_variables=closure_variables,
         incremented=outer.incremented | inner.incremented,
         names_read=outer.names_read | inner.names_read,
         strings=outer.strings | inner_strings,

@@ -82,12 +82,14 @@ def only_pauses_or_prints(
     """
     statements = list(_split_into_statements(code))
 
+    # Every statement that depends on the value must keep it out of the result.
     for index in _find_dependent_statements(statements, is_traced_read):
         statement = statements[index]
         controls_loop = any(op.name in _LOOP_INSTRUCTIONS for op in statement.instructions)
         if controls_loop:
             return False  # the number of iterations may affect the result
 
+        # The last instruction shows which kind of statement this is.
         is_allowed_return = may_return and statement.last.name.startswith("RETURN")
         is_allowed_assignment = statement.last.matches("STORE_GLOBAL", assignable_global)
         if is_allowed_return or is_allowed_assignment:

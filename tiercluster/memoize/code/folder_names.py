@@ -100,11 +100,15 @@ def reads_folder_name(codes: Sequence[CodeType], depths: Mapping[Variable, int])
         for use in _uses_of_path_in(variable, codes):
             depth = max(lowest_depths[variable] - use.levels_up, 0)
 
-            if use.target is None:  # the path is not stored, but its last segment is read
-                if depth == 0:
+            if use.target is None:  # the code reads the last segment of the path
+                is_the_folder_or_above = depth == 0
+                if is_the_folder_or_above:
                     return True
-            elif depth < lowest_depths.get(use.target, ANY_DEPTH):
-                # The path is stored in a variable that is new, or now closer to the folder.
+                continue
+
+            # The code stores the path in another variable. Follow that one too, unless we have
+            # done so with a path that was at least as close to the folder.
+            if depth < lowest_depths.get(use.target, ANY_DEPTH):
                 lowest_depths[use.target] = depth
                 variables_to_follow.append(use.target)
     return False
@@ -176,8 +180,7 @@ class _PathTracer:
                 yield from self._trace_path(variable, call_index)
 
             case [("GET_ITER", _), ("FOR_ITER", _), *_] | [_, ("BINARY_OP", "[]"), *_]:
-                # ``for x in variable`` and ``variable[key]`` both take two instructions to get an
-                # item.
+                # Both ``for x in variable`` and ``variable[key]`` get an item in two instructions.
                 item_index = load_index + 2
                 yield from self._trace_path(variable._replace(is_container=True), item_index)
                 yield from self._trace_path(variable, load_index)
@@ -324,14 +327,15 @@ class _PathTracer:
 
 def _with_plain_calls(instructions: Iterator[Instruction]) -> Iterator[Instruction]:
     """Merge the instructions that prepare a call before Python 3.13 into the call itself."""
+    # Each instruction records how it changes the height of the stack. The total must stay right,
+    # so the CALL takes over the changes of the instructions that are dropped before it.
     dropped_effect = 0
     for instruction in instructions:
+        stack_effect = instruction.stack_effect or 0
         if instruction.name in ("PRECALL", "KW_NAMES"):
-            dropped_effect += instruction.stack_effect or 0
+            dropped_effect += stack_effect
         elif instruction.name == "CALL":
-            yield instruction._replace(
-                stack_effect=(instruction.stack_effect or 0) + dropped_effect
-            )
+            yield instruction._replace(stack_effect=stack_effect + dropped_effect)
             dropped_effect = 0
         else:
             yield instruction

@@ -28,9 +28,9 @@ def shifts_arguments(
 
     for index, instruction in enumerate(instructions):
         loads_args = instruction.name in LOADS and instruction.argument == args_name
-        if loads_args and _is_shifting_load(
-            instructions, index, leading_parameter_count, wrapped_names
-        ):
+        if not loads_args:
+            continue
+        if _is_shifting_load(instructions, index, leading_parameter_count, wrapped_names):
             return True
 
     # The wrapper may leave the call to an inner function that has ``args`` in its closure.

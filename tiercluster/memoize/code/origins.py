@@ -451,7 +451,6 @@ def class_identity(cls: type, may_be_replaced: bool) -> list[str | None]:
     # A worker process gets pickled copies of a script's classes, which it cannot look up by name. A
     # copy therefore carries the names of its original.
     names_of_original = register_if_copied(cls) if is_from_script(cls) else None
-
     is_in_script = module_of(cls) == SCRIPT
     if names_of_original:
         full_name, script_name = names_of_original
@@ -460,7 +459,8 @@ def class_identity(cls: type, may_be_replaced: bool) -> list[str | None]:
     if not is_in_script:
         return [_importable_name(cls, may_be_replaced)]
 
-    scope = current_scope.get()  # describes the cached function that is being called, if any
+    # Use the script of the cached function that is being called, if there is such a call.
+    scope = current_scope.get()
     script_name = _script_file_name(scope.script if scope else None)
     return [_importable_name(cls, may_be_replaced), script_name]
 

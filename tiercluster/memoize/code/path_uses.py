@@ -375,23 +375,33 @@ def _arguments_of_joins(instructions: Sequence[Instruction]) -> Iterator[range]:
 
     These calls are ``Path(...)``, ``x.joinpath(...)`` and ``os.path.join(...)``.
     """
-    for start, instruction in enumerate(instructions):
-        if instruction.name not in _NAME_LOADS:
-            continue
-        name = instruction.argument
-        is_os_path_join = name == "join" and instructions[start - 1].argument == "path"
-        if not is_os_path_join and name not in ("Path", "joinpath"):
-            continue
-
-        # The arguments are pushed on the stack, and the call pops them again.
-        values_pushed = 0
-        for end in range(start + 1, len(instructions)):
-            values_pushed += instructions[end].stack_effect or 0
-            is_closing_call = values_pushed == 0 and instructions[end].name == "CALL"
-            has_popped_function = values_pushed < 0
-            if is_closing_call or has_popped_function:
+    for start in range(len(instructions)):
+        if _loads_join_function(instructions, start):
+            end = _end_of_call(instructions, start)
+            if end is not None:
                 yield range(start + 1, end)
-                break
+
+
+def _loads_join_function(instructions: Sequence[Instruction], index: int) -> bool:
+    """Return whether the instruction at ``index`` loads ``Path``, ``joinpath`` or ``path.join``."""
+    if instructions[index].name not in _NAME_LOADS:
+        return False
+    name = instructions[index].argument
+    is_os_path_join = name == "join" and instructions[index - 1].argument == "path"
+    return is_os_path_join or name in ("Path", "joinpath")
+
+
+def _end_of_call(instructions: Sequence[Instruction], load_index: int) -> int | None:
+    """Return the index of the instruction that calls, or else consumes, a function just loaded."""
+    # The arguments are pushed on the stack, and the call pops them again.
+    values_pushed = 0
+    for index in range(load_index + 1, len(instructions)):
+        values_pushed += instructions[index].stack_effect or 0
+        is_closing_call = values_pushed == 0 and instructions[index].name == "CALL"
+        has_popped_function = values_pushed < 0
+        if is_closing_call or has_popped_function:
+            return index
+    return None
 
 
 def _indexes_of_plain_arguments(

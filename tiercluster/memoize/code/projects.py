@@ -173,12 +173,15 @@ def _repository_names(checkout: Path) -> Iterator[str]:
             break
 
         origin_as_path = checkout / origin_url
-        if not os_path.exists(origin_as_path / ".git"):
-            # The last segment of the URL is the same for SSH, HTTPS and forks.
-            last_segment = re.split("[/:]", slashed(origin_url))[-1]
-            yield last_segment.removesuffix(".git").lower()
-            break
-        checkout = origin_as_path
+        is_clone_of_local_checkout = os_path.exists(origin_as_path / ".git")
+        if is_clone_of_local_checkout:
+            checkout = origin_as_path
+            continue
+
+        # The last segment of the URL is the same for SSH, HTTPS and forks.
+        last_segment = re.split("[/:]", slashed(origin_url))[-1]
+        yield last_segment.removesuffix(".git").lower()
+        break
 
     yield from _names_without_origin(git_directory)
 

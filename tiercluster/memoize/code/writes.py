@@ -83,22 +83,31 @@ def writes_in(code: CodeType) -> Iterator[Write]:
     tracker = _ParameterTracker(code)
 
     for statement in statements_of(code):
-        uses = statement.uses
         if statement.variable in local_names:  # ``local = ...``
-            tracker.record_flow(uses, into=statement.variable)
+            tracker.record_flow(statement.uses, into=statement.variable)
         elif statement.variable is not None:  # ``GLOBAL = ...``
-            is_from_arguments = bool(tracker.parameters_behind(uses))
+            is_from_arguments = bool(tracker.parameters_behind(statement.uses))
             yield Write(statement.variable, is_from_arguments)
 
-        for index, use in enumerate(uses):
-            name = _written_name(use)  # as in ``x.name = ...`` or ``name.append(...)``
-            if name is None:
-                continue
-            yield Write(name, is_from_arguments=_stores_arguments(uses, index, tracker))
+        yield from _writes_in_place(statement.uses, tracker)
 
-            # After ``items.append(limit)``, the variable ``items`` depends on ``limit`` too.
-            if name == use.name:
-                tracker.record_flow(uses, into=name)
+
+def _writes_in_place(uses: Sequence[Use], tracker: _ParameterTracker) -> Iterator[Write]:
+    """Yield the writes such as ``x.name = ...`` and ``items.append(...)`` in one statement.
+
+    ``uses`` are the variables in the statement. ``tracker`` knows which local variables are
+    computed from the function's parameters.
+    """
+    for index, use in enumerate(uses):
+        name = _written_name(use)
+        if name is None:
+            continue  # the variable is only read
+        yield Write(name, is_from_arguments=_stores_arguments(uses, index, tracker))
+
+        # After ``items.append(limit)``, the variable ``items`` depends on ``limit`` too.
+        changes_variable_itself = name == use.name
+        if changes_variable_itself:
+            tracker.record_flow(uses, into=name)
 
 
 def _stores_arguments(uses: Sequence[Use], write_index: int, tracker: _ParameterTracker) -> bool:

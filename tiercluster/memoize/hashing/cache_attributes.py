@@ -532,7 +532,8 @@ def _assignment_sources(code: CodeType, name: str) -> list[_Source]:
             continue
 
         # The two instructions before STORE_ATTR normally load the value, and then ``x``.
-        value, owner = instructions[index - 2 : index]
+        value = instructions[index - 2]
+        owner = instructions[index - 1]
         is_falsy_constant = value.name == "LOAD_CONST" and not value.argument
         if owner.name == "LOAD_ATTR":  # ``x.y.name = value``, whose value is loaded earlier
             sources.append(_Source.OTHER)

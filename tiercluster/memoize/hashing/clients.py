@@ -221,24 +221,24 @@ class Settings:
             value: The attribute's value.
         """
         cls: type = type(value)
-        is_primitive = cls in PRIMITIVES
+        is_state = role is AttributeRole.STATE
         is_public = not name.startswith("_")
-        is_cache = role is not AttributeRole.STATE
 
-        if not is_cache and (is_primitive or is_public):
-            return True  # such as ``base_url`` or ``_api_version``
-        if role is AttributeRole.MEMO and is_primitive and is_public:
-            return True  # an option such as ``use_cache``, which is only named like a cache
+        if cls in PRIMITIVES:  # such as ``base_url`` or ``_api_version``
+            # A public option such as ``use_cache`` is only named like a cache.
+            is_named_like_cache = role is AttributeRole.MEMO and is_public
+            return is_state or is_named_like_cache
+        if is_state and is_public:
+            return True
 
         # An object from outside the client's library, such as the user's hook, may affect results.
-        is_data = is_primitive or issubclass(cls, list | set | dict)
-        is_external_object = not is_data and not _is_part_of_client(value, self._client_class)
-        if is_external_object:
+        is_container = issubclass(cls, list | set | dict)
+        if not is_container and not _is_part_of_client(value, self._client_class):
             # The exception is the enum in which an HTTP library keeps "open" or "closed".
             is_connection_status = issubclass(cls, Enum) and _is_from_http_library(cls)
             return not is_connection_status
 
-        return not is_cache and self._is_private_setting(owner, name, value)
+        return is_state and self._is_private_setting(owner, name, value)
 
     def _is_private_setting(self, owner: type, name: str, value: Any) -> bool:
         """Guess whether a private attribute of the class ``owner`` holds settings.
@@ -464,12 +464,14 @@ def _cookies_to_hash(jar: Any, function: str) -> dict[_CookieId, str]:
 
         values = {}
         for cookie in jar:
-            original_value_by_function = _values_before_receipt.get(cookie, {})
-            value = original_value_by_function.get(function, cookie.value)
-            if value is None:  # the cookie did not exist before the function received it
-                continue
-            if not _ROUTING_COOKIE().fullmatch(cookie.name):  # set by a load balancer or CDN
-                values[_cookie_id(cookie)] = value
+            # If this function has received the cookie, take the value that it had before.
+            earlier_value_by_function = _values_before_receipt.get(cookie, {})
+            value = earlier_value_by_function.get(function, cookie.value)
+            if value is None:
+                continue  # the cookie did not exist before the function received it
+            if _ROUTING_COOKIE().fullmatch(cookie.name):
+                continue  # a load balancer or a CDN has set it
+            values[_cookie_id(cookie)] = value
         return values
 
 

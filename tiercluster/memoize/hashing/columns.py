@@ -401,11 +401,12 @@ def _hashed_views_of(array: Any) -> _HashedViews:
         # Forget the hashes when the array that owns the memory is garbage collected.
         finalizer = finalize(owner, _views.pop, id(owner), None)
         finalizer.atexit = False
+    elif views.element_count <= MAX_COPIES * owner.size:
+        return views
 
-    # Each hash is kept with a copy of its view. Start afresh once those take too much memory.
-    if views is None or views.element_count > MAX_COPIES * owner.size:
-        views = _HashedViews()
-        _views[id(owner)] = views
+    # Either there are no hashes yet, or the copies that are kept with them take too much memory.
+    views = _HashedViews()
+    _views[id(owner)] = views
     return views
 
 

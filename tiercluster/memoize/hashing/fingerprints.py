@@ -791,14 +791,7 @@ class Hasher:
             nesting = Nesting(max_length=columns.MAX_COLUMN_LENGTH_PER_ROW * len(rows))
             return digest_of(hasher._describe_column(rows, max_depth, nesting))
 
-        # Only a full batch of containers is worth memoizing. Inside a library's object, or near the
-        # depth limit, the same rows may get another hash, so it could not be reused.
-        is_worth_memoizing = len(rows) == columns.BATCH_ROWS and type(rows[0]) not in PRIMITIVES
-        is_reusable = self._context is _IN_USER_DATA and max_depth > columns.MAX_PLAIN_DEPTH
-        if not (is_worth_memoizing and is_reusable):
-            return compute_digest(self)
-
-        containers = columns.containers_in_plain_rows(rows)  # None unless the rows are JSON-like
+        containers = self._containers_if_memoizable(rows, max_depth)
         if containers is None or not self._accept_plain_rows(rows, containers):
             return compute_digest(self)
 
@@ -809,6 +802,18 @@ class Hasher:
             lambda: [b"rows", columns.serialize_quickly(rows)],
             lambda: compute_digest(fresh_hasher),
         )
+
+    def _containers_if_memoizable(self, rows: Column, max_depth: int) -> Column | None:
+        """Return the lists and dicts in JSON-like rows, or None if their hash is not to be kept."""
+        is_full_batch = len(rows) == columns.BATCH_ROWS
+        if not is_full_batch or type(rows[0]) in PRIMITIVES:
+            return None  # these are quick enough to hash each time
+
+        # Inside a library's object, or near the depth limit, the same rows may get another hash.
+        is_in_library_object = self._context is not _IN_USER_DATA
+        if is_in_library_object or max_depth <= columns.MAX_PLAIN_DEPTH:
+            return None
+        return columns.containers_in_plain_rows(rows)
 
     def _accept_plain_rows(self, rows: Column, containers: Column) -> bool:
         """Return whether rows of built-in containers and primitives may be hashed in bulk.
@@ -876,16 +881,15 @@ class Hasher:
         self._record_bulk_values(group)  # to notice if a mutable object occurs twice
         self._record_module(package_of(cls))
 
-        # The description begins with the class. ``_context`` says whether we are in the user's data
-        # or in a library's, which for the attributes of a record depends on the record's class.
         outer_context = self._context
         if are_records:
-            description = ["group", self._describe_class(cls)]
+            class_description: str | list[Any] = self._describe_class(cls)
+            # The records' class decides whether their attributes are the user's or a library's.
             self._context = self._context_inside(group[0])
         else:
-            description = ["group", library_name(cls) or cls.__name__]
+            class_description = library_name(cls) or cls.__name__
 
-        # The descriptions of the columns follow.
+        description = ["group", class_description]
         inner_nesting = nesting.enter(group)
         try:
             for column in group_columns:
@@ -944,8 +948,8 @@ class Hasher:
         # Without ``__eq__``, code can tell an object from an equal copy. So each object gets a
         # serial number, by which it is recognized if it occurs again.
         if is_compared_by_identity(cls):
-            has_empty_object = not all(attribute_dicts)  # a sentinel needs a rule of its own
-            if has_empty_object or not self._are_all_new(records):
+            may_be_sentinel = not all(attribute_dicts)  # an object without any attributes
+            if may_be_sentinel or not self._are_all_new(records):
                 return None
             self._assign_numbers(records)
         return [*attribute_columns, other_contents]

@@ -266,8 +266,7 @@ class ArgumentHasher:
         for argument in arguments:
             remember_fills(argument.before, argument.after)
 
-        # Attributes that were loaded on first use are checked later, as their files may have
-        # changed.
+        # Keep the attributes that were loaded on first use, since their files may change later.
         call.lazily_loaded_attributes = [
             load for argument in arguments for load in lazy_loads_in(argument.after)
         ]

@@ -134,10 +134,14 @@ class Parameters:
         # A decorator may add or remove arguments, as by calling ``f(session, *args)``.
         self._are_args_shifted = _has_shifting_wrapper(function)
 
-        # Reject a misspelled name in ``ignore``, unless the function takes ``**kwargs``.
         self.names = {*self._wrapper_signature.parameters, *self._wrapped_signature.parameters}
-        unknown_names = set(ignored) - self.names
-        takes_any_keyword = any(each.kind is Parameter.VAR_KEYWORD for each in inner_parameters)
+        self._check_ignored_names()
+
+    def _check_ignored_names(self) -> None:
+        """Reject a misspelled name in ``ignore``, unless the function takes ``**kwargs``."""
+        unknown_names = set(self._ignored) - self.names
+        parameters = self._wrapped_signature.parameters.values()
+        takes_any_keyword = any(each.kind is Parameter.VAR_KEYWORD for each in parameters)
         if unknown_names and not takes_any_keyword:
             raise ValueError(
                 f"ignore= lists {min(unknown_names)!r}, which is not a parameter of the cached "

@@ -87,9 +87,10 @@ def _describe_if_cached(value: Any) -> HiddenInput | None:
             library = wrapper_name.partition(".")[0]
         value = wrapped
 
-    if library is None or type(value) is not FunctionType or not is_user_code(value):
+    if library is None:
         return None
-    return _describe(value.__name__, library)
+    is_user_function = type(value) is FunctionType and is_user_code(value)
+    return _describe(value.__name__, library) if is_user_function else None
 
 
 def _unwrap_once(value: Any) -> Any:

@@ -287,7 +287,7 @@ class Trust:
         if not self._generators_by_call or not isinstance(scheme, DefaultKeys):
             return None
 
-        # `_find_changes` has noted which generators the stored result depends on.
+        # `_note_generators` has noted which generators the stored result depends on.
         names = self._generators_by_call.get(without_variant(encode_key(call.key))) or ()
         states = {
             Symbol(SymbolKind.GENERATOR, name): generators.current_digest(name) for name in names
@@ -331,13 +331,20 @@ class Trust:
         changed = self._keys.scheme.input_checker_for(call).find_changed(trace.inputs)
         call.add_file_time(cpu_time() - started_at)
 
-        # If the result came from another random seed, note the names of its generators. The call is
-        # then retried with a key that includes their states (`with_generator_states`).
-        if any(recorded.kind is Kind.GENERATOR for recorded in changed):
-            names = [os.fsdecode(each.name) for each in trace.inputs if each.kind is Kind.GENERATOR]
-            self._generators_by_call.put(without_variant(encode_key(call.key)), names)
+        has_other_seed = any(recorded.kind is Kind.GENERATOR for recorded in changed)
+        if has_other_seed:
+            self._note_generators(call, trace)
 
-        return _Changes([*changed, *self.libraries.find_changed_for(trace.libraries, call)])
+        changed_libraries = self.libraries.find_changed_for(trace.libraries, call)
+        return _Changes([*changed, *changed_libraries])
+
+    def _note_generators(self, call: Call, trace: Trace) -> None:
+        """Note the random generators of a stored result that was computed with another seed.
+
+        The call is then retried with a key that includes their states (`with_generator_states`).
+        """
+        names = [os.fsdecode(each.name) for each in trace.inputs if each.kind is Kind.GENERATOR]
+        self._generators_by_call.put(without_variant(encode_key(call.key)), names)
 
     def _find_forbidden_input(self, call: Call, inputs: Sequence[Input]) -> Input | None:
         """Return the first input that is unsafe to check for an untrusted writer, or None.

@@ -62,13 +62,11 @@ def find_exposed_definitions(findings: Findings) -> list[Any]:
     passed_names = {name for function in functions for name in _passed_names(function.__code__)}
     passed_ids = set(_ids_of_passed_values(findings, passed_names))
 
-    # If a function is an argument of the cached call, that call may hand it on to a library.
-    argument_of_cached_call = findings.origin.root if findings.origin.is_argument else None
-
     exposed_functions: list[Any] = []
     for function in functions:
         is_passed = function.__name__ in passed_names or id(function) in passed_ids
-        is_argument = function is argument_of_cached_call
+        # The cached call may also hand one of its own arguments on to a library.
+        is_argument = findings.origin.is_argument and function is findings.origin.root
         if is_passed or _decorator_may_read_docstring(function) or is_argument:
             exposed_functions.append(function)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import builtins
 import gc
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
 from functools import lru_cache
 from itertools import compress
@@ -147,20 +147,31 @@ def find_shared_objects(
     if not positions:
         return []
 
-    # Look for those objects in each variable.
-    shared: list[Any] = []
+    shared: list[Any] = _find_in_variables(positions, uses)
+
+    # Look for a call like ``f(a, a)``. The arguments' hashes show that only if ``a`` is mutable.
+    argument_positions = [positions[id(arg)] for arg in arguments if id(arg) in positions]
+    has_repeated_argument = len(set(argument_positions)) < len(argument_positions)
+    if uses_is_or_id and has_repeated_argument:
+        shared.append(argument_positions)
+    return shared
+
+
+def _find_in_variables(
+    positions: Mapping[int, int], uses: Sequence[IdentityUse]
+) -> list[tuple[str, int, int]]:
+    """Return where the objects in a call's arguments also occur in the variables of its code.
+
+    ``positions`` has the position of each object in the arguments, by its id. Each result is the
+    variable's name, that position, and the object's position in the variable.
+    """
+    occurrences = []
     for use in uses:
         for variable, objects in use.objects_by_variable():
             for object_id in positions.keys() & objects.positions_by_id.keys():
                 position_in_variable = objects.positions_by_id[object_id]
-                shared.append((str(variable), positions[object_id], position_in_variable))
-    shared.sort()
-
-    # Look for a call like ``f(a, a)``. The arguments' hashes show that only if ``a`` is mutable.
-    argument_positions = [positions[id(arg)] for arg in arguments if id(arg) in positions]
-    if uses_is_or_id and len(set(argument_positions)) < len(argument_positions):
-        shared.append(argument_positions)
-    return shared
+                occurrences.append((str(variable), positions[object_id], position_in_variable))
+    return sorted(occurrences)
 
 
 def _is_identified_by_hash(cls: type) -> bool:

@@ -298,13 +298,14 @@ class _EarlyImporter:
         ``namespace`` holds the globals of the code that has the statement.
         """
         try:
-            name = absolute_name(statement, namespace)
+            name = absolute_name(statement, namespace)  # the statement may be a relative import
             package = name.partition(".")[0]
-            qualified_name = f"{name}.{statement.variable}"
-            is_excluded = self._is_untracked(qualified_name, statement.variable)
+            is_excluded = self._is_untracked(f"{name}.{statement.variable}", statement.variable)
+
             may_import = always_happens and not is_excluded
             if may_import and is_user_package(package):
-                __import__(name, fromlist=statement.attribute_path if statement.is_from else ())
+                imported_names = statement.attribute_path if statement.is_from else ()
+                __import__(name, fromlist=imported_names)
         except Exception:  # noqa: BLE001 - the user's module may raise anything
             return None  # The function will get the same error when it runs.
 

@@ -102,19 +102,19 @@ class IndexedVariables:
         function_reach, digests = self._add_code_of_items(items)
 
         # Then add the hashes of the items themselves.
-        all_reaches = [function_reach]
+        reachable_code = [function_reach]
         for variable_symbol, item in items:
-            is_hashed_whole = variable_symbol not in function_reach.indexed_variables
-            if item is None or is_hashed_whole:
+            is_variable_hashed_whole = variable_symbol not in function_reach.indexed_variables
+            if item is None or is_variable_hashed_whole:
                 continue  # the hash of the whole variable covers this item
 
-            all_reaches.append(item)
+            reachable_code.append(item)
             for symbol, digest in item.digests_by_symbol.items():
-                if symbol in digests:  # two variables may have the same name
+                if symbol in digests:  # two variables may have the same name, so combine them
                     digests[symbol] = digest_of([digests[symbol], digest])
                 else:
                     digests[symbol] = digest
-        return SelectedInputs(all_reaches, digests)
+        return SelectedInputs(reachable_code, digests)
 
     def _add_code_of_items(
         self, items: Sequence[_VariableAndItem]
@@ -248,17 +248,19 @@ class _ItemCache:
         The hash from an earlier call is reused if the item is unchanged. Return None if the item
         cannot be hashed apart from the rest of its variable.
         """
-        # An expression such as ``tables[name][row]`` has several arguments as keys.
+        # An expression such as ``tables[name][row]`` has several arguments as keys. The cache is
+        # tried after each of them: if ``tables[name]`` is an array, for example, then it was
+        # hashed whole, and cached without ``row``.
         selecting_arguments = {}
         cache_key: tuple[Any, ...] = ()
         for name in self._parameters:
-            # Using an arbitrary object as a key could run the user's code. MISSING prevents that.
-            value = arguments[name] if is_safe_key(arguments[name]) else MISSING
+            value = arguments[name]
+            if not is_safe_key(value):
+                value = MISSING  # using an arbitrary object as a key could run the user's code
             selecting_arguments[name] = value
-            cache_key += ((value, type(value)),)  # 1.0 equals 1, but is not a valid index
 
-            # Try the cache after each argument: if ``tables[name]`` is an array, it is hashed
-            # whole, and so was cached without ``row``.
+            typed_value = (value, type(value))  # 1.0 equals 1, but is not a valid index
+            cache_key += (typed_value,)
             cached = self._cached_items.get(cache_key)
             if cached and self._is_valid(cached):
                 return cached.reach
@@ -280,10 +282,13 @@ class _ItemCache:
         selection = self._select(arguments)
         hashed_item = self._hash_if_separable(selection, arguments)
 
-        # If the program later deletes a large item, our cache must let go of it too. The ids will
-        # show whether the item is still in its variable.
-        is_cheap_to_keep = hashed_item is not None and selection.has_only_small_primitives
-        value_ids = None if is_cheap_to_keep else [id(value) for value in selection.values]
+        # If the program later deletes a large item, our cache must let go of it too. So note the
+        # ids of its values, which will show whether the item is still in its variable.
+        is_small = hashed_item is not None and selection.has_only_small_primitives
+        if is_small:
+            value_ids = None  # keeping the item costs nothing, so it is never checked
+        else:
+            value_ids = [id(value) for value in selection.values]
 
         # For ``tables[name][row]``, we may have hashed all of ``tables[name]``. The same hash is
         # then right for every ``row``, so leave the unused arguments out of the cache key.

@@ -138,14 +138,15 @@ def find_lazy_loads(
     for part in _changed_parts(before, after):  # the name of an attribute, or WHOLE_VARIABLE
         was_filled = after[part].has_grown_since(before.get(part))
         if part is WHOLE_VARIABLE and not was_filled:
+            # A dict that gains only numbers or strings may still be a table of earlier results.
             was_filled = _is_growing_memo(variable, before[part], after[part], functions)
         if not was_filled:
-            return []
+            return []  # the run has replaced or removed something
 
         name = part or variable
         loaders = _find_loaders(name, after[part], functions)
         if not loaders:
-            return []
+            return []  # the code does not look like loading on first use
         lazy_loads.append(LazyLoad(name, loaders))
     return lazy_loads
 
@@ -181,25 +182,32 @@ def _find_loaders(
     ``if _model is None``. The value must not depend on the loader's arguments. If it does, the
     first call decides what all later calls get, so the value is real state, and the list is empty.
     """
+    writers = [function for function in functions if _writes_to(name, function.__code__)]
+
     # If a `cached_property` has made the value, the snapshot has that property's function.
     loaders = [function for function in functions if function is snapshot.property_function]
-    for function in functions:
-        code = function.__code__
-        writes = _writes_to(name, code)
-        if not writes:
-            continue
-
-        # Storing an argument is harmless only if that argument is always the default.
-        stores_arguments = any(write.is_from_arguments for write in writes)
-        if stores_arguments and not _is_always_called_with_defaults(function, functions):
-            if code.co_name == "__init__":
+    for writer in writers:
+        if _stores_varying_argument(writer, name, functions):
+            if writer.__code__.co_name == "__init__":
                 continue  # a constructor only sets the initial value
-            return []
+            return []  # the value is real state, so nothing counts as its loader
 
-        # The check may be in the function itself, or in one that calls it.
-        if any(checks_before_writing(caller.__code__, code) for caller in functions):
-            loaders.append(function)
+        if _is_written_after_check(writer, functions):
+            loaders.append(writer)
     return loaders
+
+
+def _stores_varying_argument(
+    writer: FunctionType, name: str, callers: Sequence[FunctionType]
+) -> bool:
+    """Return whether a function writes a value to ``name`` that differs with its arguments."""
+    stores_argument = any(write.is_from_arguments for write in _writes_to(name, writer.__code__))
+    return stores_argument and not _is_always_called_with_defaults(writer, callers)
+
+
+def _is_written_after_check(writer: FunctionType, functions: Sequence[FunctionType]) -> bool:
+    """Return whether ``writer``, or a function that calls it, first checks what it will write."""
+    return any(checks_before_writing(caller.__code__, writer.__code__) for caller in functions)
 
 
 def _writes_to(name: str, code: CodeType) -> list[Write]:

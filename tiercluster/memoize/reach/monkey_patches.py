@@ -144,11 +144,12 @@ def _patches_in(owner: type) -> Iterator[MonkeyPatch]:
     for name, value in list(vars(owner).items()):
         cls = type(value)
         # Hot path: PyTorch has tens of thousands of members, so rule out most of them cheaply.
-        if cls is FunctionType and value.__closure__ is None:  # a method that wraps nothing
-            if value.__globals__ is library_globals:
-                continue  # the library has defined this method itself
-        elif not (callable(value) or hasattr(cls, "__get__")):
-            continue  # it is data, such as a registry, and not code
+        is_plain_method = cls is FunctionType and value.__closure__ is None  # it wraps nothing
+        if is_plain_method and value.__globals__ is library_globals:
+            continue  # the library has defined this method itself
+        is_code = callable(value) or hasattr(cls, "__get__")
+        if not is_code:
+            continue  # it is data, such as a registry
 
         member = unpatched(value)  # look past the patches that tiercluster itself applies
         definitions = tuple(_user_definitions_in(member, MAX_DEPTH))

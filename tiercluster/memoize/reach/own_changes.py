@@ -74,13 +74,13 @@ def accept_harmless_changes(before: Findings, after: Findings) -> Changes:
         if is_same_object and accept_if_only_fills(old.fingerprint, new.fingerprint):
             continue  # a library has only filled its internal caches
 
-        # Could the function's own code have changed the variable?
-        functions_that_may_write = _possible_writers(
-            before, old.id.name, is_same_object=is_same_object
-        )
-        if not functions_that_may_write:
+        writers = _possible_writers(before, old.id.name, is_same_object=is_same_object)
+        if not writers:  # none of the function's own code can have made this change
             changes.by_others.append(symbol)
-        elif not _remember_if_harmless(before, old, new, functions_that_may_write):
+            continue
+
+        is_harmless = _remember_if_harmless(before, old, new, writers)
+        if not is_harmless:
             warning = messages.changed_variable(symbol, _advice_for(old, new))
             changes.by_function.append(warning)
     return changes

@@ -440,10 +440,8 @@ def _run_walk(origin: Origin, variables_to_revert: frozenset[VariableId], labels
     digests = {str(symbol): digest for symbol, digest in result.digests_by_symbol.items()}
     if walk.has_found_script_copies:
         # cloudpickle has made copies of some of the script's functions. The key must be the same as
-        # without them, so count equal copies only once.
-        merged_digests = _merge_copies(origin, variables_to_revert)
-        if merged_digests:
-            digests = merged_digests
+        # without them, so count equal copies only once, if that is possible.
+        digests = _merge_copies(origin, variables_to_revert) or digests
 
     result.digests_by_label = digests
     result.digest = digest_of(sorted(digests.items()))
@@ -458,19 +456,19 @@ def _hash_primitive_item(origin: Origin, item: ArgumentLookup) -> Reach | None:
     item needs that search after all.
     """
     variable = item.variable.ref
-    is_changed_by_function = item.function_reach.writes.functions_changing.get(variable.name)
-    has_custom_hashing = variable.context.tracking.decorator_hash_rules
-    if is_changed_by_function or has_custom_hashing:
-        return None
+    options = variable.context.tracking
+    writers = item.function_reach.writes.functions_changing.get(variable.name)
+    if writers or options.decorator_hash_rules:
+        return None  # the function changes the variable, or the user has rules for hashing
 
     selection = variable.select(item.variable.lookup_chains, item.arguments)
     if not selection.has_only_small_primitives:
         return None
 
-    # Only the usual search makes a path in the project or the home directory relative.
+    # A path such as "/home/ann/data" must be hashed in a form that is the same for every user.
+    # Only the usual search converts paths to that form.
     texts = [value for value in selection.values if type(value) is str]
-    needs_relative_path = any(portable_path(text, origin.checkout) != text for text in texts)
-    if needs_relative_path:
+    if any(portable_path(text, origin.checkout) != text for text in texts):
         return None
 
     result = Reach(origin, Labels())
@@ -478,12 +476,15 @@ def _hash_primitive_item(origin: Origin, item: ArgumentLookup) -> Reach | None:
     result.digests_by_symbol[variable.symbol] = result.digest
     result.guards = selection.guards  # these notice if the item changes later
     if texts:
-        # Keep the strings, because they may name files that the function reads.
-        result.files.strings = set(strings_in(texts))
-        result.files.variable_strings = {
-            VariableString(None, text) for text in result.files.strings
-        }
+        _record_possible_file_names(result, texts)
     return result
+
+
+def _record_possible_file_names(item: Reach, texts: list[str]) -> None:
+    """Keep the strings in an item, because they may name files that the function reads."""
+    item.files.strings = set(strings_in(texts))
+    # Unlike a variable or an attribute, an item has no name to go with its strings.
+    item.files.variable_strings = {VariableString(None, text) for text in item.files.strings}
 
 
 def _merge_copies(

@@ -212,16 +212,19 @@ class Selection:
 
         self._chain_endings.append(len(steps))
         self.values.append(value)
+        if not steps:  # we could not even make the first lookup
+            self.attribute_names.append(None)
+            self.needs_whole_variable = True
+            return
 
         # If the last step was an attribute such as ``.name``, remember that name too.
-        is_attribute = bool(steps) and lookup_chain[len(steps) - 1].lookup is Lookup.ATTRIBUTE
+        last_selector = lookup_chain[len(steps) - 1]
+        is_attribute = last_selector.lookup is Lookup.ATTRIBUTE
         self.attribute_names.append(steps[-1].key if is_attribute else None)
 
-        # In two cases, the whole variable has to be hashed after all. Either we could make no step,
-        # or the code may test which object the item is, as in ``models["a"] is default``.
-        made_no_step = not steps
+        # The item alone is not enough if code may test its identity: ``models["a"] is default``.
         made_all_steps = len(steps) == len(lookup_chain)
-        if made_no_step or (made_all_steps and _identity_matters(value, steps)):
+        if made_all_steps and _identity_matters(value, steps):
             self.needs_whole_variable = True
 
 

@@ -259,17 +259,16 @@ class _Summarizer:
         if cls in (property, classmethod, staticmethod):  # these are common, so take a shortcut
             return [cls.__name__, self._describe_state(name, value, max_depth)]
 
-        # Does the value come from this package, from a library, or from the user's other code?
         is_definition = issubclass(cls, (FunctionType, type, ModuleType))
-        package = user_package_of(value if is_definition else cls)
+        package = user_package_of(value if is_definition else cls)  # None for a library
         is_in_package = package == self._package
-        is_from_library = package is None
-        is_other_user_code = not is_in_package and not is_from_library
 
-        is_cached_function_or_path = issubclass(cls, (StandsFor, PurePath))
-        if is_other_user_code or is_cached_function_or_path:
-            return self._hash_in_full_later(value)  # a rough summary is not enough for these
-        if is_from_library:
+        # A rough summary is not enough for the user's other code, a cached function or a path.
+        is_other_user_code = package is not None and not is_in_package
+        if is_other_user_code or issubclass(cls, (StandsFor, PurePath)):
+            return self._hash_in_full_later(value)
+
+        if package is None:  # record which library the value comes from
             self._summary.module_names.add(_defining_module_of(value))
 
         if issubclass(cls, ModuleType):
@@ -345,8 +344,7 @@ class _Summarizer:
         if cls in SCALARS or cls is range or issubclass(cls, (Number, str)):
             return repr(value)
 
-        # The user's own objects. An immutable one keeps only caches in its attributes, so skip
-        # those.
+        # The user's own objects. The attributes of an immutable one are only caches, so skip them.
         is_user_object = user_package_of(cls) is not None
         if is_user_object and _is_immutable(cls):
             return self._describe_by_name(name, value, max_depth)
@@ -363,16 +361,16 @@ class _Summarizer:
         base: Any = next(builtin for builtin in _COLLECTIONS if issubclass(cls, builtin))
         entries = self._watch_entries(value, base)  # each is ``(key, value)`` or ``(item,)``
 
-        # We assume that a dict nested in a private global is a lookup table that the package has
-        # built.
+        # We take a dict nested in a private global for a lookup table that the package has built.
         is_lookup_table = base is dict and self._is_inside_private_global(name)
         if is_lookup_table and cls is defaultdict:
             # Merely reading a defaultdict adds empty values, which must not change the hash.
             entries = [(key, item) for key, item in entries if not _is_empty_collection(item)]
 
         items = [[self._describe(name, part, max_depth) for part in entry] for entry in entries]
-        if is_lookup_table or base in (set, frozenset):
-            # The order of a set differs between processes, and a table may be built from a set.
+        # The order of a set differs between processes, and a table may be built from a set.
+        has_unstable_order = is_lookup_table or base in (set, frozenset)
+        if has_unstable_order:
             items.sort(key=repr)
 
         return [cls.__name__, items, self._describe_subclass_attributes(value, max_depth)]
@@ -574,8 +572,7 @@ class _Summarizer:
         description = self._describe_code(function.__code__, function.__globals__, names)
         has_file_names = len(summary.strings) > earlier_string_count
 
-        # A name such as "strftime" shows that a global setting, like the locale, affects the
-        # result.
+        # A name such as "strftime" shows that a global setting, here the locale, matters.
         summary.names_read |= names & global_settings.RELEVANT_NAMES
 
         # Analyzing the bytecode is slow, so do it only if the code may use files or `os.environ`.
@@ -695,23 +692,35 @@ def find_imported_globals(
     the package's globals that look like settings.
     """
     variables: dict[str, Global] = {}
-    may_import_on_demand = summary.has_computed_imports
-
     for module, names in summary.imports:  # with the names that the code may use in the module
-        if module in sources.on_demand_modules:
-            may_import_on_demand = True
-        if module not in sources.always_loaded_modules:
-            continue
+        if module in sources.always_loaded_modules:
+            global_names = set(names) - _on_demand_submodules(module, names, sources)
+            variables |= _globals_used_in(module, global_names, guards)
 
-        # In ``from package import name``, the name may itself be a module that is loaded on demand.
-        submodules = {name for name in names if f"{module}.{name}" in sources.on_demand_modules}
-        if submodules:
-            may_import_on_demand = True
-        variables |= _globals_used_in(module, set(names) - submodules, guards)
-
-    if may_import_on_demand:
+    if _may_import_on_demand(summary, sources):
         variables |= _settings_of(sources)
     return variables
+
+
+def _may_import_on_demand(summary: Summary, sources: PackageSources) -> bool:
+    """Return whether a large package's code may import a module that is not always loaded."""
+    if summary.has_computed_imports:
+        return True
+
+    for module, names in summary.imports:
+        if module in sources.on_demand_modules:
+            return True
+        is_always_loaded = module in sources.always_loaded_modules
+        if is_always_loaded and _on_demand_submodules(module, names, sources):
+            return True
+    return False
+
+
+def _on_demand_submodules(
+    package: str, names: Collection[str], sources: PackageSources
+) -> set[str]:
+    """Return the names in ``from package import name`` that are modules loaded only on demand."""
+    return {name for name in names if f"{package}.{name}" in sources.on_demand_modules}
 
 
 def _globals_used_in(module: str, names: Collection[str], guards: Guards) -> dict[str, Global]:
@@ -751,10 +760,14 @@ def find_all_globals(namespace: dict[str, Any], guards: Guards) -> dict[str, Glo
 
             if not _is_user_module(value):
                 variables[f"{module}.{name}"] = Global(module_globals, name, module)
-            elif id(globals_in(value)) not in visited_ids:
-                visited_ids.add(id(globals_in(value)))
+                continue
+
+            # The global is another module of the user's, so search that module too.
+            other_globals = globals_in(value)
+            if id(other_globals) not in visited_ids:
+                visited_ids.add(id(other_globals))
                 guards.expect(partial(module_globals.get, name), value)
-                queue.append(globals_in(value))
+                queue.append(other_globals)
     return variables
 
 

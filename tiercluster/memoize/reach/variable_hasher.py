@@ -140,10 +140,10 @@ class VariableHasher(Hasher):
             return self._fingerprint_class_only(value)
 
         # Objects may have internal caches, such as cached properties. If one of those cannot be
-        # hashed, the base class does not raise, but returns the error.
-        reason = fingerprint.hashing_error
-        if reason and not self._tolerate_error(TypeError(reason), value):
-            raise TypeError(reason)
+        # hashed, the base class returns the error instead of raising it. Treat it like any other.
+        cache_error = fingerprint.hashing_error
+        if cache_error and not self._tolerate_error(TypeError(cache_error), value):
+            raise TypeError(cache_error)
 
         if fingerprint.cache_entries:
             # Our quick checks for changes cannot see into those caches, so hash at each call.
@@ -290,10 +290,12 @@ class VariableHasher(Hasher):
         is_watched = self._try_to_watch_object(value)
         description = super()._describe_object(value, max_depth)
 
-        # The base class may put an object off until later, and describe it as ["number", n] for
-        # now. This method then runs again for that object, so there is nothing to decide yet.
+        # The base class may queue an object for later, and describe it as ["number", n] for now.
         is_postponed = description[0] == "number"
-        if not is_postponed and (not is_watched or is_proxy(cls)):
+        if is_postponed:
+            return description  # this method will run again for the object
+
+        if not is_watched or is_proxy(cls):  # a proxy's real state is in some other object
             self._handle_unwatchable_part()
         return description
 
@@ -413,20 +415,30 @@ class VariableHasher(Hasher):
     def _watch_attributes(self, value: Any) -> bool:
         """Add quick checks that will notice a change of an object's class or attributes.
 
-        The checks look only at the object's ``__dict__``. Return False if that is not enough,
-        because the object also keeps state in slots, in native code or in a `threading.local`.
+        Returns:
+            Whether every change of the object will be noticed. The checks look only at its
+            ``__dict__``, so they miss state in slots, in native code or in a `threading.local`.
         """
         cls: type = type(value)
+        if cls in CONTAINERS:
+            return True  # `_watch_container` covers a plain list, dict or the like
+
         has_native_state = native_base(cls) not in _IMMUTABLE_BASES
-        if has_native_state or any(vars(base).get("__slots__") for base in cls.__mro__):
-            return cls in CONTAINERS  # a list or dict is native too, but is watched elsewhere
+        if has_native_state:
+            return False
+        has_slots = any(vars(base).get("__slots__") for base in cls.__mro__)
+        if has_slots:
+            return False
 
         self.guards.expect(partial(type, value), cls)  # ``__class__`` can be assigned
-        if cls.__dictoffset__:  # its instances have a `__dict__`
-            attributes = self.guards.watch_attribute(value, "__dict__")
-            self._watch_container(attributes)
-            return threading.local not in map(type, attributes.values())
-        return True
+        has_dict = cls.__dictoffset__ != 0
+        if not has_dict:
+            return True  # it has no attributes that could change
+
+        attributes = self.guards.watch_attribute(value, "__dict__")
+        self._watch_container(attributes)
+        has_thread_local_state = threading.local in map(type, attributes.values())
+        return not has_thread_local_state
 
     def _require_rehashing(self) -> None:
         self.needs_rehashing = True

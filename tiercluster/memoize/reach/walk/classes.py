@@ -137,7 +137,6 @@ class ClassAnalyzer:
         """
         name = variable.name
         package = package_of_member(member)
-        add_to_key = partial(self._variables.add, variable)
 
         # A library's base class may keep private data in the class, such as an ORM's ``_meta``. The
         # database that this data connects to can affect results, so always hash that much.
@@ -145,13 +144,15 @@ class ClassAnalyzer:
         if is_library_metadata:
             self._add_connections_in(member, variable)
 
-        if package is not None and package in field_libraries:
+        if package is not None and package in field_libraries:  # a field, like ``Column(String)``
             self._report_unhashable_field(variable, library=package)
-        elif type(member) in (int, float):
-            # Leave the number out if it turns out to be a counter that the code only increments.
+            return
+
+        # Some members matter only if the user's code reads them, which we will know only later.
+        add_to_key = partial(self._variables.add, variable)
+        if type(member) in (int, float):  # it may be a counter that the code only increments
             self._state.defer_until_read(name, add_to_key, is_number=True)
-        elif is_library_metadata or is_special_data(name, member):
-            # A library's internal data matters only if the user's code reads it.
+        elif is_library_metadata or is_special_data(name, member):  # a library's internal data
             self._state.defer_until_read(name, add_to_key)
         else:
             add_to_key()

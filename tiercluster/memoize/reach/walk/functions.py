@@ -45,6 +45,8 @@ from .references import ReferenceResolver
 from .state import WalkState
 from .variables import VariableCollector
 
+_CODE_NOT_HASHED = False  # takes the place of the hash of a library's code in a description
+
 
 @dataclass(kw_only=True)
 class FunctionAnalyzer:
@@ -211,11 +213,12 @@ class FunctionAnalyzer:
             writes.functions_assigning[name].add(label)
         self.state.incremented_attributes |= analysis.incremented  # ``calls`` in ``x.calls += 1``
 
-        # ``analysis.assigned`` mixes globals, closure variables and attributes. Keep the globals,
-        # and the attributes that are incremented, as in ``stats.calls += 1``.
-        closure_variables = analysis.assigned_closure_variables
-        attributes = {use.assigned_part for use in analysis.uses} - analysis.incremented
-        writes.altered_globals |= analysis.assigned - closure_variables - attributes
+        # Also record which globals it alters. That includes ``calls`` in ``stats.calls += 1``, but
+        # not a closure variable, nor an attribute that is simply set, as in ``self.rate = 2``.
+        assigned_attributes = {use.assigned_part for use in analysis.uses}
+        simply_set_attributes = assigned_attributes - analysis.incremented
+        not_globals = analysis.assigned_closure_variables | simply_set_attributes
+        writes.altered_globals |= analysis.assigned - not_globals
 
     def _record_mutations(self, label: str, analysis: CodeAnalysis) -> None:
         """Record what a function changes in place, as in ``memo[key] = 1`` or ``seen.add(key)``."""
@@ -244,25 +247,41 @@ class FunctionAnalyzer:
         """
         self.state.labels.modules.add(module_name(function.__globals__))
         is_argument = self._is_directly_in_argument(context)
+        is_decorator_wrapper = bool(vars(function).get("__wrapped__"))
 
-        if vars(function).get("__wrapped__"):  # a decorator's wrapper
+        if is_decorator_wrapper:
             closure_labels = self._add_wrapper_contents(label, function, analysis, context)
-        elif is_argument:
-            # In ``run(make_scaler(2))``, only the defaults and the closure tell which scaler it is.
-            self._add_defaults(label, function, context)
-            closure_labels = self._add_whole_closure_variables(
-                label, function, analysis.uses, context
-            )
-        else:
-            # After ``predict = load_model(name)``, the closure holds the user's model. Report it if
-            # it is unhashable, unless we have found this function inside a library's own state.
-            if context.if_unhashable is not IfUnhashable.IGNORE:
-                context = context.reporting_if_unhashable()
-            closure_labels = self._add_closure_without_state(label, function, analysis, context)
+        elif is_argument:  # ``run(make_scaler(2))``
+            closure_labels = self._add_passed_function(label, function, analysis, context)
+        else:  # ``predict = load_model(name)``
+            closure_labels = self._add_stored_function(label, function, analysis, context)
 
         # For an argument, hash the code too: a factory may define several functions of one name.
-        code_digest = analysis.digest if is_argument else False
+        code_digest = analysis.digest if is_argument else _CODE_NOT_HASHED
         return [code_digest, *closure_labels]
+
+    def _add_passed_function(
+        self, label: str, function: FunctionType, analysis: CodeAnalysis, context: Context
+    ) -> list[str | None]:
+        """Add the values in a library's function that is an argument, and return their labels.
+
+        In ``run(make_scaler(2))``, only the defaults and the closure tell which scaler it is.
+        """
+        self._add_defaults(label, function, context)
+        return self._add_whole_closure_variables(label, function, analysis.uses, context)
+
+    def _add_stored_function(
+        self, label: str, function: FunctionType, analysis: CodeAnalysis, context: Context
+    ) -> list[str | None]:
+        """Add the values in a library's function that a variable holds, and return their labels.
+
+        After ``predict = load_model(name)``, the closure holds the user's model. So an unhashable
+        value is reported, unless we have found the function inside one of a library's own objects.
+        """
+        is_inside_library_object = context.if_unhashable is IfUnhashable.IGNORE
+        if not is_inside_library_object:
+            context = context.reporting_if_unhashable()
+        return self._add_closure_without_state(label, function, analysis, context)
 
     def _is_directly_in_argument(self, context: Context) -> bool:
         """Return whether the current function was passed in an argument of the cached call."""

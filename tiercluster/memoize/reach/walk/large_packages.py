@@ -84,16 +84,30 @@ class LargePackages:
 
                 name_in_key = Symbol(SymbolKind.VARIABLE, qualified_name)
                 symbol = self._state.unique_symbol(variable.namespace, name_in_key, context)
-                if symbol in self._findings.summarized_globals:
-                    continue  # it is already hashed
+                further_globals = self._add_global(symbol, qualified_name, variable, context)
+                queue.append((symbol, further_globals))
 
-                if variable.package not in self._large_packages:
-                    # This global is outside the large packages, so it gets the normal analysis.
-                    self._references.add_whole_global(variable.namespace, variable.name, context)
-                elif not context.tracking.is_untracked(qualified_name, variable.name):
-                    self._findings.summarized_globals.add(symbol)
-                    further_globals = self._add_summary(symbol, variable, context)
-                    queue.append((symbol, further_globals))
+    def _add_global(
+        self, symbol: Symbol, qualified_name: str, variable: Global, context: Context
+    ) -> dict[str, Global]:
+        """Add a global that a large package mentions to the cache key, under the name ``symbol``.
+
+        Returns:
+            The further globals that its code mentions, which the caller has to add too.
+        """
+        if symbol in self._findings.summarized_globals:
+            return {}  # it is already hashed
+
+        if variable.package not in self._large_packages:
+            # This global is outside the large packages, so it gets the normal, full analysis.
+            self._references.add_whole_global(variable.namespace, variable.name, context)
+            return {}
+
+        if context.tracking.is_untracked(qualified_name, variable.name):
+            return {}  # the user has excluded it
+
+        self._findings.summarized_globals.add(symbol)
+        return self._add_summary(symbol, variable, context)
 
     def add_sources_and_guards(self) -> None:
         """Add the source files of all large packages, and one check for all their variables."""
@@ -170,6 +184,8 @@ class LargePackages:
         context = context.reporting_if_unhashable()
         combined = (summary.digest, *values_to_hash_in_full)
         hashed = self._variables.hash_value(variable_id, symbol, lambda: combined, context)
+
+        # We have hashed our own tuple, whose id and immutability say nothing about the global.
         return hashed._replace(value_id=None, is_mutable=True, summary=summary)
 
     def _add_source_files(self, package: str) -> PackageSources:

@@ -134,8 +134,8 @@ class ReferenceResolver:
             return self._variables.add(variable)
 
         attribute = use.attribute_path[0]
-        if attribute not in namespace and "__getattr__" in namespace:
-            # The module's ``__getattr__`` computes the attribute, so hash that function too.
+        is_computed = attribute not in namespace and "__getattr__" in namespace
+        if is_computed:  # by the module's ``__getattr__``, so hash that function too
             self.add_whole_global(namespace, "__getattr__", context)
             if is_user_code(module):
                 self._record_lazy_attribute(namespace, attribute)
@@ -145,6 +145,8 @@ class ReferenceResolver:
             # We do not analyze this module's code, which may read any part of the variable. So hash
             # the whole variable, even if this use reads only ``config.RATES["EU"]``.
             use = use._replace(lookup_chain=())
+
+        # Treat ``config.RATE`` as a use of the global ``RATE`` inside that module.
         return self.add_global(namespace, use.inside_module(), context)
 
     def _record_lazy_attribute(self, namespace: dict[str, Any], attribute: str) -> None:
@@ -325,20 +327,17 @@ class ReferenceResolver:
             self._guards.watch_contents(value)  # the user may fill it later
             return
 
-        library = module_name(namespace).partition(".")[0]
-        environment_variable = f"{library}_{name}".upper()  # such as OPENAI_API_KEY
-        is_secret_text = type(value) is str and is_secret(name, value)
-        if is_secret_text and value == os.environ.get(environment_variable):
-            self._findings.secrets[environment_variable] = value  # recorded, but not hashed
+        variable_name = _secret_variable_behind(namespace, name, value)  # such as OPENAI_API_KEY
+        if variable_name is not None:
+            self._findings.secrets[variable_name] = value  # recorded, but not hashed
             return
 
         is_code_or_module = callable(value) or bool(globals_in(value))
         if value is None or is_code_or_module:
             return  # it is not set, or not a setting at all
 
-        # If the user's own code mentions the setting, it must be in the key, even if that prevents
-        # caching. Otherwise an unhashable value may be skipped.
-        if name in self._findings.names.possible_attributes:
+        is_mentioned_by_user = name in self._findings.names.possible_attributes
+        if is_mentioned_by_user:  # so it must be in the key, even if that prevents caching
             self.add_whole_global(namespace, name, context)
         else:
             self._add_global_if_hashable(namespace, name, context)
@@ -359,6 +358,18 @@ class ReferenceResolver:
             name=name,
         )
         self.add_use(variable, Use(name, is_global=True))
+
+
+def _secret_variable_behind(namespace: dict[str, Any], name: str, value: Any) -> str | None:
+    """Return the environment variable from which a library has copied a secret setting, if any.
+
+    For example, ``openai.api_key`` may come from OPENAI_API_KEY.
+    """
+    if type(value) is not str or not is_secret(name, value):
+        return None
+    library = module_name(namespace).partition(".")[0]
+    variable_name = f"{library}_{name}".upper()
+    return variable_name if value == os.environ.get(variable_name) else None
 
 
 def _may_have_hash_rule(value: Any, options: Tracking) -> bool:

@@ -49,6 +49,16 @@ class _ObjectCollectingHasher(VariableHasher):
         return super().describe(value, max_depth)
 
 
+def _reader_of(hashed: HashedValue) -> Callable[[], list[Any]]:
+    """Return a function that lists a variable's current value, or the parts that code reads."""
+    # The function must not refer to ``hashed``, which would keep the old value in memory.
+    if hashed.selection:
+        select_again = hashed.selection.repeat
+        return lambda: select_again().values
+    getter = hashed.getter
+    return lambda: [getter()]
+
+
 def _getter_of_hashed_parts(hashed: HashedValue) -> Callable[[], Any]:
     """Return a function that gives a variable's value, or the parts of it that the code reads."""
     if hashed.selection is None:
@@ -225,14 +235,9 @@ class VariableCollector:
             raise UnhashableVariable(variable_id.name, symbol, error, hasher.omissions) from error
         self._charge_work(hasher)
 
-        # Keep what later calls need: quick checks for changes, and what was found in the value.
         hashed = HashedValue(value, fingerprint.digest, getter, selection, hasher)
         add_guards(self._findings.guards, hashed, options)
-        self._record_strings(variable_id.name, hashed)
-        self._findings.files.getters.append(_getter_of_hashed_parts(hashed))
-        self._record_how_to_read(symbol, hashed)
-        self._findings.secrets |= hasher.secrets
-        self._findings.has_client |= hasher.has_client
+        self._record_contents(variable_id.name, symbol, hashed)
 
         omissions = self._omissions_that_matter(variable_id, hasher, context)  # unhashable parts
         has_mutable_contents = hasher.needs_rehashing or not hasher.guards.is_empty
@@ -247,6 +252,14 @@ class VariableCollector:
             snapshots={} if selection else take_snapshots(value),
             omissions=omissions,
         )
+
+    def _record_contents(self, name: str, symbol: Symbol, hashed: HashedValue) -> None:
+        """Record the strings, objects, secrets and API clients in a variable, for later calls."""
+        self._record_strings(name, hashed)
+        self._findings.files.getters.append(_getter_of_hashed_parts(hashed))
+        self._record_how_to_read(symbol, hashed)
+        self._findings.secrets |= hashed.hasher.secrets
+        self._findings.has_client |= hashed.hasher.has_client
 
     def _options_for(self, context: Context) -> HashOptions:
         origin = self._state.origin
@@ -293,19 +306,15 @@ class VariableCollector:
         Code can test ``options is DEFAULTS``. So a call may have to find out whether its argument
         is one of the very objects in the variable ``DEFAULTS``.
         """
-        if type(hashed.value) in PRIMITIVES or symbol.kind not in _KINDS_OF_VARIABLES:
-            return  # a number's identity does not matter, and code can test only real variables
-
-        getter = hashed.getter
-        select_parts = hashed.selection.repeat if hashed.selection else None  # ``config.model``
-
-        def read() -> list[Any]:
-            return select_parts().values if select_parts else [getter()]
+        if type(hashed.value) in PRIMITIVES:
+            return  # the identity of a number or string does not matter
+        if symbol.kind not in _KINDS_OF_VARIABLES:
+            return  # it is not a real variable, so code cannot compare anything with it
 
         # Usually our quick checks notice if an object is replaced by an equal copy. They do not if
         # the variable is checked by hashing it again, or holds a value that was declared constant.
         are_guarded = not (hashed.hasher.needs_rehashing or hashed.hasher.has_constant)
-        self._findings.variable_values[symbol] = VariableValues(read, are_guarded)
+        self._findings.variable_values[symbol] = VariableValues(_reader_of(hashed), are_guarded)
 
     def _omissions_that_matter(
         self, variable_id: VariableId, hasher: VariableHasher, context: Context

@@ -138,17 +138,18 @@ class Walk:
         """
         findings = self._findings
 
-        # Each call already runs the guards from the function's first search. If we have just found
-        # the same hashes again, we can leave out the guards so far. Otherwise we need all of them.
-        is_function_unchanged = findings.digests_by_symbol == extension.base_digests
-        very_beginning = GuardPosition()
-        first_needed_guard = findings.guards.position() if is_function_unchanged else very_beginning
+        # Each call already runs the checks for the function's own code and variables. Leave those
+        # out, unless this search has found other hashes for them than the first search did.
+        if findings.digests_by_symbol == extension.base_digests:
+            first_guard = findings.guards.position()  # the next one that will be added
+        else:
+            first_guard = GuardPosition()  # the very first one
 
         self._add_extension(extension)
         self._large_packages.add_sources_and_guards()
 
-        end = findings.guards.position()
-        findings.extension_guards = findings.guards.subset(GuardRange(first_needed_guard, end))
+        needed_guards = GuardRange(first_guard, findings.guards.position())
+        findings.extension_guards = findings.guards.subset(needed_guards)
 
     def _add_extension(self, extension: Extension) -> None:
         for definition, context in extension.definitions:
