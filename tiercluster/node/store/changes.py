@@ -49,12 +49,14 @@ def idempotency_key_of(origin: Origin, now: float) -> bytes:
 
     # The high bits of the request id tell the replica which kind of write it is. A SET of several
     # keys may be split among the owners differently in each attempt, so it is remembered per key.
-    is_retried_set = origin.first_attempt_rid
-    if is_retried_set:
+    key_count = len(origin.keys)
+    if origin.first_attempt_rid:  # the retry of a SET
         flagged_id = origin.first_attempt_rid | _PER_KEY_FLAG
-    elif len(origin.keys) == 1:
-        flagged_id = origin.rid | _INCR_FLAG if origin.kind is _INCR else origin.rid
-    elif len(origin.keys) > 1 and origin.kind is Kind.STORE:
+    elif key_count == 1 and origin.kind is _INCR:
+        flagged_id = origin.rid | _INCR_FLAG
+    elif key_count == 1:
+        flagged_id = origin.rid
+    elif key_count > 1 and origin.kind is Kind.STORE:
         flagged_id = origin.rid | _PER_KEY_FLAG
     else:
         return NO_IDEMPOTENCY_KEY

@@ -126,19 +126,19 @@ class SecondCopies:
                 return False
             return healthy[node].weight >= me.weight or slot not in self.kept_by_larger_disk(node)
 
-        # Find the groups, such as (A, B), that have an unavailable node and do not include this
-        # one.
+        # Many slots have the same group of holders, such as (A, B), so test each group only once.
         degraded_groups = {
-            group
-            for group in set(usual_holders)
-            if me.id not in group and any(node not in healthy for node in group)
+            group for group in set(usual_holders) if any(node not in healthy for node in group)
         }
-        return {
-            slot
-            for slot, group in enumerate(usual_holders)
-            if group in degraded_groups and me.id not in future_holders[slot]
-            if any(will_keep(node, slot) for node in group)
-        }
+
+        extra_slots = set()
+        for slot, group in enumerate(usual_holders):
+            if group not in degraded_groups:
+                continue
+            is_own_slot = me.id in group or me.id in future_holders[slot]
+            if not is_own_slot and any(will_keep(node, slot) for node in group):
+                extra_slots.add(slot)
+        return extra_slots
 
     def members_expected_back(self, now: float) -> set[str]:
         """Return the nodes that have been away so briefly that they are expected back."""

@@ -1103,11 +1103,12 @@ class EntryStore(Job):
         if tier_index == HOT:
             # The entries are already invisible, and will be removed in the background.
             self.ledger_index.forget_hot_copies(range(SLOTS))
+        elif tier_index == WARM:
+            self.packed.drop(self.warm.blocks, self.warm.blocks.by_number)
         else:
-            blocks = self.warm.blocks if tier_index == WARM else self.packed.queued_for_disk
-            self.packed.drop(blocks, blocks.by_number)
-
-        if tier_index == COLD:
+            # The cold tier has blocks that wait in memory, the log on the disk, and the ledger.
+            queued_blocks = self.packed.queued_for_disk
+            self.packed.drop(queued_blocks, queued_blocks.by_number)
             self.log.clear()
             self.abandon_ledger()
 

@@ -102,7 +102,14 @@ class Retention:
         if not (log.is_full and log.must_evict_live_entries):
             return  # between the two thresholds, the filter stays on or off as it is
 
-        # Estimate how many entries fit below the hot tier, from the mean size of those on disk.
+        self._create_or_resize_filter()
+
+    def _create_or_resize_filter(self) -> None:
+        """Size the admission filter for the number of entries that fit below the hot tier."""
+        log = self._store.log
+        budget = self._store.budget
+
+        # Estimate that number from the mean size of the entries on the disk.
         room_bytes = budget.log_limit_bytes + self._store.warm.capacity
         entry_capacity = room_bytes * log.count // budget.live_log_bytes + 1
 
@@ -145,8 +152,10 @@ class Retention:
         is_about_to_be_evicted = 0 < disk_serial < self._store.log.rescue_scan_serial
         if is_about_to_be_evicted:
             return True
-        if not was_read_before or found.tier_index != COLD:
-            return was_read_before
+        if not was_read_before:
+            return False
+        if found.tier_index != COLD:
+            return True  # an entry in memory moves on its second read, as usual
 
         is_third_read = self._recently_reread.pop(key)
         if is_third_read:
@@ -240,23 +249,24 @@ class Duel:
         ``selective_advantage`` is how many more hits the selective cache has had recently.
         ``digest`` is the hash of the key.
         """
-        plain = self._plain
-        selective = self._selective
+        is_plain_hit = digest in self._plain
+        is_selective_hit = digest in self._selective
 
         max_advantage = self._max_keys // MAX_LEAD_DIVISOR + 1
-        if digest in selective and digest not in plain:
+        if is_selective_hit and not is_plain_hit:
             self.selective_advantage = min(self.selective_advantage + 1, max_advantage)
-        elif digest in plain and digest not in selective:
+        elif is_plain_hit and not is_selective_hit:
             self.selective_advantage = max(self.selective_advantage - 1, -max_advantage)
 
-        self._touch(plain, digest)
-        if digest in selective:
-            self._touch(selective, digest)
+        self._touch(self._plain, digest)
+        if is_selective_hit:
+            self._touch(self._selective, digest)
             return
+
         # The selective cache takes a new key only on its second miss, or while it has room.
         was_missed_before = self._history.note(digest)
-        if was_missed_before or len(selective) < self._max_keys:
-            self._touch(selective, digest)
+        if was_missed_before or len(self._selective) < self._max_keys:
+            self._touch(self._selective, digest)
 
     def _touch(self, cache: OrderedDict[int, None], digest: int) -> None:
         """Make a key the most recently used in a cache, and evict the oldest key if it is full."""

@@ -162,8 +162,7 @@ class SecondChance(Job):
     def _adjust_disk_space(self, now: float) -> None:
         """Shrink the disk's log of compressed blocks, if it has more space than it may use now."""
         budget = self._budget
-        has_entries_to_free = bool(self._store.packed.leaves_to_release)
-        is_idle = not (self._writer.is_busy or self.is_reading or has_entries_to_free)
+        is_idle = not self._is_log_changing
 
         # The tier may be allowed to exceed its configured size for a while. Afterwards it shrinks
         # in small steps, each only when the live entries of the oldest blocks have been rewritten.
@@ -177,6 +176,12 @@ class SecondChance(Job):
             self._writer.shrink_log_to_fit(now)
         if is_idle and budget.has_parts_or_rows:  # large and persistent values share the disk
             self._writer.shrink_log_for_other_data(now)
+
+    @property
+    def _is_log_changing(self) -> bool:
+        """Whether entries of the log are being written, rewritten or freed."""
+        has_entries_to_free = bool(self._store.packed.leaves_to_release)
+        return self._writer.is_busy or self.is_reading or has_entries_to_free
 
     def _choose_entries(self) -> tuple[_Locations, int, int]:
         """Scan the next old blocks on the disk, and choose the entries to save from eviction.

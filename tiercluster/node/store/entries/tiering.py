@@ -374,25 +374,22 @@ class Tiering(Job):
         Normally the key's owner evicts the entry, and tells the replicas to do so too. If the entry
         must be kept, it is moved to a lower tier (demoted) after all.
         """
-        if not self._may_evict(entry, slot, now):
+        store = self.store
+        must_keep = (
+            entry.flags & PERSISTENT
+            # A replica does not see the reads, so it cannot judge the entry.
+            or not store.owned[slot]
+            # If this disk is short of space, the replicas may still have room for the entry.
+            or (self.sender.has_replicas and store.budget.is_short_of_space)
+        )
+        if must_keep or not store.is_visible(entry.key, slot, now):
             self.demote(entry, slot, now)
             return
 
-        self.store.hot_index.remove(entry.key, slot)
-        self.store.removed_counts["not_admitted"] += 1
+        store.hot_index.remove(entry.key, slot)
+        store.removed_counts["not_admitted"] += 1
         if self.sender.has_replicas:
             self.sender.drop(slot, entry.key)
-
-    def _may_evict(self, entry: Entry, slot: int, now: float) -> bool:
-        """Return whether this node may evict a hot-tier entry, here and on the replicas."""
-        store = self.store
-        if entry.flags & PERSISTENT:
-            return False
-        if not store.owned[slot]:
-            return False  # a replica does not see the reads, so it cannot judge the entry
-        if self.sender.has_replicas and store.budget.is_short_of_space:
-            return False  # the replicas' disks may still have room for the entry
-        return store.is_visible(entry.key, slot, now)
 
     def move(
         self,

@@ -557,24 +557,26 @@ class Verbs:
         for index, old_entry in enumerate(old_entries):
             key = batch.keys[index]
             slot = batch.slots[index]
+            is_absent = old_entry is None
             # Each tag has a token entry, and a new token invalidates all values with that tag.
             # So do not create a token while the old one may be on an unavailable node or tier.
-            is_missing_token = old_entry is None and has_fallback_token(key)
-            if is_missing_token and self._is_token_away(key, slot, now):
+            if is_absent and has_fallback_token(key) and self._is_token_away(key, slot, now):
                 continue
 
             # A cached function's result (`is_fill`) must not replace an entry on a failing disk.
-            if args.is_fill and (
+            is_declined = args.is_fill and (
                 old_entry is _UNREADABLE or self.declines_recomputed_value(key, slot)
-            ):
+            )
+            if is_declined:
                 versions_by_key[index] = UNSTORED
             elif _is_allowed(args, index, old_entry):
                 allowed_indexes.append(index)
-            elif old_entry is None:
+            elif is_absent:
                 self._remove(key, slot)  # a replica or a failed tier may still have a value
         self._not_stored += len(old_entries) - len(allowed_indexes)
 
         def answer(written_versions: Sequence[int]) -> Answer:
+            """Build the answer, given the new version of each entry that was allowed."""
             for index, version in zip(allowed_indexes, written_versions, strict=True):
                 versions_by_key[index] = version or UNSTORED
             return _stored(versions_by_key)
@@ -909,11 +911,7 @@ class Verbs:
         if old_entry is not None and not is_claim(old_entry.value, old_entry.flags):
             has_integer_encoding = (old_entry.flags & ENCODING) == COUNTER_FLAGS
             if not has_integer_encoding or not _INTEGER.fullmatch(old_entry.value):
-                return (
-                    OK,
-                    Counter(found=True, integer=False, value=0, version=old_entry.version),
-                    b"",
-                )
+                return _answer_for_non_integer(old_entry)
             self.store.hot_index.hit(args.key, slot)
             total = int(old_entry.value) + args.delta
             expires = old_entry.expires
@@ -1156,6 +1154,10 @@ def _describe_entries(entries: list[Found], now: float, *, with_heads: bool) -> 
         for entry, head in zip(entries, heads, strict=True)
     )
     return Peeked(versions, ttls, encodings, heads, sizes)
+
+
+def _answer_for_non_integer(entry: Found) -> Answer:
+    return OK, Counter(found=True, integer=False, value=0, version=entry.version), b""
 
 
 def seconds_left(expires: float, now: float) -> float | None:

@@ -986,12 +986,12 @@ class LedgerTable:
         asks which keys have changed since then, and makes the rows of all other keys visible again.
         The keys in ``changed`` are already known to have changed.
         """
-        # After a prefix delete, the disk may still have rows that have already left the index.
-        may_have_rows = slot in self.index.leaves or slot in self.unloaded_slots or changed.prefixes
-        # An empty slot is suspended too: restoring it later proves that it has lost nothing.
+        has_indexed_rows = slot in self.index.leaves
+        # The disk may also have rows that are not loaded yet, or that a prefix delete has removed.
+        may_have_other_rows = slot in self.unloaded_slots or bool(changed.prefixes)
+        # An active ledger suspends even an empty slot: restoring it proves that nothing was lost.
         is_ledger_active = self.is_used and self.is_open
-        should_suspend = may_have_rows or is_ledger_active
-        if not should_suspend:
+        if not (has_indexed_rows or may_have_other_rows or is_ledger_active):
             return
 
         suspension = self.suspended_slots.setdefault(slot, Suspension(baseline))
@@ -1108,10 +1108,15 @@ class LedgerTable:
                 if self._has_queued_change(_row_id(slot, number))
             ]
 
-        for key_hash, number in hidden_rows:
+        self._delete_rows(slot, hidden_rows)
+
+    def _delete_rows(self, slot: int, rows: Iterable[tuple[int, int]]) -> None:
+        """Delete rows, each given by its key's hash and its number, from the index and the disk."""
+        for key_hash, number in rows:
             row_id = _row_id(slot, number)
             self.index.pop(slot, key_hash, number)
-            if self._queue_deletion(row_id):
+            may_be_on_disk = self._queue_deletion(row_id)
+            if may_be_on_disk:
                 self.removal_pace.note_queued(_max_row_bytes(row_id))
 
     def _has_queued_change(self, row_id: int) -> bool:

@@ -105,10 +105,13 @@ class Orphans(Job):
 
         # Do not remove orphans while the disk takes no commits. The disk would then have outdated
         # rows, and the cluster would have to distrust the whole ledger.
-        may_change_rows = ledger.is_open and not store.is_frozen_for_shutdown
-        has_all_rows = bool(store.kept_slots) and not ledger.unloaded_slots
+        if not ledger.is_open or store.is_frozen_for_shutdown:
+            return
+        if not store.kept_slots or ledger.unloaded_slots:
+            return  # wait until this node has its slots, and has loaded all their rows
+
         last_worked_at = self._task.now
-        if may_change_rows and has_all_rows and now >= last_worked_at + self._pause_s(now):
+        if now >= last_worked_at + self._pause_s(now):
             self._read_page(self._next_page(now), now)
 
     def _pause_s(self, now: float) -> float:

@@ -541,8 +541,7 @@ class LedgerWriter(Job):
     def _release_answers(self, now: float) -> None:
         """Send the held answers that need not wait any longer, or whose time has run out."""
         rules = self._rules
-        held_answers = self._held_answers
-        self._held_answers = []
+        held_answers, self._held_answers = self._held_answers, []
 
         # A disk that is short of space commits only a little at a time, so its writers must wait
         # for more than one commit.
@@ -688,7 +687,11 @@ class LedgerWriter(Job):
             self.store.abandon_ledger()
             table.renumber_rows()
 
-        # Forget the changes that wait for a commit, if no restart would trust the ledger anyway.
+        self._stop_waiting_if_untrusted()
+
+    def _stop_waiting_if_untrusted(self) -> None:
+        """Forget the changes that wait for a commit, if no restart would trust the ledger."""
+        table = self._table
         is_waiting_for_commit = (
             table.discarded_rows
             or table.dirty_keys
@@ -714,25 +717,32 @@ class LedgerWriter(Job):
 
     def _is_commit_urgent(self, now: float) -> bool:
         """Return whether a commit is needed at once, without the usual wait for more changes."""
+        if self._held_answers or self._is_batch_full:
+            return True
+        if self._failure_count > 0:  # the last commit must be retried
+            return True
+
+        # The ledger's header records the tier map under which its rows are up to date.
+        has_map_changed = self._map_version != self.view.version
+        if has_map_changed and self.store.holds_slots:
+            return True
+
+        must_free_space = (
+            self._is_too_large(now) or self.is_shrinking or bool(self._table.rows_to_evict_first)
+        )
+        return must_free_space or self._is_peer_awaiting_commit
+
+    @property
+    def _is_batch_full(self) -> bool:
+        """Whether so many changes are queued that the next commit should not wait for more."""
         table = self._table
-        is_batch_full = (
+        return (
             len(table.pending_rows) > table.max_rows
             or len(table.pending_expiries) > ENTRIES_PER_TURN
             or table.has_max_queued_deletes
             # Begin before writers have to wait, so that they can go on during the commit.
             or table.pending_bytes > min(MAX_LAG_BYTES // 2, self._max_put_bytes)
         )
-        # The ledger's header records the tier map under which its rows are up to date.
-        has_map_changed = self._map_version != self.view.version
-        needs_new_header = has_map_changed and self.store.holds_slots
-        must_retry = self._failure_count > 0
-        if self._held_answers or is_batch_full or needs_new_header or must_retry:
-            return True
-
-        must_free_space = (
-            self._is_too_large(now) or self.is_shrinking or bool(table.rows_to_evict_first)
-        )
-        return must_free_space or self._is_peer_awaiting_commit
 
     def _has_changes_to_commit(self) -> bool:
         """Return whether anything has changed in memory that the ledger should record."""

@@ -457,10 +457,8 @@ def _draw_samples(table: PartTable) -> Iterator[list[LargeValue]]:
     parts: list[Part] = []
     change_count_when_listed = 0
     for sample_number in count():
-        # Choose n (the stride) so that a sample has about VALUES_PER_ROUND parts. Each sample
-        # starts one part later than the previous one, so n samples cover all parts.
-        has_many_values = len(table.values) > VALUES_PER_ROUND
-        stride = ceil(len(table) / VALUES_PER_ROUND) if has_many_values else 1
+        # Each sample starts one part later than the previous one, so n samples cover all parts.
+        stride = _sampling_stride(table)
         offset = sample_number % stride
 
         # List the parts again for each new cycle, or if many have been added or removed.
@@ -473,6 +471,13 @@ def _draw_samples(table: PartTable) -> Iterator[list[LargeValue]]:
         # Yield each value of the sampled parts once, unless it is already gone or dead.
         values = dict.fromkeys(table.values.get(part.id) for part in parts[offset::stride])
         yield [value for value in values if value is not None and value not in table.dead_values]
+
+
+def _sampling_stride(table: PartTable) -> int:
+    """Return the n for which every n-th part makes a sample of about VALUES_PER_ROUND parts."""
+    if len(table.values) <= VALUES_PER_ROUND:
+        return 1  # there are so few values that one sample can have them all
+    return ceil(len(table) / VALUES_PER_ROUND)
 
 
 def _decode_manifest(value: LargeValue, entry: Entry) -> _DecodedManifest | None:

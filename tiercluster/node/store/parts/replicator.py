@@ -594,21 +594,27 @@ class Replicator:
 
         ``was_refused`` says that a full node has refused a copy of the part.
         """
-        unverified = self.table.unverified
-
-        # Check the next batch at once if there is a backlog, or if old parts are being repaired.
-        # New parts wait for the regular interval, or else each write would start a check.
-        now = self._task.now
-        is_repair = held_part in unverified and not held_part.is_active(now, NEW_PART_AGE_S)
-        has_backlog = max(len(unverified), len(self._rechecks)) >= PARTS_PER_ROUND
-        if is_repair or has_backlog:
+        if self._should_continue_at_once(held_part):
             self._next_round_at = 0.0
+        self.table.unverified.pop(held_part, None)
 
-        unverified.pop(held_part, None)
         # If a copy has found no room, keep the retry state, so that it is attempted again later.
         has_no_receiver = self._retry_state_of(held_part).stage is _SearchStage.STRANDED
-        if not (was_refused or has_no_receiver):
+        needs_another_attempt = was_refused or has_no_receiver
+        if not needs_another_attempt:
             self._set_retry_state(held_part, None)
+
+    def _should_continue_at_once(self, checked_part: HeldPart) -> bool:
+        """Return whether to check the next batch of parts without waiting for the usual interval.
+
+        That is done if there is a backlog, or if old parts are being repaired. New parts wait, or
+        else each write would start a check.
+        """
+        unverified = self.table.unverified
+        has_backlog = max(len(unverified), len(self._rechecks)) >= PARTS_PER_ROUND
+        is_new = checked_part.is_active(self._task.now, NEW_PART_AGE_S)
+        is_repair = checked_part in unverified and not is_new
+        return has_backlog or is_repair
 
     def _nodes_to_ask(
         self, held_part: HeldPart, placement: PartPlacement, states: States
@@ -1002,30 +1008,37 @@ class Replicator:
             The part's `PartState` on the node, or None if no connection could be opened.
         """
         part = held_part.part
-        outcome = None
-        if ticket:  # a node without a direct port gives no ticket
-            command = ColdMovePart(
-                request_id=0,
-                part=part.pack(),
-                start=0,
-                end=part.size_bytes,
-                ticket=ticket,
-                to=member.address,
-                channel=idle_channel,
-            )
-            (outcome,) = yield [partial(self.files.start_transfer, held_part, command)]
-            if outcome is None:  # the part was removed, or cannot be read
-                return PartState.ABSENT
-
-        if not idle_channel:  # remember whether new connections to this node work
-            was_opened = outcome is not None and outcome.was_opened
-            self._detours.note(member.id, task.now, was_opened=was_opened)
-        if outcome is None or not outcome.was_opened:
-            self._channels.discard(member, task.now)
+        if not ticket:  # a node without a direct port gives no ticket
+            self._note_failed_connection(member, task.now, is_new=not idle_channel)
             return None
+
+        command = ColdMovePart(
+            request_id=0,  # the queue assigns the real id
+            part=part.pack(),
+            start=0,
+            end=part.size_bytes,
+            ticket=ticket,
+            to=member.address,
+            channel=idle_channel,
+        )
+        (outcome,) = yield [partial(self.files.start_transfer, held_part, command)]
+        if outcome is None:  # the part was removed, or cannot be read
+            return PartState.ABSENT
+        if not outcome.was_opened:
+            self._note_failed_connection(member, task.now, is_new=not idle_channel)
+            return None
+
+        if not idle_channel:  # remember that new connections to this node work
+            self._detours.note(member.id, task.now, was_opened=True)
         if not outcome.is_complete:
             return PartState.FAILED
 
         self.table.counts["parts_copied"] += 1
         self._channels.add(member, read_ticket(ticket).secret, task.now)  # keep it for reuse
         return PartState.STORED
+
+    def _note_failed_connection(self, member: Member, now: float, *, is_new: bool) -> None:
+        """Drop a node's idle channels. If a new one has failed, also avoid channels for a while."""
+        if is_new:
+            self._detours.note(member.id, now, was_opened=False)
+        self._channels.discard(member, now)

@@ -320,29 +320,32 @@ class Room:
         if not self._budget.admits(needed_bytes, value.band, eviction_limit):
             return PartState.NO_ROOM
 
-        # Large values share one order of eviction with the ledger's rows. Take only the values
-        # that come before the first row (LAST if there is none). The ledger frees the rest.
-        victims, row_rank = self._choose_victims(value, needed_bytes, max_bytes, now)
+        # Large values compete for the disk with persistent entries, the rows of the ledger. Evict
+        # only the values that rank below the lowest row. The ledger frees the rest.
+        candidates, row_rank = self._choose_victims(value, needed_bytes, max_bytes, now)
         can_ledger_evict = row_rank != LAST
-        if not can_ledger_evict and _size_of(victims) < excess_bytes:
+        can_free_enough = can_ledger_evict or _size_of(candidates) >= excess_bytes
+        if not can_free_enough:
             return PartState.NO_ROOM
-        victims = self._take_ranked_below(row_rank, victims)
+        victims = self._take_ranked_below(row_rank, candidates)
 
         may_evict_only_cheaper = eviction_limit in (Evicts.CHEAP, Evicts.LESSER)
         if may_evict_only_cheaper and not _are_cheap_enough(victims, value, eviction_limit):
             return PartState.NO_ROOM
 
-        ranking = self._budget.ranking
         if eviction_limit == Evicts.IF_WORTH_IT:  # a huge, cheap value must not evict costly ones
             highest_priority = self._highest_evicted_priority(victims, row_rank, excess_bytes, now)
             if not self._is_worth_it(value, needed_bytes, highest_priority):
-                ranking.age(value.priority)  # as if the new value had been stored and evicted
-                self._table.counts["large_values_not_admitted"] += 1
+                self._note_not_admitted(value)
                 return PartState.NOT_WORTH_IT
 
-        ranking.note_newest(value.priority)
+        self._budget.ranking.note_newest(value.priority)
         self._evict_and_announce(victims, now)
         return None
+
+    def _note_not_admitted(self, value: LargeValue) -> None:
+        self._budget.ranking.age(value.priority)  # as if the value had been stored and evicted
+        self._table.counts["large_values_not_admitted"] += 1
 
     def _highest_evicted_priority(
         self, victims: list[LargeValue], row_rank: Rank, excess_bytes: int, now: float
@@ -495,6 +498,7 @@ class Room:
         None on success, BUSY if the writer should ask again, or OVER_QUOTA.
         """
         needed_bytes = disk_bytes_of(part)
+        # The space that the namespace's existing parts may take, once this part is added.
         max_bytes = account.max_part_bytes(value.size_bytes + needed_bytes) - needed_bytes
         may_exceed_quota = self._table.bytes_by_namespace[account.name] > max_bytes
         live_values = self._purge_and_list_live_values(account) if may_exceed_quota else []

@@ -275,10 +275,10 @@ class DiskBudget:
 
         # The largest value must still fit, beside a minimal ledger.
         largest_value_bytes = max(value_bytes, self.largest_value_bytes, self._waiting_value_bytes)
-        remaining_bytes = (
-            limit - largest_value_bytes - min(self.ledger_bytes, self.min_reserve_bytes)
-        )
-        max_bytes = max(remaining_bytes, self.min_reserve_bytes)
+        min_ledger_bytes = min(self.ledger_bytes, self.min_reserve_bytes)
+        remaining_bytes = limit - largest_value_bytes - min_ledger_bytes
+        max_bytes = max(remaining_bytes, self.min_reserve_bytes)  # the log always keeps a minimum
+
         return min(needed_bytes, share_bytes, max_bytes)
 
     @property
@@ -420,20 +420,27 @@ class DiskBudget:
         A value's *band* grows with the computing time that it saves per byte. The values in the
         bands up to ``highest_band`` count as cheap.
         """
-        row_bytes = self.ranking.rows.up_to(highest_band)
-        part_bytes = self.ranking.parts.up_to(highest_band)
+        cheap_bytes = self._bytes_up_to(highest_band)
+        evictable_bytes = max(cheap_bytes - self._protected_bytes_up_to(highest_band), 0)
+        return self._free_bytes + evictable_bytes
 
-        # The most recently written fifth of the disk cannot be evicted. Assume the worst case,
-        # that all of it is cheap values.
+    def _protected_bytes_up_to(self, highest_band: int) -> int:
+        """Return how much of the cheap data may be too recently written to be evicted.
+
+        The most recently written fifth of the disk is protected. This assumes the worst case, that
+        all of it is in the bands up to ``highest_band``.
+        """
         recent_bytes = self.limit // NEWCOMERS_SHARE
 
-        # Recent values take more space if they are rows, which have overhead, or if one is huge.
-        recent_row_bytes = min(row_bytes, recent_bytes)
-        row_overhead_bytes = self.disk_bytes_of_rows(recent_row_bytes) - recent_row_bytes
-        largest_recent_bytes = min(self._largest_recent_value_bytes, part_bytes)
-        protected_bytes = max(recent_bytes, recent_bytes + row_overhead_bytes, largest_recent_bytes)
+        # Persistent entries (rows) take more than their size, because the ledger has overhead.
+        recent_row_bytes = min(self.ranking.rows.up_to(highest_band), recent_bytes)
+        row_overhead_bytes = max(self.disk_bytes_of_rows(recent_row_bytes) - recent_row_bytes, 0)
 
-        return self._free_bytes + max(self._bytes_up_to(highest_band) - protected_bytes, 0)
+        # A single huge value may be larger than the whole fifth.
+        cheap_part_bytes = self.ranking.parts.up_to(highest_band)
+        largest_recent_bytes = min(self._largest_recent_value_bytes, cheap_part_bytes)
+
+        return max(recent_bytes + row_overhead_bytes, largest_recent_bytes)
 
     def room_for_extra_copies(self, band: int) -> int:
         """Return the bytes that can be written before the extra copies of this band must go.

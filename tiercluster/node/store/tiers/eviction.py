@@ -27,6 +27,8 @@ _TIME_MASK = 2**32 - 1
 _SMALL = 0
 _MAIN = 1  # each queue is a circular list, whose sentinel has this position
 _BULKY = 2  # added to _SMALL or _MAIN, for the two queues of bulky entries
+_BULKY_SMALL = _BULKY + _SMALL
+_BULKY_MAIN = _BULKY + _MAIN
 WORK_PIN_QUEUE = 4  # the queue of pinned entries on which running work depends: claims and leases
 # The queue of pinned entries on which values depend: manifests and tags' tokens.
 VALUE_PIN_QUEUE = 5
@@ -83,13 +85,14 @@ class Ghosts:
         """
         self._max_age = int(min(max_keys, MAX_GHOSTS))
 
-        # Double or halve the table if its size does not suit that limit.
-        if 2 * self._max_age > len(self._table):
+        is_table_too_small = len(self._table) < 2 * self._max_age
+        if is_table_too_small:
             # Rehashing would be slow. Repeating the table puts each ghost into both buckets to
             # which it may now belong. The wrong copy is never found, and is soon overwritten.
             self._table *= 2
         elif len(self._table) > max(16 * self._max_age, MIN_GHOSTS):
-            del self._table[len(self._table) // 2 :]  # the remaining ghosts stay in their buckets
+            # The table is far too large, so halve it. The remaining ghosts stay in their buckets.
+            del self._table[len(self._table) // 2 :]
 
         self._eviction_count += 1
         key_hash = xxh3_64_intdigest(key) >> 32
@@ -312,7 +315,7 @@ class S3Fifo:
             self._push(position, _MAIN)
             # Reset the entry's age, unless it is a new, very large (bulky) one. Many of those may
             # move together. If they all looked young, small entries would be evicted instead.
-            if queue != _BULKY + _SMALL:
+            if queue != _BULKY_SMALL:
                 self._age_origins[position] = self._age_clock_bytes
         return 0
 
@@ -330,16 +333,15 @@ class S3Fifo:
                 return queue
 
         # Choose the ordinary or the bulky pair of queues, whichever has more of size times age.
-        has_bulky = sizes[_BULKY + _SMALL] or sizes[_BULKY + _MAIN]
-        if has_bulky:
-            small_queue = max(_BULKY + _SMALL, _SMALL, key=self._size_adjusted_age)
-        else:
-            small_queue = _SMALL
-        main_queue = small_queue + _MAIN
+        small_queue = _SMALL
+        has_bulky_entries = sizes[_BULKY_SMALL] or sizes[_BULKY_MAIN]
+        if has_bulky_entries:
+            small_queue = max(_BULKY_SMALL, _SMALL, key=self._size_adjusted_age)
+        main_queue = _MAIN if small_queue == _SMALL else _BULKY_MAIN
 
         # Within that pair, evict from the small queue if it is above its share.
-        class_bytes = sizes[small_queue] + sizes[main_queue]
-        is_small_over_share = sizes[small_queue] > self._small_share * class_bytes
+        pair_bytes = sizes[small_queue] + sizes[main_queue]
+        is_small_over_share = sizes[small_queue] > self._small_share * pair_bytes
         return small_queue if is_small_over_share else main_queue
 
     def _size_adjusted_age(self, small_queue: int) -> float:

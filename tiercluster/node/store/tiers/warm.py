@@ -111,32 +111,44 @@ class Blocks:
         A large entry gets a block of its own.
         """
         size_bytes = len(record.key) + len(record.value)
-        needs_own_block = size_bytes >= self._block_bytes
-        if needs_own_block:
-            records = []
-            number = self._numbers.next()
-        else:
-            if not self._open_number:
-                self._open_number = self._numbers.next()
-            records = self._open_records
-            number = self._open_number
-        if not records:
-            self.by_number[number] = Block()
+        if size_bytes >= self._block_bytes:
+            return self._add_in_own_block(record, size_bytes)
 
-        block = self.by_number[number]
-        ordinal = len(records)
-        records.append(record)
+        if not self._open_number:
+            self._open_number = self._numbers.next()
+        if not self._open_records:
+            self.by_number[self._open_number] = Block()
+
+        block = self.by_number[self._open_number]
+        ordinal = len(self._open_records)  # the entry's position in the block
+        address = self._open_number * MAX_ENTRIES + ordinal
+
+        self._open_records.append(record)
         block.live |= 1 << ordinal  # one bit for each live entry
         block.count += 1
         block.raw_bytes += size_bytes
         self.size_bytes += size_bytes + OPEN_OVERHEAD
         self.live += 1
 
-        if needs_own_block:
-            self._pack(block, records)
-        elif block.raw_bytes >= self._block_bytes or block.count == MAX_ENTRIES:
+        is_block_full = block.raw_bytes >= self._block_bytes or block.count == MAX_ENTRIES
+        if is_block_full:
             self.seal()
-        return number * MAX_ENTRIES + ordinal
+        return address
+
+    def _add_in_own_block(self, record: Record, size_bytes: int) -> int:
+        """Compress a large entry into a new block at once, and return its address."""
+        number = self._numbers.next()
+        block = Block()
+        block.live = 1  # the bit of its only entry
+        block.count = 1
+        block.raw_bytes = size_bytes
+
+        self.by_number[number] = block
+        self.size_bytes += size_bytes + OPEN_OVERHEAD
+        self.live += 1
+
+        self._pack(block, [record])
+        return number * MAX_ENTRIES
 
     def seal(self) -> None:
         """Compress the block that is being filled. Deleted entries become empty records."""
