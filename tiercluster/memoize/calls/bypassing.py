@@ -167,9 +167,9 @@ class PayoffMonitor:
             slow_calls = self._payoff.collect_slow_calls(times)  # empty until there are enough
             is_warning_due = self._payoff.add_moderate_check(call.check_s)
 
-        # A function that spends its time waiting may be calling a paid service. Mark it now, so
-        # that caching is not turned off below.
-        if is_slow_again and times.run is not None:
+        # A function whose runs mostly wait may be calling a paid service, and must stay cached.
+        # Check that first, so that caching is not turned off below.
+        if is_slow_again and times.run is not None:  # Only a miss has a run.
             yield from self._keep_caching_if_run_waited(times.run)
 
         if slow_calls:

@@ -502,26 +502,32 @@ def _classes_named_by_strings(call: Call, items: Sequence[Any]) -> set[Plugin]:
     if not uses_library:
         return set()
 
-    # Collect the strings in the arguments and the code, and the globals of the modules involved.
+    # Collect the strings in the arguments and in the code.
     values = (*items, *(argument.value for argument in call.arguments))
     texts = {value for value in values if type(value) is str}
-    classes_in_key = set[int]()
-    namespaces: dict[int, Namespace] = {}
     for code in call.reachable_code:
         texts |= code.files.strings
-        classes_in_key.update(map(id, code.definitions.classes))
-        for function in code.definitions.functions:
-            namespaces[id(function.__globals__)] = function.__globals__
 
-    # Find the strings that are the names of classes in those modules.
+    # Find those that are the names of classes in the modules of the call's functions.
+    classes_in_key = {id(cls) for code in call.reachable_code for cls in code.definitions.classes}
     classes: set[Plugin] = set()
-    for namespace in namespaces.values():
+    for namespace in _globals_of_functions(call):
         for name in texts & namespace.keys():
             value = namespace[name]
             is_user_class = issubclass(type(value), type) and is_user_code(value)
             if is_user_class and id(value) not in classes_in_key:
                 classes.add(Definition(str(namespace.get("__name__")), name))
     return classes
+
+
+def _globals_of_functions(call: Call) -> Iterable[Namespace]:
+    """Return the globals of each module that has a function which the call may run."""
+    namespaces_by_id = {
+        id(function.__globals__): function.__globals__
+        for code in call.reachable_code
+        for function in code.definitions.functions
+    }
+    return namespaces_by_id.values()
 
 
 def _may_bring_new_code(plugins: Iterable[Plugin], strings: CallStrings) -> bool:

@@ -581,7 +581,11 @@ class SingleFlight:
     ) -> Procedure[Outcome | None]:
         """Read the key again, compute the value if it is still missing, and release the lock.
 
-        Return None if a lock of fixed duration has expired before the computation could begin.
+        If the function fails, a marker is left in the cache. It tells the callers that wait for
+        the lock not to expect a value.
+
+        Returns:
+            None if a lock of fixed duration has expired before the computation could begin.
         """
         has_begun_computing = False
         try:
@@ -595,10 +599,10 @@ class SingleFlight:
                 return None
 
             has_begun_computing = True
-            holding_lock = replace(lock_state, is_exclusive=True)
-            outcome = yield from self._loader.compute_and_store(holding_lock)
+            state_as_holder = replace(lock_state, is_exclusive=True)
+            outcome = yield from self._loader.compute_and_store(state_as_holder)
             is_cacheable = yield from self._is_cacheable(outcome.status)
-        except GeneratorExit:  # no further requests can be made
+        except GeneratorExit:  # we are being closed, and cannot send a request to release the lock
             raise
         except BaseException as error:
             # A cancellation, or an error before the computation, is not the function's fault.

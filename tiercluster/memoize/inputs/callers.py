@@ -75,7 +75,7 @@ def find_caller(frame: FrameType | None, *, ignore_libraries: bool = False) -> C
     # In a thread pool, stop at `run_job`: the frames above it belong to the pool, not to the job.
     while frame is not None and frame.f_code is not run_job.__code__:
         role = role_of(frame.f_code.co_filename)
-        if role is CodeRole.USER_OR_LIBRARY and caller is None:
+        if role is CodeRole.USER_OR_LIBRARY and caller is None:  # This is the nearest such frame.
             caller = Caller.USER if is_user_frame(frame) else Caller.LIBRARY
             if ignore_libraries and caller is Caller.LIBRARY:
                 return None

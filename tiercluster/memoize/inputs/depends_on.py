@@ -138,11 +138,8 @@ class DependsOn:
         parameters = [parameter for parameter in all_parameters if parameter.kind not in VARIADIC]
 
         # The function can be called only if we have an argument for each required parameter.
-        missing = [
-            parameter.name
-            for parameter in parameters
-            if parameter.default is parameter.empty and parameter.name not in available
-        ]
+        required = [each.name for each in parameters if each.default is each.empty]
+        missing = [required_name for required_name in required if required_name not in available]
         if not missing:
             passed = [parameter.name for parameter in parameters if parameter.name in available]
             symbol = Symbol(SymbolKind.FUNCTION_RESULT, f"{name}()")

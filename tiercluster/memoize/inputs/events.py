@@ -14,7 +14,7 @@ import re
 import stat
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from traceback import walk_stack
 from types import CodeType, FrameType
@@ -42,6 +42,7 @@ from .reader_calls import READER
 from .watching import (
     Caller,
     VariableRead,
+    Watch,
     active_watches,
     innermost_watch,
     watches_of_file,
@@ -135,14 +136,21 @@ def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
         elif flags & os.O_WRONLY:  # mode "a"
             watch.record_write(name, caller, is_append=True)
         else:  # mode "r", "r+" or "a+"
-            watch.record_read(name, caller)
-            _remember_if_settings(frame, name, caller)
-            # Note which of the user's functions are running, in case one keeps the data.
-            watch.record_readers(name, caller, _user_code_on_stack(frame))
-            if watch.read_listener is not None:  # It tracks what plugins read as they load.
-                watch.read_listener.on_file_read(frame, os_path.abspath(name))
+            _record_file_read(watch, frame, name, caller)
             if flags & os.O_RDWR:
                 watch.record_write(name, caller, is_append=bool(flags & os.O_APPEND))
+
+
+def _record_file_read(watch: Watch, frame: FrameType, name: str, caller: Caller) -> None:
+    """Record that a running cached function reads a file, and who may keep the file's data."""
+    watch.record_read(name, caller)
+    _remember_if_settings(frame, name, caller)
+
+    # Note which of the user's functions are running, in case one keeps the data.
+    watch.record_readers(name, caller, _user_code_on_stack(frame))
+
+    if watch.read_listener is not None:  # It tracks what plugins read as they load.
+        watch.read_listener.on_file_read(frame, os_path.abspath(name))
 
 
 def _remember_if_settings(frame: FrameType, name: str, caller: Caller) -> None:
@@ -371,20 +379,26 @@ def _record_stringified_path(frame: FrameType | None, text: str) -> None:
     if stdlib_function_name == "join" and caller is Caller.USER:
         return  # This is only one part of a path. The joined path is recorded instead.
 
-    if not watches:
+    if watches:
+        _record_path_for_native_code(watches, frame, text, caller)
+    else:
         # No cached function is running in this thread, but it may be working for any of them.
         for watch in list(watching.RUNNING):
             watch.record_stringified_path_of_other_thread(text)
-        return
 
+
+def _record_path_for_native_code(
+    watches: Sequence[Watch], frame: FrameType, path: str, caller: Caller
+) -> None:
+    """Tell the running cached functions that native code may open a path, or is about to."""
     running_code = _user_code_on_stack(frame)
     for watch in watches:
-        watch.record_stringified_path(text, caller, running_code)
+        watch.record_stringified_path(path, caller, running_code)
 
     # Inside a function such as `read_parquet`, the file is about to be read.
     if caller is Caller.LIBRARY and _is_inside_reader(frame):
         for watch in watches:
-            watch.record_native_read(text)
+            watch.record_native_read(path)
 
 
 # --- programs, servers and threads ----------------------------------------------------------------
@@ -511,9 +525,8 @@ def on_variable_read(get_item: Callable[[Any, str], str], environ: Any, name: st
     if watch is None:  # No cached function is running.
         return
 
-    # Programs may read a variable in a hot loop, so skip the reads that would add nothing new. A
-    # read by the user's code counts for more than one by a library. So once the user's read is
-    # recorded, skip all others. Once a library's is recorded, look only for the user's.
+    # Programs may read a variable in a hot loop, so skip the reads that would add nothing new.
+    # Once a read by the user's code is recorded, no other read matters.
     recorded_caller = watch.skippable_callers.get(name)
     if recorded_caller is Caller.USER:
         return
@@ -523,12 +536,16 @@ def on_variable_read(get_item: Callable[[Any, str], str], environ: Any, name: st
         return
 
     try:
-        caller = find_caller(calling_frame, ignore_libraries=recorded_caller is Caller.LIBRARY)
-        if caller is not None:
-            value = None
-            with suppress(KeyError):
-                value = get_item(environ, name)
-            watch.skippable_callers[name] = _record_variable(calling_frame, name, value, caller)
+        # Once a read by a library is recorded, only a read by the user's code still matters.
+        has_library_read_it = recorded_caller is Caller.LIBRARY
+        caller = find_caller(calling_frame, ignore_libraries=has_library_read_it)
+        if caller is None:
+            return
+
+        value = None
+        with suppress(KeyError):
+            value = get_item(environ, name)
+        watch.skippable_callers[name] = _record_variable(calling_frame, name, value, caller)
     except Exception as error:
         if not is_bug(error):
             raise
@@ -541,8 +558,8 @@ def _record_variable(
     """Record a read of an environment variable for all the cached functions that are running.
 
     Returns:
-        Whose read all of those functions have now recorded, so that further ones can be skipped:
-        the user's, a library's, or None if some function has recorded no read.
+        Whose further reads of this variable can be skipped, because all those functions have
+        recorded one: the user's, a library's, or None if every read must still be recorded.
     """
     # ``os.environ.get(name)`` asks for one variable. But ``os.environ[name]`` may be a step of
     # ``dict(os.environ)``, and copying the environment does not make each variable an input.
@@ -560,15 +577,19 @@ def _record_variable(
             watch.read_listener.on_variable_read(frame, name)
 
     recorded_caller = _caller_recorded_by_all(recorded_reads)
-    if recorded_caller is None:
-        return None
-
-    # A library may keep an API client with this setting. Later calls then depend on the variable
-    # without reading it.
-    is_client_setting = environment.selects_service(name) or is_secret(name, value)
-    if caller is Caller.LIBRARY and (is_client_setting or may_affect_result(name)):
-        SERVICE_VARIABLES.remember(frame, name, for_library=True)
+    if recorded_caller is not None and caller is Caller.LIBRARY:
+        _remember_if_library_keeps(frame, name, value)
     return recorded_caller
+
+
+def _remember_if_library_keeps(frame: FrameType, name: str, value: str | None) -> None:
+    """Remember a variable that a library may keep as a setting, for example in an API client.
+
+    Later calls then depend on the variable without reading it.
+    """
+    is_client_setting = environment.selects_service(name) or is_secret(name, value)
+    if is_client_setting or may_affect_result(name):
+        SERVICE_VARIABLES.remember(frame, name, for_library=True)
 
 
 def _caller_recorded_by_all(reads: Iterable[VariableRead | None]) -> Caller | None:

@@ -64,8 +64,9 @@ class FileChanges:
             stamp_now = stamp_of(status) if status else None
             return stamp_before != stamp_now
 
-        # We may have listed its folder before the run, or have seen it when a library got its name.
-        if path in self.added_or_removed or self._has_changed_since_read(path):
+        if path in self.added_or_removed:  # according to a listing of its folder before the run
+            return True
+        if self._has_changed_since_native_read(path):  # such as by Polars' `read_csv`
             return True
 
         # Ignore empty files, since merely reading a database can create an empty log beside it.
@@ -121,21 +122,24 @@ class FileChanges:
         if path in self.written or self.is_in_new_directory(path):
             return True
 
-        may_have_written = (
-            self.may_write_natively or os_path.dirname(path) in self._library_output_directories
-        )
+        directory = os_path.dirname(path)
+        may_have_written = self.may_write_natively or directory in self._library_output_directories
         if not may_have_written:
             return False
-        if path in self.read or not self.has_changed(path):
+
+        if path in self.read:
+            return False  # Python has opened it for reading.
+        if not self.has_changed(path):
             return False
 
-        # If the file was given to a function such as `read_csv`, then somebody else has changed it.
-        if self._has_changed_since_read(path):
+        # The file has changed, but it is still an input if it goes to a function like `read_csv`.
+        # We may have seen that call before the change. Or the code uses the name only that way.
+        if self._has_changed_since_native_read(path):
             return False
         return not self._strings.is_only_given_to_readers(path)
 
-    def _has_changed_since_read(self, path: str) -> bool:
-        """Return whether a reader has got a file, and the file has changed afterwards."""
+    def _has_changed_since_native_read(self, path: str) -> bool:
+        """Return whether a file went to a function such as `read_csv`, and changed afterwards."""
         status_then = self._watch.native_reads.get(path)
         status_now = files.status_of(path)
         if status_then is None or status_now is None or not stat.S_ISREG(status_now.st_mode):

@@ -18,7 +18,7 @@ import errno
 import os
 import stat
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -113,20 +113,19 @@ def make_mapped_writes_visible(files: Mapping[str, os.stat_result]) -> None:
     Raises:
         UncheckableInput: The helper process has failed.
     """
-    # The False tells the helper that no hash is needed.
+    wants_hash = False
     questions = [
-        (_path_for_helper(path, status), stamp_of(status), False)
+        (_path_for_helper(path, status), stamp_of(status), wants_hash)
         for path, status in files.items()
         if unix_time() - status.st_ctime < UNSAVED_S
     ]
+    if not questions:
+        return
+
     try:
-        if questions:
-            _ask_any_hasher(questions)
+        _ask_any_hasher(questions)
     except (OSError, EOFError) as error:
-        raise UncheckableInput(
-            f"the file {next(iter(files))} cannot be checked: the helper process that hashes files "
-            f"could not be started, or failed ({error})"
-        ) from error
+        raise _helper_failure(files, error) from error
 
 
 def _look_up_in_shared_table(stamps: Mapping[str, Stamp]) -> dict[str, bytes]:
@@ -164,35 +163,41 @@ def _hash_in_helper(
         reliable_stamps: The inode, size and times of those files whose hashes may be remembered.
     """
     try:
-        # True asks for a hash. Given a stamp, the helper also shares it with other processes.
+        # Given a stamp, the helper also shares the file's hash with other processes.
+        wants_hash = True
         questions = [
-            (_path_for_helper(path, status), reliable_stamps.get(path, ()), True)
+            (_path_for_helper(path, status), reliable_stamps.get(path, ()), wants_hash)
             for path, status in files.items()
         ]
         answers = _ask_any_hasher(questions)
     except (OSError, EOFError) as error:
-        first_path = next(iter(files))
-        raise UncheckableInput(
-            f"the file {first_path} cannot be checked: the helper process that hashes files could "
-            f"not be started, or failed ({error})"
-        ) from error
+        raise _helper_failure(files, error) from error
 
     digests = {}
     for (path, status), answer in zip(files.items(), answers, strict=True):
-        # An answer is either the file's identity and hash, or the number of an OS error.
         match answer:
             case device, inode, digest if (device, inode) == (status.st_dev, status.st_ino):
+                # The helper has hashed the same file that we have seen.
                 digests[path] = digest
                 if path in reliable_stamps:
                     _digests.put(reliable_stamps[path], digest)
             case int(error_number) if error_number not in _NOT_FOUND_ERRORS:
-                digests[path] = b"error %d" % error_number  # The error serves as its hash.
+                # The file exists, but cannot be read. The OS error serves as its hash.
+                digests[path] = b"error %d" % error_number
             case _ if os_path.exists(path):
                 # The helper found a different file at that path, or none at all.
                 raise UncheckableInput(
                     f"the file {path} cannot be checked: it was replaced or deleted"
                 )
     return digests
+
+
+def _helper_failure(paths: Iterable[str], error: Exception) -> UncheckableInput:
+    first_path = next(iter(paths))
+    return UncheckableInput(
+        f"the file {first_path} cannot be checked: the helper process that hashes files could "
+        f"not be started, or failed ({error})"
+    )
 
 
 def _path_for_helper(path: str, status: os.stat_result) -> bytes:

@@ -167,22 +167,29 @@ class FileRules:
         The result maps each absolute path to the name that the function used for it. The paths in
         ``without`` are left out.
         """
-        # Take the inputs that Python has read. The caller will open and close them, which would
-        # release the process's POSIX locks. So omit databases, and files that are open for writing.
+        names = self._text_files_read_by_python() | self._text_files_read_natively()
+        return {path: name for path, name in names.items() if path not in without}
+
+    def _text_files_read_by_python(self) -> dict[str, str]:
+        """Return the names of the data files that Python has read, by path, if we may open them."""
         names = {}
         for path, read in self.changes.read.items():
             is_input = path in self.files or path in self._files_in_key
+            # Opening and closing a file would release the process's POSIX locks on it.
             may_be_locked = read.is_database or path in self._watch.rewritten
             if is_input and not may_be_locked and not files.is_code(path):
                 names[path] = read.name
+        return names
 
-        # Add the inputs that native code has read, if their format can refer to other files.
+    def _text_files_read_natively(self) -> dict[str, str]:
+        """Return the names of the other inputs whose format can refer to further files, by path."""
         inputs = {path: file.name for path, file in self.files.items() if file.kind in _CONTENTS}
+        names = {}
         for path, name in (self._files_in_key | inputs).items():
             is_read_natively = path not in self.changes.read and os_path.isfile(path)
             if path.endswith(REFERRING_SUFFIXES) and is_read_natively:
                 names[path] = name
-        return {path: name for path, name in names.items() if path not in without}
+        return names
 
     def add_indirectly_named(self, words: Iterable[str], *, are_all_read: bool = False) -> None:
         """Make the result depend on the files, folders and globs that another input file names.
@@ -198,17 +205,25 @@ class FileRules:
         file_names = []
         for word in words:
             if "*" in word:
-                listing = Listing.from_glob(word, start="")
-                if listing.has_matches() and is_specific_path(next(listing.iter_paths())):
-                    self._add_glob([listing])
-            elif not self._is_overlooked(word):
+                self._add_glob_from_file(word)
+                continue
+
+            if not self._is_overlooked(word):
                 continue  # It cannot be an input, or another rule has handled it.
-            elif are_all_read or not self._is_passed_over(word):
-                if os_path.isdir(word):
-                    self._add_folder(os_path.normpath(word))
-                else:
-                    file_names.append(os_path.normpath(word))
+            if not are_all_read and self._is_passed_over(word):
+                continue  # The function has opened only other files of this type.
+
+            if os_path.isdir(word):
+                self._add_folder(os_path.normpath(word))
+            else:
+                file_names.append(os_path.normpath(word))
         self._add_possibly_read_files(file_names)
+
+    def _add_glob_from_file(self, word: str) -> None:
+        """Treat a word with a ``*`` in an input file as a glob, if it matches a plausible input."""
+        listing = Listing.from_glob(word, start="")
+        if listing.has_matches() and is_specific_path(next(listing.iter_paths())):
+            self._add_glob([listing])
 
     def _is_overlooked(self, name: str) -> bool:
         """Return whether a file or folder could be an input, but no rule has considered it."""
@@ -523,17 +538,24 @@ class FileRules:
         names = [*passed.in_named_folders, *filter(self._may_be_data, passed.elsewhere)]
         self._add_possibly_read_files(list(filter(os_path.isfile, names)))
 
-        missing = []
+        missing_names = []
         for name in names:
             if os_path.isdir(name):
-                if not self._strings.is_only_a_prefix(name):  # of longer paths
+                is_only_start_of_paths = self._strings.is_only_a_prefix(name)
+                if not is_only_start_of_paths:
                     self._add_folder(name)
             elif not os_path.exists(name) and self._path_of(name) not in self.changes.read:
-                missing.append(name)
+                missing_names.append(name)
 
-        # A path that does not exist may be a glob, or the library may have appended a suffix to it.
-        globs = list(filter(has_magic, missing))
-        globs += [f"{name}*" for name in missing[:MAX_MISSING_PATHS] if not has_magic(name)]
+        self._add_files_behind_missing_paths(missing_names)
+
+    def _add_files_behind_missing_paths(self, names: Sequence[str]) -> None:
+        """Add the files that a library may have read when it got paths that do not exist.
+
+        Such a path may be a glob, or the library may have appended a suffix to it.
+        """
+        globs = list(filter(has_magic, names))
+        globs += [f"{name}*" for name in names[:MAX_MISSING_PATHS] if not has_magic(name)]
         self._add_glob([Listing.from_glob(glob, start="") for glob in globs])
 
     def _may_be_data(self, name: str) -> bool:
@@ -728,9 +750,11 @@ class FileRules:
             self.too_large.add(name)
             return
 
-        # Files that it has only written do not show which others it has read. For example, it may
-        # write ``total.csv`` from all the other CSV files. So the others are inputs after all.
-        chosen_by_type = self._choices.chosen_in(path)  # such as {"*.jpg": ["photos/7.jpg"]}
+        # The particular files that the function has opened, such as {"*.jpg": ["photos/7.jpg"]}.
+        chosen_by_type = self._choices.chosen_in(path)
+
+        # If it has only written those, it may have read all others of their type. For example, it
+        # may write ``total.csv`` from the other CSV files. So the others are inputs after all.
         for file_type, chosen in chosen_by_type.items():
             are_all_outputs = all(self.changes.is_output(self._path_of(file)) for file in chosen)
             if are_all_outputs:
@@ -757,14 +781,15 @@ class FileRules:
         if not is_argument:
             file_types -= SOURCE_TYPES
 
-        # Add the existing files, type by type. A new file should cause a miss only if the function
-        # writes no files of its type. Otherwise, each call's output would outdate the other calls.
+        # 1. Add the existing files, and note the types of which the function has written none.
         input_only_types = []
         for file_type in sorted(file_types):
             are_all_inputs = self._add_files_of_type(folder, Listing(name, file_type))
             if are_all_inputs:
                 input_only_types.append(file_type)
 
+        # 2. A new file of those types must cause a miss. A new file of another type must not, or
+        # each call's output would outdate the results of the other calls.
         is_whole_folder_input = not skipped_types and len(input_only_types) == len(file_types)
         if is_argument and is_whole_folder_input:
             # Nothing shows which types the run reads, so even a file of a new type matters.

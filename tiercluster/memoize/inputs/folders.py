@@ -154,19 +154,20 @@ class Folder:
         self._directories: dict[str, _Entries] = {}  # by relative path, such as "" or "a/b/"
 
         visited_inodes = set[tuple[int, int]]()  # Symbolic links can form a loop.
-        pending = [""]
+        pending = [""]  # relative paths, beginning with the folder itself
         entry_count = 0
         while pending and entry_count <= files.MAX_FILES:
             relative_path = pending.pop()
             path = os_path.normpath(self._root + relative_path)
             status = files.status_of(path)
-            if status is None:
+            if status is None:  # It has been deleted meanwhile.
                 continue
+
             inode = (status.st_dev, status.st_ino)
             if inode in visited_inodes or is_excluded(path):
                 continue
-
             visited_inodes.add(inode)
+
             entries = _directory_cache.get_entries(path, status)
             self._directories[relative_path] = entries
             pending += [f"{relative_path}{child}/" for child in sorted(entries.subdirectories)]

@@ -154,11 +154,7 @@ class InputChecker(NamedTuple):
                 secret_name = recorded.version  # For this kind, the field holds the secret's name.
                 return bool(self.pattern_for_name(recorded.option, f"secret:{secret_name}"))
             case Kind.LIBRARY:
-                # Users know a library both by the name that they import, and by the one for pip.
-                pip_names = os.fsdecode(recorded.pattern).split()
-                names = [name, *pip_names]
-                names += [each.replace("_", "-") for each in names]
-                return bool(self.pattern_for_name(*(f"package:{each}" for each in names)))
+                return bool(self.pattern_for_name(*_untracked_spellings_of_library(recorded)))
             case Kind.GENERATOR | Kind.UNCHECKED:
                 return bool(self.pattern_for_name(recorded.option))
         return False
@@ -384,3 +380,15 @@ def double_inputs() -> tuple[Input, ...]:
 def _repack_with_inputs(data: bytes, inputs: tuple[Input, ...], location_hash: bytes) -> bytes:
     trace = unpack_trace(data) or Trace()
     return replace(trace, inputs=(*trace.inputs, *inputs), place=location_hash).pack()
+
+
+def _untracked_spellings_of_library(library: Input) -> list[str]:
+    """Return the ways to list a library in ``untracked=``, such as ``package:scikit-learn``.
+
+    Users know a library both by the name that they import, and by its names for pip.
+    """
+    import_name = os.fsdecode(library.name)
+    pip_names = os.fsdecode(library.pattern).split()
+    names = [import_name, *pip_names]
+    names += [name.replace("_", "-") for name in names]
+    return [f"package:{name}" for name in names]

@@ -103,19 +103,22 @@ class MemoValues:
         entries = {}
         for key, value in _items_of(memoized):
             entry_id = (id(key), id(value))
-            is_new = entry_id not in self._entries
-            entry = self._entries.get(entry_id) or _Entry(
-                value,
-                arguments=self._hash_key(key),
-                is_reproducible=is_by_cached_call,
-                is_mutable=_may_change(value),
-            )
+            entry = self._entries.get(entry_id)
+            is_new = entry is None
+            if entry is None:
+                entry = _Entry(
+                    value,
+                    arguments=self._hash_key(key),
+                    is_reproducible=is_by_cached_call,
+                    is_mutable=_may_change(value),
+                )
             entries[entry_id] = entry
             self._rehash(entry, is_by_cached_call=is_by_cached_call)
 
-            # A random generator, too, changes whenever it is used.
-            is_newly_loaded = is_new and is_by_cached_call and entry.is_mutable
-            if is_newly_loaded and (may_change_new_values or is_random_generator(type(value))):
+            # The call that loaded a value may have modified it before our first hash. A random
+            # generator is modified by any use.
+            may_be_modified = is_new and is_by_cached_call and entry.is_mutable
+            if may_be_modified and (may_change_new_values or is_random_generator(type(value))):
                 self._count_change(entry)
         self._entries = entries
 
@@ -133,10 +136,14 @@ class MemoValues:
 
         fingerprint = self._fingerprint(entry.value)
         if entry.digest is not None:
-            if not is_by_cached_call and fingerprint.digest != entry.digest:
+            has_changed = fingerprint.digest != entry.digest
+            # Merely using a value may fill caches inside it, which is harmless.
+            has_real_change = fingerprint.digest_without_caches != entry.digest_without_caches
+            if has_changed and not is_by_cached_call:
                 entry.is_reproducible = False  # The rest of the program has modified it.
-            elif fingerprint.digest_without_caches != entry.digest_without_caches:
-                self._count_change(entry)  # A cached function has, beyond filling its caches.
+            elif has_real_change:
+                self._count_change(entry)  # A cached function has modified it.
+
         entry.digest = fingerprint.digest
         entry.digest_without_caches = fingerprint.digest_without_caches
 
@@ -311,9 +318,16 @@ def _items_of(memoized: Any) -> list[tuple[Any, Any]]:
     if info.maxsize is None:
         return list(table.items())
 
-    # With a size limit, the table's values are opaque nodes of a linked list. But ``referents``
-    # also has each key, directly followed by its value. So find each key there, and take the next.
-    remaining_key_ids = {id(key) for key in list(table)}
+    # With a size limit, the table's values are opaque nodes of a linked list.
+    return _pair_keys_with_values(list(table), referents)
+
+
+def _pair_keys_with_values(keys: Sequence[Any], referents: Sequence[Any]) -> list[tuple[Any, Any]]:
+    """Find the value for each key of an `lru_cache`, among the objects that the cache refers to.
+
+    In ``referents``, each key is directly followed by its value.
+    """
+    remaining_key_ids = {id(key) for key in keys}
     items = []
     is_value = False
     for referent, next_referent in pairwise(referents):

@@ -321,18 +321,18 @@ class CallStrings:
         """
         name = _base_name(path)
         mentions = self._literals_and_variables_holding(name)
-
-        # The name may also be inside an SQL query, which must then only read the file.
         queries = [text for text in self.code_strings if name in text and _base_name(text) != name]
-        if not all(is_only_read_in_query(query, name) for query in queries):
-            return False
+        if not mentions and not queries:
+            return False  # The name is not in the code at all.
 
         # An f-string such as ``f"plot_{n}.png"`` may produce the name, for an unknown purpose.
         matches_f_string = self.guess_output_pattern(path) != file_type_of(path)
-        is_name_in_code = bool(mentions or queries)
-        if matches_f_string or not is_name_in_code:
+        if matches_f_string:
             return False
 
+        # A longer string that contains the name is taken to be SQL, and must only read the file.
+        if not all(is_only_read_in_query(query, name) for query in queries):
+            return False
         return all(self._is_only_passed_to_readers.get(mention) for mention in mentions)
 
     def _literals_and_variables_holding(self, name: str) -> list[Mention]:

@@ -43,25 +43,36 @@ def find_paths_named_in(
         directory: Its directory. A name may start from there, or from the working directory.
         with_bare_folders: Also return each plain word, such as "data", that names a folder. Code
             may join that with other settings into a path.
-        is_exhaustive: Whether to go on searching where no name turns up for a long time.
+        is_exhaustive: Whether to search the whole file. Otherwise the search ends at the first
+            chunk of text that names nothing, since the rest probably names nothing either.
     """
     found = set[str]()
     for chunk in _read_in_chunks(path):
-        words = set(filter(_LETTER.search, set(_WORD.findall(chunk))))
-        names = [name for name in file_names_in(words) if not is_remote(name)]
-        if with_bare_folders:
-            plain_words = [word for word in words if word.replace("-", "_").isidentifier()]
-            names += filter(os_path.isdir, plain_words)
-
+        names = _possible_names_in(chunk, with_bare_folders=with_bare_folders)
         existing = [*_find_existing(names, ""), *_find_existing(names, directory)]
-        globs = [name for name in names if "*" in name]
-        found.update(existing, globs, (os_path.join(directory, glob) for glob in globs))
+        found.update(existing)
 
-        # A chunk without any existing name suggests that the rest of the file has none either.
-        is_worth_continuing = bool(existing) or is_exhaustive
-        if not is_worth_continuing or len(found) > MAX_FILES:
+        for glob in (name for name in names if "*" in name):
+            found.add(glob)
+            found.add(os_path.join(directory, glob))
+
+        if len(found) > MAX_FILES:
+            break
+        if not existing and not is_exhaustive:
             break
     return sorted(found)
+
+
+def _possible_names_in(text: str, *, with_bare_folders: bool) -> list[str]:
+    """Return the words of a text that look like the names of local files, or of folders."""
+    distinct_words = set(_WORD.findall(text))
+    words = set(filter(_LETTER.search, distinct_words))  # without mere numbers
+    names = [name for name in file_names_in(words) if not is_remote(name)]
+
+    if with_bare_folders:
+        plain_words = [word for word in words if word.replace("-", "_").isidentifier()]
+        names += filter(os_path.isdir, plain_words)
+    return names
 
 
 def _find_existing(names: list[str], directory: str) -> Iterator[str]:

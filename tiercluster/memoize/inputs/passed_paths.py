@@ -66,17 +66,17 @@ class PassedPaths:
         file there.
         """
         path = self._watch.absolute(folder)
-        is_folder_itself_passed = path in self._passed_names_by_path
-        if is_folder_itself_passed or not self._has_seen_all_paths:
-            return False
+        if path in self._passed_names_by_path:
+            return False  # The folder's own path was turned into a string, as by ``str(DATA)``.
+        if not self._has_seen_all_paths:
+            return False  # We may have missed such a conversion.
 
-        # Native code can use a `Path` only after converting it to a string, which we would have
-        # seen.
+        # Native code needs a string, so it cannot have used a folder that was always a `Path`.
         if self._was_never_a_string(folder):
             return True
 
-        # It could use a string without our noticing, unless the code only joins that with other
-        # parts.
+        # The folder's name is a string, which native code could use without our noticing. That is
+        # ruled out if the code only joins the string with further parts.
         if self._may_read_natively and not self._strings.is_only_joined(folder):
             return False
 

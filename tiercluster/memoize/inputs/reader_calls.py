@@ -18,7 +18,12 @@ from types import CodeType
 from typing import Final, NamedTuple
 
 from tiercluster.common.patterns import lazy_pattern
-from tiercluster.memoize.code.instructions import LOADS, STATEMENT_ENDS, instructions_of
+from tiercluster.memoize.code.instructions import (
+    LOADS,
+    STATEMENT_ENDS,
+    Instruction,
+    instructions_of,
+)
 
 # These libraries read files in native code.
 NATIVE_READERS: Final = frozenset(
@@ -129,11 +134,17 @@ def _occurrences_in(code: CodeType, reader: re.Pattern[str]) -> Iterator[_Occurr
 
         if type(argument) is CodeType:  # a nested function
             yield from _occurrences_in(argument, reader)
-        elif is_name and reader.fullmatch(argument):
+        elif is_name and reader.fullmatch(argument):  # such as ``read_csv``; its arguments follow
             is_in_reader_call = True
         elif is_name or is_literal:
-            is_assigned = following.name == "STORE_FAST"  # as in ``path = "in.csv"``
-            assigned_to = Mention(following.argument, is_literal=False) if is_assigned else None
-            yield _Occurrence(Mention(argument, is_literal), is_in_reader_call, assigned_to)
+            mention = Mention(argument, is_literal)
+            yield _Occurrence(mention, is_in_reader_call, _variable_assigned_by(following))
         elif instruction.name.startswith("CALL") or instruction.name in STATEMENT_ENDS:
             is_in_reader_call = False
+
+
+def _variable_assigned_by(instruction: Instruction) -> Mention | None:
+    """Return the local variable that an instruction stores to, like ``path`` in ``path = "a"``."""
+    if instruction.name != "STORE_FAST":
+        return None
+    return Mention(instruction.argument, is_literal=False)

@@ -173,15 +173,16 @@ class Recording:
             SerializationError: A file changed during the run, so the result may be outdated.
         """
         # Find the files whose time is in the future. This works only before they are hashed.
-        of_unknown_age = [
+        from_the_future = [
             file.name
             for path, file in self._files.items()
             if file.kind is Kind.FILE and self._rules.changes.has_unknown_age(path)
         ]
+
         self._file_states = self._read_current_states()
-        if of_unknown_age:
+        if from_the_future:
             raise SerializationError(
-                f"the file {of_unknown_age[0]} has a time in the future, so it may have changed "
+                f"the file {from_the_future[0]} has a time in the future, so it may have changed "
                 "while the function was running; call the function again, or correct the clock"
             )
 
@@ -598,7 +599,7 @@ class Recording:
                 )
 
     def _find_unnamed_reads(self) -> Iterator[HiddenInput]:
-        """Yield a complaint if the function certainly reads a file, but we cannot tell which one.
+        """Yield a hidden input if the function certainly reads a file, but we cannot tell which.
 
         For example, it always calls ``cv2.imread``, with a path that is built in a way that we
         cannot follow. A change of that file would go unnoticed.
@@ -622,7 +623,7 @@ class Recording:
                 )
 
     def _find_network_paths(self) -> Iterator[HiddenInput]:
-        """Yield a complaint for each argument with a network path that native code may have read.
+        """Yield a hidden input for each argument with a network path that native code may read.
 
         We never access a path such as ``//server/share/a.csv`` in a string argument, since a
         website's visitor may have chosen the host. So a change of that file would go unnoticed.
@@ -693,19 +694,19 @@ class Recording:
         if not (uses_native_reader or self._watch.has_workers or self._watch.command_words):
             return
 
-        # Searching is slow, so it gives up early, unless native code may read any name that it
-        # gets.
-        is_exhaustive = self._rules.may_read_cells_natively and has_native_reader(
-            self._strings.libraries
-        )
+        # Searching is slow, so it normally gives up after a number of files that name nothing. It
+        # must not do so if native code may read any name that it gets, as from a table's cell.
+        rules = self._rules
+        is_exhaustive = rules.may_read_cells_natively and has_native_reader(self._strings.libraries)
 
         # A file that is found may name further files, so repeat this until no new one turns up.
         searched = set[str]()
         files_without_names = 0
-        while unsearched := self._rules.text_files(without=searched):
+        while unsearched := rules.text_files(without=searched):
             for path, name in unsearched.items():
                 searched.add(path)
-                if not self._add_files_named_in(path, name, is_exhaustive=is_exhaustive):
+                has_names = self._add_files_named_in(path, name, is_exhaustive=is_exhaustive)
+                if not has_names:
                     files_without_names += 1
                 if files_without_names >= MAX_FRUITLESS_FILES and not is_exhaustive:
                     return
@@ -716,23 +717,27 @@ class Recording:
         ``path`` is the text file's absolute path, and ``name`` is how the function has spelled
         that.
         """
-        read = self._watch.read.get(path)
-        is_opened_by_user = read is not None and read.caller is Caller.USER
-        is_users_settings = path.endswith(SETTINGS_SUFFIXES) and (
-            is_opened_by_user or self._strings.mentions_file(path)
-        )
         names = find_paths_named_in(
             path,
             os_path.dirname(name),
-            with_bare_folders=is_users_settings,
+            with_bare_folders=self._is_users_settings_file(path),
             is_exhaustive=is_exhaustive,
         )
         if len(names) > files.MAX_FILES:
             self._watch.is_incomplete = True
 
         # If native code has read the text file, assume that it has followed all the names in it.
-        self._rules.add_indirectly_named(names, are_all_read=read is None)
+        is_read_natively = path not in self._watch.read
+        self._rules.add_indirectly_named(names, are_all_read=is_read_natively)
         return bool(names)
+
+    def _is_users_settings_file(self, path: str) -> bool:
+        """Return whether a file holds settings, and the user's code has opened or mentioned it."""
+        if not path.endswith(SETTINGS_SUFFIXES):
+            return False
+        read = self._watch.read.get(path)
+        is_opened_by_user = read is not None and read.caller is Caller.USER
+        return is_opened_by_user or self._strings.mentions_file(path)
 
 
 def _attributes_always_used_by(code: CodeType) -> Iterator[str]:

@@ -70,8 +70,7 @@ class Relocator:
         # This is the path relative to the project if it is inside, or else relative to the home.
         usual_location = self._relative_to_root(path)
 
-        # 1. A path that the code spells out is the same for everyone. Any other is built at run
-        # time.
+        # 1. A path that the code spells out is the same for everyone. Others are built at run time.
         is_hard_coded = path.startswith(self._hard_coded_prefixes)
         if is_hard_coded:
             yield Location(Root.NONE, path)
@@ -79,12 +78,7 @@ class Relocator:
             yield from self._locations_of_built_path(path, usual_location)
 
         # 2. If the code uses the home directory, it may have built the path from that after all.
-        path_in_home = self._relative_to_home(path)
-        if path_in_home is not None and self.uses_home:
-            if usual_location.root is Root.PROJECT:
-                yield Location(Root.HOME, path_in_home, is_required=False)
-            elif is_hard_coded:
-                yield Location(Root.HOME, path_in_home)
+        yield from self._location_in_home(path, usual_location, is_hard_coded=is_hard_coded)
 
         # 3. A path outside the project may have been built from it, as in ``PROJECT / "../data"``.
         is_outside_project = bool(self._project) and usual_location.root is not Root.PROJECT
@@ -145,6 +139,19 @@ class Relocator:
         if rooted.root is Root.PROJECT:
             return [rooted, Location(Root.NONE, relative_path, is_required=False)]
         return [Location(Root.NONE, relative_path), rooted._replace(is_required=False)]
+
+    def _location_in_home(
+        self, path: str, usual_location: Location, *, is_hard_coded: bool
+    ) -> Iterator[Location]:
+        """Yield a path relative to the home directory, if the code may have built it from there."""
+        path_in_home = self._relative_to_home(path)
+        if path_in_home is None or not self.uses_home:
+            return
+
+        if usual_location.root is Root.PROJECT:  # The project is its more likely starting point.
+            yield Location(Root.HOME, path_in_home, is_required=False)
+        elif is_hard_coded:
+            yield Location(Root.HOME, path_in_home)
 
     def _location_beside_project(
         self, path: str, usual_location: Location, *, is_hard_coded: bool

@@ -574,10 +574,12 @@ def _reduce_as_built_in(item: Any) -> _Reduction:
     """
     cls: type = type(item)
 
-    # A ``__reduce__`` tuple has two to five items. Fill in None for the missing ones.
+    # Start from the usual ``__reduce__`` tuple. Its last three items are optional, so add Nones.
     padded_reduction: Any = (*item.__reduce_ex__(PROTOCOL), None, None, None)
     _constructor, arguments, _state, list_items, dict_items = padded_reduction[:5]
-    if arguments[:1] == (cls,):  # `copyreg.__newobj__` takes the class first; drop it
+
+    starts_with_class = arguments[:1] == (cls,)  # as it does for `copyreg.__newobj__`
+    if starts_with_class:
         arguments = arguments[1:]
 
     # Loading will call ``_made_as_base(*constructor_arguments)``, and then ``_fill(obj, state)``.
