@@ -405,7 +405,8 @@ class ShardCore:
         is_data_request = kind in DATA_KINDS  # a read or a write of entries
         keys = keys_of(request) if is_data_request else ()
         deadline = request.deadline_ms / 1000
-        # The origin says where to send the answer. Hot path: keyword arguments would be slower.
+        # The origin says where to send the answer.
+        # Hot path: keyword arguments would be slower.
         origin = Origin(identity, request.rid, kind, deadline, None, keys, self.view.version)
 
         if not is_data_request:

@@ -48,6 +48,8 @@ WALL_CLOCK = {
     "memoize/catalog/pruning.py",
     "platforms/clocks.py",
     "memoize/inputs/file_changes.py",
+    "memoize/inputs/file_hashes.py",  # whether a file may have unsaved pages
+    "memoize/inputs/files.py",  # whether a file's time is in the future
     "memoize/catalog/records.py",
     "memoize/pickles/result_codec.py",
     "memoize/inputs/watching.py",
