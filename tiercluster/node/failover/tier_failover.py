@@ -496,8 +496,9 @@ def _merge_recoveries(proposals: list[Proposal]) -> list[Proposal]:
     if len(recoveries) < 2:
         return proposals
 
-    # A command's `about` lists all the tiers that it concerns, and `along` adds further ones.
+    # Extend the first command to the tiers of the others. `about` lists a command's tiers.
     first, *rest = recoveries
     further_tiers = tuple(tier for recovery in rest for tier in recovery.about)
-    merged = replace(first, along=further_tiers)
-    return [*other_proposals, Proposal(subject=str(first.ref), key=merged.about, command=merged)]
+    command = replace(first, along=further_tiers)
+    merged_proposal = Proposal(subject=str(first.ref), key=command.about, command=command)
+    return [*other_proposals, merged_proposal]

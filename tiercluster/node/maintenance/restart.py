@@ -406,16 +406,16 @@ class Startup(Job):
             self._record_disk_contents(opened, ledger)
             return
 
-        ledger = missed_changes.apply_to_summary(ledger)
-        if not missed_changes.belong_to(ledger):
+        updated_ledger = missed_changes.apply_to_summary(ledger)
+        if not missed_changes.belong_to(updated_ledger):
             self.missed_changes = None
+            self._record_disk_contents(opened, updated_ledger)
         elif _has_outdated_marker(opened, missed_changes):
-            # The disk says that it was closed cleanly, but a later process has run without it.
-            # Opening has removed that marker, so open the disk again, now as after a crash.
+            # The disk's marker says that it was closed cleanly, but a later process has run without
+            # the disk. Opening has removed that marker, so open it again, now as after a crash.
             self.begin()
-            return
-
-        self._record_disk_contents(opened, ledger)
+        else:
+            self._record_disk_contents(opened, updated_ledger)
 
     def _record_disk_contents(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
         """Remember what the previous process has left on the disk, and tell the control worker.

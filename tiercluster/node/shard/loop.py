@@ -308,10 +308,14 @@ class ShardLoop:
             return
 
         if request.kind in sender.checked:  # This kind of request needs a check of rights.
-            authorized_request = self._authorize(identity, request, sender, now)
-            if authorized_request is None:
+            refusal = self._access.refusal(sender, request.kind, request.fields)
+            if refusal is not None:
+                self._refuse_forbidden(identity, request, *refusal, now)
                 return
-            request = authorized_request
+            if request.kind in KINDS_WITH_SENDER:
+                request = bind(sender, request)  # Later checks need to know the sender.
+            else:  # A read may reserve (claim) missing keys, but only if it may write them.
+                request = without_denied_claims(sender, request)
 
         # Before a client sends a large write, it may ask this node to reserve memory for it.
         large_write = request.slow
@@ -326,30 +330,18 @@ class ShardLoop:
         may_have_to_wait = (
             is_out_of_time or self._unread_answers.size_bytes or self._backlog.held_reads
         )
-        if may_have_to_wait and is_within_connection_limit:
-            is_postponed = self._try_to_defer(identity, request, is_out_of_time)
-            if is_postponed:
-                return
+        may_postpone = may_have_to_wait and is_within_connection_limit
+        if may_postpone and self._try_to_defer(identity, request, is_out_of_time):
+            return
 
         self._step(Requested(identity, request, is_within_connection_limit), now)
 
-    def _authorize(
-        self, identity: bytes, request: Request, sender: Credential, now: float
-    ) -> Request | None:
-        """Return the request as its sender's rights allow it, or refuse it and return None."""
-        refusal = self._access.refusal(sender, request.kind, request.fields)
-        if refusal is not None:
-            status, fields = refusal
-            self._core.reports.count("forbidden")
-            self._step(Intercepted(identity, request.rid, request.kind, status, fields), now)
-            return None
-
-        # Some requests must carry their sender along, for checks that are made later.
-        if request.kind in KINDS_WITH_SENDER:
-            return bind(sender, request)
-
-        # A read may claim missing keys, to compute them. Drop that if it may not write the keys.
-        return without_denied_claims(sender, request)
+    def _refuse_forbidden(
+        self, identity: bytes, request: Request, status: Status, fields: Refusal, now: float
+    ) -> None:
+        """Refuse a request for which its sender lacks the rights."""
+        self._core.reports.count("forbidden")
+        self._step(Intercepted(identity, request.rid, request.kind, status, fields), now)
 
     def _refuse_misdirected(self, identity: bytes, request: Request, now: float) -> None:
         """Refuse a request that is meant for the node which had this address before.

@@ -82,7 +82,7 @@ class SavedAnswer:
     epoch: int = 0
 
 
-_OWNED_TOO_BRIEFLY = SavedAnswer(
+_UNKNOWN_AFTER_TAKEOVER = SavedAnswer(
     Status.UNKNOWN_OUTCOME,
     Refusal("this node took the key over too recently to know whether the request was applied"),
 )
@@ -401,11 +401,13 @@ class Retries:
         if request.kind in REPEATABLE_WRITES:  # applying these twice does no harm
             return None
 
-        # A saved answer that is no longer valid shows that another node has owned the key since,
-        # and may have changed it. The exception is RETRY, which only means that we refused.
-        has_key_moved = saved_answer is not None and saved_answer.status is not Status.RETRY
-        if has_key_moved or self._may_have_missed_attempt(request, slots, now):
-            return _OWNED_TOO_BRIEFLY
+        # We have an answer, but another node has owned the key since, and may have changed it. An
+        # answer of RETRY does not count, because it only means that we refused the write.
+        if saved_answer is not None and saved_answer.status is not Status.RETRY:
+            return _UNKNOWN_AFTER_TAKEOVER
+
+        if self._may_have_missed_attempt(request, slots, now):
+            return _UNKNOWN_AFTER_TAKEOVER
         return None
 
     def _can_repeat(self, saved_answer: SavedAnswer, retry: Request) -> bool:
@@ -514,11 +516,9 @@ class Retries:
             unknown.
         """
         if not epoch_by_version:
-            # No attempt is on record. If this node has seen and remembered every write since the
-            # first attempt, none was applied. Otherwise, storing could overwrite a later write.
-            sees_writes_since = self._replica_state.dedup_window.sees_all_writes_since[slot]
-            knows_all_writes_since = max(sees_writes_since, self._newest_forgotten_at)
-            return NOT_STORED if first_sent_at > knows_all_writes_since else None
+            # No attempt is on record. If we may have missed one, we cannot store the key now,
+            # because that could overwrite a later write.
+            return NOT_STORED if self._knows_all_sets_since(first_sent_at, slot) else None
 
         # An attempt still counts if this node has missed no write of the slot since it saw it.
         min_epoch = self._replica_state.last_event_epochs[slot]
@@ -529,6 +529,12 @@ class Retries:
             return min(valid_versions)
 
         return self._earlier_version_by_entry(key, slot, epoch_by_version.keys(), now)
+
+    def _knows_all_sets_since(self, since: float, slot: int) -> bool:
+        """Return whether this node has seen, and remembers, each SET in a slot since that time."""
+        has_seen_all = since > self._replica_state.dedup_window.sees_all_writes_since[slot]
+        has_forgotten_none = since > self._newest_forgotten_at
+        return has_seen_all and has_forgotten_none
 
     def _earlier_version_by_entry(
         self, key: bytes, slot: int, earlier_versions: Collection[int], now: float

@@ -128,22 +128,38 @@ class ClusterInfoExchange:
             member: The member that sent it as an answer to us; None if it came as a request.
         """
         our_map = self._view.map
-        our_history = our_map.history
-        their_history = History(other.recovery_version, other.recovery, other.version)
         is_foreign = are_different_clusters(other.cluster_id, our_map.cluster_id)
-        is_our_cluster = not is_foreign and self._may_belong_to(other)
+        if is_foreign:
+            self._outbox.control(ClusterHeard(other, member or ""))
+            return
+
+        if self._may_belong_to(other) and self._report_split_brain(other):
+            return
+
         # A more recent set of voters counts for more than a higher version.
         is_newer = (other.voters_since, other.version) > (our_map.voters_since, our_map.version)
+        if is_newer:
+            self._outbox.control(ClusterHeard(other, member or ""))
 
-        # In a split brain, two parts of one cluster have competing histories of the map. The two
-        # histories determine which side resolves the conflict, and which side gives way.
-        if is_our_cluster and our_history.must_resolve_split_brain(their_history):
+    def _report_split_brain(self, other: ClusterInfo) -> bool:
+        """Tell the control worker if there is a split brain, and return whether there is one.
+
+        In a split brain, two parts of one cluster have competing histories of the tier map. The two
+        histories determine which side resolves the conflict, and which side gives way.
+        """
+        our_history = self._view.map.history
+        their_history = History(other.recovery_version, other.recovery, other.version)
+
+        if our_history.must_resolve_split_brain(their_history):
             self._outbox.control(SplitBrainDetected(our_history.recovery_version, other.version))
-        elif is_our_cluster and our_history.gives_way_to(their_history):
+            return True
+
+        if our_history.gives_way_to(their_history):
             if _is_valid_address(other.address):
                 self._outbox.control(SplitBrainLost(other.address, other.recovery_version))
-        elif is_foreign or is_newer:
-            self._outbox.control(ClusterHeard(other, member or ""))
+            return True
+
+        return False
 
     def _may_belong_to(self, other: ClusterInfo) -> bool:
         """Return whether this node is meant for a cluster that is not known to be a different one.

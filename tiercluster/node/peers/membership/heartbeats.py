@@ -187,12 +187,15 @@ class Heartbeats:
         self._grants.use_map(now)
         self._confirm_map_if_safe(now)
 
-        # After any of these changes, the grantors wait to hear that this node has applied the map.
-        # So do not make them wait for the next heartbeat.
-        has_new_ring = view.map.ring_version != view.previous.ring_version
+        if self._are_grantors_waiting_for_us(rejoined):
+            self.are_extra_pings_due = True  # Do not make them wait for the next heartbeat.
+
+    def _are_grantors_waiting_for_us(self, rejoined: list[Member]) -> bool:
+        """Return whether the nodes that grant leases must hear that we have applied the new map."""
+        view = self._view
+        have_slots_moved = view.map.ring_version != view.previous.ring_version
         has_grantor_rejoined = any(member.id in self._grantors for member in rejoined)
-        if has_new_ring or view.has_new_grantors or has_grantor_rejoined:
-            self.are_extra_pings_due = True
+        return have_slots_moved or view.has_new_grantors or has_grantor_rejoined
 
     def _members_with_new_incarnation(self) -> list[Member]:
         """Return the members that have joined, or joined again, since the previous tier map."""

@@ -171,14 +171,15 @@ class SlotOwnership:
             self._drop_all()
             return
 
-        is_serving = me.serves and not self._map.is_stopped
         has_rejoined = me.incarnation != self.incarnation
-        if has_rejoined or not is_serving:  # Each incarnation starts without slots.
-            self.incarnation = me.incarnation
+        self.incarnation = me.incarnation
+        is_serving = me.serves and not self._map.is_stopped
+        if has_rejoined or not is_serving:  # A node that rejoins starts without slots.
             self._drop_all()
 
+        # This map may begin a handoff. One that is already running keeps its starting time.
         if self.is_handoff_complete:
-            self._handoff_began = now  # in case this map begins a handoff
+            self._handoff_began = now
         if is_serving:
             self._assign_slots(self._map)
 

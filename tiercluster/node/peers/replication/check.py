@@ -190,32 +190,38 @@ class DiskComparisons:
 
         Each is also added to ``comparison.entries_to_skip``, so that the backfill does not send it.
         """
-        # An entry may have been removed by a prefix delete, which leaves only a tombstone. We have
-        # just the hashes of the keys here, so leave out each entry that a tombstone may cover.
-        deleted_hash_ranges = {
-            self.store.hashes.hash_range_of(tombstone.prefix)
-            for tombstone in self.store.tombstones
-            if tombstone.slots[slot]
-        }
-
+        deleted_ranges = self._hash_ranges_of_prefix_deletes(slot)
         ledger = self.store.ledger_index
         shared_entries: list[SharedEntry] = []
-        for key_hash, address, expires, version in self.versions.entries(slot, key_hashes):
-            is_live = expires > now and not any(
-                key_hash in hashes for hashes in deleted_hash_ranges
-            )
-            if is_live and comparison.replica_has(slot, version):
-                shared_entries.append((slot, version, expires))
-                comparison.entries_to_skip.add(address)
 
-                # A persistent entry (in the ledger) may have a second copy in memory. The backfill
-                # finds that copy by its key, so it must skip the key too.
-                is_in_ledger = address < 0  # Ledger rows have negative addresses.
-                key_in_memory = ledger.key_of_hot_copy(row_id_at(address)) if is_in_ledger else None
+        for key_hash, address, expires, version in self.versions.entries(slot, key_hashes):
+            if expires <= now or not comparison.replica_has(slot, version):
+                continue
+            if any(key_hash in hashes for hashes in deleted_ranges):
+                continue  # The entry may have been deleted.
+
+            shared_entries.append((slot, version, expires))
+            comparison.entries_to_skip.add(address)
+
+            # A persistent entry may have a second copy in memory, which must be skipped too.
+            is_persistent = address < 0  # Rows of the ledger have negative addresses.
+            if is_persistent:
+                key_in_memory = ledger.key_of_hot_copy(row_id_at(address))
                 if key_in_memory is not None:
                     comparison.entries_to_skip.add(key_in_memory)
 
         return shared_entries
+
+    def _hash_ranges_of_prefix_deletes(self, slot: int) -> set[range]:
+        """Return the ranges of key hashes in a slot that a delete by prefix may have covered.
+
+        Such a delete leaves its entries in the index for a while, and hides them with a tombstone.
+        """
+        return {
+            self.store.hashes.hash_range_of(tombstone.prefix)
+            for tombstone in self.store.tombstones
+            if tombstone.slots[slot]
+        }
 
     def confirm_current_entries(
         self, comparison: DiskComparison, shared_entries: Iterable[SharedEntry]

@@ -103,30 +103,27 @@ class CopyAdmission:
         key = record.key
         is_persistent = record.flags & PERSISTENT
 
-        # Decide what may be evicted to make room. A copy that this node asked for may evict more.
         may_evict = self._second_copies.evicts(
             self._view.node, slot, now, is_volatile=not is_persistent
         )
         hits = 0
+        # If this node has asked for the entry, it knows the hit count, and may evict more for it.
         expected = self._expected_copies.get(key)
         if expected is not None:
             may_evict = max(expected.evicts, may_evict)
             hits = expected.hits
 
-        # A copy that replaces an entry which is already here is always accepted.
-        is_on_disk = bool(store.ledger_index.worth(key, slot))  # A missing entry's worth is 0.
-        is_accepted = (
-            is_on_disk
-            or self._has_room_for(record, slot, hits, may_evict)
-            or store.tier_of(key, slot, now) != GONE
-        )
-        if not is_accepted:
+        # A copy that only replaces an entry which is already here needs no further room.
+        is_on_disk = store.ledger_index.worth(key, slot) != 0
+        fits = is_on_disk or self._has_room_for(record, slot, hits, may_evict)
+        if not fits and store.tier_of(key, slot, now) == GONE:  # no tier has the key
             self._decline(record, slot, may_evict, now)
             return
 
-        # If the copy is needed because of a fault or a rebalance, so are the evictions that it
-        # causes. Record its size, so that they are not taken for ordinary evictions.
-        if is_persistent and not is_on_disk and self._second_copies.is_repair(may_evict):
+        # If the copy is needed because of a fault or a rebalance, record its size. The evictions
+        # that it causes are then not taken for ordinary ones.
+        takes_new_disk_space = is_persistent and not is_on_disk
+        if takes_new_disk_space and self._second_copies.is_repair(may_evict):
             store.missing.note_copy(bytes_of_worth(worth_of(record)), now)
         self.place(record, slot, expires, now)
 

@@ -429,18 +429,23 @@ class Peering(Job):
     def tick(self, now: float) -> None:
         """Discard the logs of changed keys once nobody needs them, and react to lost entries."""
         if self._changes_in_unconfirmed_logs and not self._sender.slots_awaiting_logs():
-            self._changes_in_unconfirmed_logs = {}  # All replicas have confirmed the logs.
+            self._changes_in_unconfirmed_logs = {}  # All replicas have received the logs.
 
-        if self._logs:
-            self._note_absences()
-        if now >= self._discard_logs_at and not self._store.change_log.is_awaited:
-            self._logs.clear()
+        self._discard_logs_if_unneeded(now)
 
-        # If this node has just lost entries, a replica may still have hidden rows of them from
-        # before an absence. With the slot's log, it can restore those whose keys have not changed.
+        # If this node has just lost entries, a replica may still have old, hidden copies of them.
+        # With the slot's log, the replica can restore those whose keys have not changed.
         slots_with_losses = self._note_losses()
         if slots_with_losses:
-            self._sender.send_logs(self._restore_and_export(slots_with_losses))
+            logs = self._restore_and_export(slots_with_losses)
+            self._sender.send_logs(logs)
+
+    def _discard_logs_if_unneeded(self, now: float) -> None:
+        """Drop the logs if all members have been back for a while, and none needs to restore."""
+        if self._logs:
+            self._note_absences()  # This updates `is_awaited`.
+        if now >= self._discard_logs_at and not self._store.change_log.is_awaited:
+            self._logs.clear()
 
     def _note_absences(self) -> None:
         """Tell the change log whether any member may still need it to restore values."""

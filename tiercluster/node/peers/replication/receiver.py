@@ -490,7 +490,8 @@ class ReplicationReceiver(Job):
         """
         slots = slots_of(message.keys)
         values = values_of(body, message.sizes)
-        if message.ttls.count(None) < len(slots):  # Some key has a TTL.
+        has_any_ttl = message.ttls.count(None) < len(slots)
+        if has_any_ttl:
             expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.ttls]
         else:
             expiries = [NEVER] * len(slots)
@@ -510,13 +511,13 @@ class ReplicationReceiver(Job):
         if not is_stored:
             self._apply_one_by_one(kinds, batch, now)
 
-        # Remember the writes, to recognize their retries if this node becomes the owner. A marker
-        # byte in each write's id says whether it is a plain `set`, which is remembered by key. For
-        # any other write, the result is saved.
+        # Remember the writes, to recognize their retries if this node becomes the owner. The ids of
+        # the writes are joined end to end, and one byte in each marks whether it is a plain `set`.
         markers = message.idempotency_keys[CLIENT_ID_BYTES::IDEMPOTENCY_KEY_BYTES]
-        if PER_KEY_RETRY_FLAG in markers:
-            self.outbox += sets_in(message)
-        if markers.count(PER_KEY_RETRY_FLAG) < len(markers):
+        plain_set_count = markers.count(PER_KEY_RETRY_FLAG)
+        if plain_set_count > 0:
+            self.outbox += sets_in(message)  # These are remembered by key.
+        if plain_set_count < len(markers):
             self._remember_results(message, batch, markers)
 
         return batch

@@ -183,9 +183,9 @@ class ReplicaReads:
         now: float,
     ) -> None:
         """Ask one replica for these keys. ``on_reply`` gets None if sending fails or times out."""
-        # An entry may be in a storage tier that has failed on the replica. For a backfill, the
-        # replica reports that instead of a miss, but only until it gives up waiting for the tier.
-        # With `must_be_sure`, it does so even afterwards.
+        # A replica normally answers with a miss if an entry is in one of its failed storage tiers.
+        # - With `is_backfill`, it reports the failure instead, until it gives up on that tier.
+        # - With `must_be_sure`, it always reports the failure.
         is_backfill = query.reports_out_of_service
         must_be_sure = is_backfill and query.asks_replicas_if_absent
         request = ReplicaGet(
@@ -232,20 +232,20 @@ class ReplicaReads:
     ) -> None:
         """Merge one replica's outcomes into ``results``, where the first value found wins."""
         for key, outcome in zip(keys, outcomes, strict=True):
-            # A key that has changed since the request is no longer in `results`.
-            if outcome is None or key not in results:
+            has_changed_since_request = key not in results
+            if outcome is None or has_changed_since_request:
                 continue
 
-            if isinstance(outcome, Found) and outcome.tier_index == DIVERGENT:
+            is_already_found = isinstance(results[key], Found)  # at another replica
+            if not isinstance(outcome, Found):  # The replica could not read the entry.
+                if not is_already_found:
+                    results[key] = outcome
+            elif outcome.tier_index == DIVERGENT:
                 # The previous owner sent this write to the replica, but not to us. Store it as our
                 # own write, after which the key is looked up again.
                 self._adopt(key, outcome, now)
-            elif isinstance(results[key], Found):
-                continue  # Another replica has already supplied the value.
-            elif isinstance(outcome, Found):
+            elif not is_already_found:
                 results[key] = outcome._replace(tier_index=REMOTE)
-            else:
-                results[key] = outcome
 
     def _adopt(self, key: bytes, divergent_write: Found, now: float) -> None:
         """Store and replicate a previous owner's write that had reached only a replica.

@@ -328,7 +328,8 @@ class ReplicaState:
         self.epoch += 1
         for slot, slot_holders in enumerate(self.holders_by_slot):
             if self._node in slot_holders:
-                self.min_epochs[slot] = saved_min_epochs.get(slot, self.epoch)
+                is_still_valid = slot in saved_min_epochs
+                self.min_epochs[slot] = saved_min_epochs[slot] if is_still_valid else self.epoch
                 self._forget_writes(slot, CopyEvent.RESUMED)
 
         # The slots that were not saved in full need their entries copied from other nodes.
@@ -522,19 +523,29 @@ class ReplicaState:
         if is_outdated:
             return self._gained_event(slot, old_holders, has_skipped_maps=has_skipped_maps)
 
-        # The old owner's last writes may have reached only some of its replicas.
-        if owner not in old_holders:
-            # The new owner has no copy, so it takes the entries of one of those replicas. The other
-            # replicas may differ from that one, and must start from scratch.
-            remaining_holders = [node for node in self.holders_by_slot[slot] if node in old_holders]
-            source = _choose_source_replica(remaining_holders, slot, old_owner, old)
-            if source != self._node:
-                return CopyEvent.WRITES_MISSED
+        if self._must_give_way_to_other_copy(slot, old_holders, old):
+            return CopyEvent.WRITES_MISSED
 
         # If another replica has become the owner, it sends us any writes that we have missed.
         if _may_differ_from_owner(self._node, old_holders, owner):
             return CopyEvent.OWNER_REPLACED
         return None
+
+    def _must_give_way_to_other_copy(
+        self, slot: int, old_holders: tuple[str, ...], old: TierMap
+    ) -> bool:
+        """Return whether a slot's new owner takes its entries from another node than this one.
+
+        The old owner's last writes may have reached only some of its replicas. If the new owner has
+        no copy, it takes that of one replica. The others may differ, and must start from scratch.
+        """
+        new_owner_has_copy = self.owner_of(slot) in old_holders
+        if new_owner_has_copy:
+            return False
+
+        old_owner = old_holders[0]
+        remaining_holders = [node for node in self.holders_by_slot[slot] if node in old_holders]
+        return _choose_source_replica(remaining_holders, slot, old_owner, old) != self._node
 
     def _is_outdated_by_skip(
         self, old_owner: str, owner: str, *, may_have_missed_writes: bool, has_skipped_maps: bool

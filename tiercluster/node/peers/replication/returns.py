@@ -213,21 +213,22 @@ class ReturnNotices(Job):
         Returns:
             An acknowledgment, or a request to retry if the two maps may name different holders.
         """
-        holders_by_slot = self._replica_state.holders_by_slot
-        this_node = self._view.node
-
-        holds_all = all(
-            0 <= slot < SLOTS and this_node in holders_by_slot[slot] for slot in notice.slots
-        )
-        agrees_on_holders = holds_all and self._replica_state.has_same_holders_as(version)
-        if not agrees_on_holders or notice.to != self._replica_state.incarnation:
+        replica_state = self._replica_state
+        is_for_this_incarnation = notice.to == replica_state.incarnation
+        if not is_for_this_incarnation or not replica_state.has_same_holders_as(version):
+            return RETRY_LATER_ANSWER
+        if not all(self._holds(slot) for slot in notice.slots):
             return RETRY_LATER_ANSWER
 
-        self._completeness.expect(notice.slots)
+        self._completeness.expect(notice.slots)  # This leads to a backfill of the slots.
 
         # An owner passes the notice on to its replicas.
         owned_slots = [
-            slot for slot in notice.slots if self._replica_state.owner_of(slot) == this_node
+            slot for slot in notice.slots if replica_state.owner_of(slot) == self._view.node
         ]
         self._slots_to_announce.update(owned_slots)
         return ACK
+
+    def _holds(self, slot: int) -> bool:
+        """Return whether this node stores a slot. The number comes from a peer, and may be bad."""
+        return 0 <= slot < SLOTS and self._view.node in self._replica_state.holders_by_slot[slot]

@@ -383,16 +383,17 @@ class ReplicationSender(Job):
         the keys are put into the dictionary ``entries``, and a key is removed as soon as it
         changes. Only the answers for the keys that remain may be used.
         """
-        # Leave out the keys for which the replicas are not up to date yet.
-        pending_clears = self.unconfirmed_clears()
+        # Leave out the keys for which the replicas are not up to date yet. They may be missing a
+        # slot's log of changed keys, a delete by prefix, or a write of the key itself.
         slots_awaiting_logs = self.slots_awaiting_logs()
         if slots_awaiting_logs:
             keys = [key for key in keys if slot_of(key) not in slots_awaiting_logs]
 
+        prefix_deletes = self.unconfirmed_clears()
         for key in keys:
-            has_unconfirmed_change = self._answers.is_any_unconfirmed((key,))
-            if not has_unconfirmed_change and not any_selects(pending_clears, key):
-                entries[key] = None
+            if self._answers.is_any_unconfirmed((key,)) or any_selects(prefix_deletes, key):
+                continue
+            entries[key] = None  # No replica has answered yet.
 
         if entries:
             self._answers.watches[id(entries)] = entries  # until `unwatch` is called
