@@ -28,7 +28,7 @@ from tiercluster.memoize.hashing.clients import receiving_cookies
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.inputs import environment, patches
-from tiercluster.memoize.inputs.earlier_runs import CONNECTIONS, SERVICE_VARIABLES
+from tiercluster.memoize.inputs.earlier_runs import CONNECTIONS, LIBRARY_VARIABLES
 from tiercluster.memoize.inputs.generators import holds_random_query
 from tiercluster.memoize.inputs.input_checks import InputChecker
 from tiercluster.memoize.inputs.job_wrappers import OLDER_PROCESSES, OLDER_THREADS
@@ -500,7 +500,7 @@ class DefaultKeyRun:
 
         An API client reads them only once, when it is created, but affects every later result.
         """
-        if SERVICE_VARIABLES.is_empty:
+        if LIBRARY_VARIABLES.is_empty:
             return
 
         # Such variables are remembered both by function and by library. Any name that the code uses
@@ -508,7 +508,7 @@ class DefaultKeyRun:
         for reachable_code in call.reachable_code:
             functions = reachable_code.definitions.functions
             possible_libraries = reachable_code.names.read | reachable_code.names.identifiers
-            for name in SERVICE_VARIABLES.recall(functions, possible_libraries):
+            for name in LIBRARY_VARIABLES.recall(functions, possible_libraries):
                 self._watch.record_variable(name, os.environ.get(name), Caller.LIBRARY)
 
     def _environment_values(self, call: Call) -> Iterator[str]:

@@ -81,8 +81,9 @@ def add_bounded(items: frozenset[T], new_item: T) -> frozenset[T]:
     return frozenset((new_item, *islice(items, MAX_WATCHED)))
 
 
-# The environment variables from which libraries have read an endpoint, a model or a token.
-SERVICE_VARIABLES: Final = InputsByCaller[str]()
+# The environment variables that libraries have read and may keep as settings: endpoints, models,
+# tokens, and any others that may affect a result.
+LIBRARY_VARIABLES: Final = InputsByCaller[str]()
 # The settings files that libraries have read or looked for.
 SETTINGS_FILES: Final = InputsByCaller[str]()
 # The functions that have connected to a server. Their later requests may reuse the connection.

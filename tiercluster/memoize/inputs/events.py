@@ -35,7 +35,7 @@ from .callers import (
     outermost_standard_function,
     outermost_standard_package,
 )
-from .earlier_runs import CONNECTIONS, SERVICE_VARIABLES, SETTINGS_FILES
+from .earlier_runs import CONNECTIONS, LIBRARY_VARIABLES, SETTINGS_FILES
 from .files import Listing
 from .library_variables import may_affect_result
 from .reader_calls import READER
@@ -589,7 +589,7 @@ def _remember_if_library_keeps(frame: FrameType, name: str, value: str | None) -
     """
     is_client_setting = environment.selects_service(name) or is_secret(name, value)
     if is_client_setting or may_affect_result(name):
-        SERVICE_VARIABLES.remember(frame, name, for_library=True)
+        LIBRARY_VARIABLES.remember(frame, name, for_library=True)
 
 
 def _caller_recorded_by_all(reads: Iterable[VariableRead | None]) -> Caller | None:
