@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from copy import copy
-from itertools import compress
 from math import inf
 from pathlib import Path
 from typing import Final
@@ -15,7 +14,7 @@ from tiercluster.operations.interface import ClientClosed, Counts, Overloaded
 from tiercluster.operations.operations import Operation, StoreOp
 from tiercluster.operations.parts import Manifest, manifest_in
 from tiercluster.values.encodings import PERSISTENT
-from tiercluster.values.envelopes import is_manifest
+from tiercluster.values.envelopes import find_manifests
 
 from . import value_files
 from .database import Database
@@ -137,9 +136,9 @@ def files_to_sync_first(operation: Operation) -> list[Manifest]:
 def _persistent_large_values(write: StoreOp) -> list[Manifest]:
     """Return the large values in a write that must survive a crash, and so need an fsync."""
     manifests = []
-    are_large = map(is_manifest, write.datas, write.flags)
-    for value, flags in compress(zip(write.datas, write.flags, strict=True), are_large):
-        manifest = manifest_in(value, flags)
+    for index in find_manifests(write.datas, write.flags):
+        flags = write.flags[index]
+        manifest = manifest_in(write.datas[index], flags)
         if manifest is not None and flags & PERSISTENT:
             manifests.append(manifest)
     return manifests

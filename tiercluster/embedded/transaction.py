@@ -33,7 +33,7 @@ from tiercluster.values.encodings import (
     PERSISTENT,
     RAW,
 )
-from tiercluster.values.envelopes import head_of, is_claim, is_manifest, unseal
+from tiercluster.values.envelopes import find_manifests, head_of, is_claim, unseal
 
 from . import value_files
 from .database import Database
@@ -349,7 +349,7 @@ class Transaction:
         file_ids: list[bytes | int] = [0] * entry_count
         file_sizes = [0] * entry_count
 
-        for index in compress(range(entry_count), map(is_manifest, entries.values, entries.flags)):
+        for index in find_manifests(entries.values, entries.flags):
             manifest = manifest_in(entries.values[index], entries.flags[index])
             if manifest is not None:
                 file_ids[index] = manifest.id

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from xxhash import xxh3_128_digest
@@ -43,6 +44,7 @@ COMPRESSION_HEADER: Final = struct.Struct(">BQ")
 _TAG_COUNT_OFFSET = 1
 _HAS_TRACE = 0x80  # a bit in the byte that holds the number of tags
 _MANIFEST_FLAGS = bytes((MANIFEST,))
+_first_byte = itemgetter(slice(1))
 _INVALID_ENVELOPE_MESSAGE = (
     "the stored value is damaged (not a valid cache entry): delete or overwrite its key"
 )
@@ -217,6 +219,24 @@ def is_manifest(data: bytes, flags: int) -> bool:
     return flags & ENCODING == ENVELOPE and data[:1] == _MANIFEST_FLAGS
 
 
+def find_manifests(datas: Sequence[bytes], flags: Sequence[int]) -> list[int]:
+    """Return the indexes of those entries for which `is_manifest` is true."""
+    # Hot path: most batches have none, which the entries' first bytes show.
+    if _MANIFEST_FLAGS not in map(_first_byte, datas):
+        return []
+    return [index for index, data in enumerate(datas) if is_manifest(data, flags[index])]
+
+
+def _value_start(count_byte: int) -> int:
+    """Return where an envelope's value begins, given the byte that has the number of its tags."""
+    tag_count = min(count_byte & ~_HAS_TRACE, MAX_TAGS)
+    size_field_bytes = _VALUE_SIZE.size if count_byte & _HAS_TRACE else 0
+    return _FIXED_HEADER.size + tag_count * _TAG_AND_TOKEN.size + size_field_bytes
+
+
+_VALUE_STARTS = tuple(map(_value_start, range(256)))
+
+
 def head_of(data: bytes, flags: int) -> bytes:
     """Return the leading bytes of an entry, which are enough to check whether it is still valid.
 
@@ -234,21 +254,17 @@ def head_of(data: bytes, flags: int) -> bytes:
     if len(data) < _FIXED_HEADER.size:
         return data  # The envelope is malformed, which `unseal` will report.
 
-    # One byte holds both the number of tags and a flag for the trace.
-    count_byte = data[_TAG_COUNT_OFFSET]
-    has_trace = count_byte & _HAS_TRACE
-    tag_count = min(count_byte & ~_HAS_TRACE, MAX_TAGS)
-    tags_end = _FIXED_HEADER.size + tag_count * _TAG_AND_TOKEN.size
-
-    value_start = tags_end + _VALUE_SIZE.size if has_trace else tags_end
+    count_byte = data[_TAG_COUNT_OFFSET]  # It also has the flag for a trace.
+    value_start = _VALUE_STARTS[count_byte]
     if data[0] == COMPRESSED:
         return data[: value_start + COMPRESSION_HEADER.size]
     if data[0] != MANIFEST:
         return data[:value_start]
 
     # The value is the manifest. It ends where the trace begins, or else with the entry.
-    if has_trace:
-        manifest_end = value_start + int.from_bytes(data[tags_end:value_start])
+    if count_byte & _HAS_TRACE:
+        size_field = data[value_start - _VALUE_SIZE.size : value_start]
+        manifest_end = value_start + int.from_bytes(size_field)
     else:
         manifest_end = len(data)
     return data[: min(manifest_end, MAX_HEAD_BYTES)]

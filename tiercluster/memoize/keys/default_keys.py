@@ -50,7 +50,7 @@ from .errors import ImportedLate, NoKey, UntestedPython
 from .external_inputs import ExternalInputs
 from .key_settings import KeySettings
 from .library_inputs import LibraryInputs
-from .plain_items import PlainItemCall, PlainItems
+from .plain_items import PlainItemCall, PlainItemCalls, PlainItems
 
 # The answers of `DefaultKeys.slowest_input` that do not name a value.
 CODE: Final = "its code"
@@ -83,7 +83,6 @@ class DefaultKeys:
         has_variants: Always True: a call may have several results (`calls/variants.py`).
         searches_all_variants: Whether misses also try the other results that are stored for the
             same call. This is set once a read has found a result whose inputs had changed.
-        calls: The calls in progress, among which `Trust` finds the one that a read is for.
     """
 
     def __init__(self, settings: KeySettings, *, watch: bool = True) -> None:
@@ -107,7 +106,9 @@ class DefaultKeys:
         self.searches_all_variants = False
 
         # Weak references to the calls in progress. A `WeakSet` would slow each hit down.
-        self.calls: set[ref[Call]] = set()
+        self._calls: set[ref[Call]] = set()
+        # The same for whole batches of strings or numbers, by the id of their list.
+        self._plain_batches: dict[int, ref[PlainItemCalls]] = {}
 
     # --- the key of a call ----------------------------------------------------------------------
 
@@ -259,7 +260,7 @@ class DefaultKeys:
 
         call.key = _format_key(call, digest)
         # List the call as being in progress until it is garbage collected.
-        self.calls.add(ref(call, self.calls.discard))
+        self._calls.add(ref(call, self._calls.discard))
 
     def with_inputs(self, call: Call, digests: Mapping[Symbol, bytes]) -> Call:
         """Return a copy of a call whose finished key covers further inputs."""
@@ -282,7 +283,7 @@ class DefaultKeys:
         other.variant = variant
         other.key = with_variant(str(call.key), variant)
         # List the copy as a call in progress until it is garbage collected.
-        self.calls.add(ref(other, self.calls.discard))
+        self._calls.add(ref(other, self._calls.discard))
         return other
 
     # --- parts of a key -------------------------------------------------------------------------
@@ -374,7 +375,7 @@ class DefaultKeys:
         # A hasher collects the code and paths in a value. Strings and numbers can share one.
         primitive_types = self._primitive_types()
         primitive_hasher = argument_hasher.new_hasher()
-        forget_call = self.calls.discard
+        forget_call = self._calls.discard
 
         items = list(items)
         identities = self._hash_item_identities(shared, [item for _, item in items], name)
@@ -411,7 +412,7 @@ class DefaultKeys:
             else:
                 call.inputs = {**shared.inputs, item_symbol: fingerprint.digest}
 
-            self.calls.add(ref(call, forget_call))  # list it as a call in progress
+            self._calls.add(ref(call, forget_call))  # list it as a call in progress
 
     def _hash_item_identities(
         self, shared: Call, items: Sequence[Any], parameter: str
@@ -466,15 +467,21 @@ class DefaultKeys:
         plain_items = PlainItems(shared, name, items, digests, arguments_of)
         key_suffix = str(shared.key).removeprefix(shared.group_prefix)
 
-        calls: list[Call] = []
+        calls = PlainItemCalls()
         for index, digest in enumerate(digests):
             item_prefix = self.arguments.key_prefix([shared.group_prefix, digest])
             calls.append(PlainItemCall(plain_items, index, item_prefix, item_prefix + key_suffix))
 
-        # Register the calls as being in progress, until they are garbage-collected.
-        forget_call = self.calls.discard
-        self.calls.update([ref(call, forget_call) for call in calls])
+        forget_batch = partial(self._plain_batches.pop, id(calls))
+        self._plain_batches[id(calls)] = ref(calls, forget_batch)
         return calls
+
+    def calls_in_progress(self) -> list[Call]:
+        """Return the calls that have got a key, and have not been garbage-collected yet."""
+        calls = [weak_reference() for weak_reference in self._calls.copy()]
+        for batch_reference in self._plain_batches.copy().values():
+            calls += batch_reference() or ()
+        return [call for call in calls if call is not None and call.key]
 
     def are_item_keys_current(self, old_shared: Call, shared: Call, items: Iterable[Any]) -> bool:
         """Return whether `complete_items` is sure to give the same calls as for ``old_shared``.

@@ -31,6 +31,10 @@ class PlainItems(NamedTuple):
     arguments_of: Callable[[int], tuple[Sequence[Any], Mapping[str, Any]]]
 
 
+class PlainItemCalls(list[Call]):
+    """The calls for all items of a batch. Unlike a plain list, it can have a weak reference."""
+
+
 class PlainItemCall(Call):
     """The call for one of the `PlainItems`. Its inputs are put together only if they are needed.
 

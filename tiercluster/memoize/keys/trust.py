@@ -384,11 +384,10 @@ class Trust:
             return known_call
 
         # Index all calls in progress at once, since the other items of a batch will be next.
-        calls_by_key = {}
-        for weak_reference in scheme.calls.copy():
-            call = weak_reference()
-            if call is not None and call.key:
-                calls_by_key[without_variant(self._api.space.encode_key(call.key))] = call
+        space = self._api.space
+        calls_by_key = {
+            without_variant(space.encode_key(call.key)): call for call in scheme.calls_in_progress()
+        }
         self._calls_by_key.update(calls_by_key)
         return calls_by_key.get(wanted_key)
 
