@@ -154,6 +154,15 @@ class _CallState:
     def has_more_batches(self) -> bool:
         return self.started_item_count < len(self.missing_keys)
 
+    def forget_sample_if_lost(
+        self, outcomes: Sequence[Outcome], sampled_indexes: Sequence[int]
+    ) -> None:
+        """Let a later batch supply records if ours were not stored, or `clear` has deleted them."""
+        statuses = [outcome.status for outcome in outcomes]
+        is_sample_lost = any(statuses[index] is not Status.STORED for index in sampled_indexes)
+        if is_sample_lost or Status.SUPERSEDED in statuses:
+            self.sampled_kind = None
+
     def note_finished_run(self, keys: Sequence[Key], elapsed_s: float) -> None:
         """Allow claiming ahead if the current batch was quick, and its ``keys`` are unchanged."""
         last_key_at_lookup = self.missing_keys[self.started_item_count - 1]
@@ -650,7 +659,7 @@ class BatchedCalls(CachedCalls):
         missing_indexes = [index for key, index in index_by_key.items() if key not in all_rows]
         missing_keys = [keys[index] for index in missing_indexes]
 
-        # Every item that is not computed counts as a hit, even the repetition of a missing item.
+        # Count a hit for each item that need not be computed, including repeats of a missing item.
         if mode == switches.ON:
             self._api.lookups.hits += len(keys) - len(missing_indexes)
 
@@ -664,7 +673,7 @@ class BatchedCalls(CachedCalls):
         return all_rows
 
     def _fill_batches(
-        self, whole_call: Batch, lookup: _Lookup, missing_indexes: list[int], call_state: _CallState
+        self, all_items: Batch, lookup: _Lookup, missing_indexes: list[int], call_state: _CallState
     ) -> Procedure[list[Row]]:
         """Compute and store a call's missing items, ``batch_size`` at a time. Return their rows."""
         cached_count = len(lookup.cached_rows)
@@ -677,7 +686,7 @@ class BatchedCalls(CachedCalls):
                 yield from ignoring_bugs(self._claim_keys_ahead(call_state), self.caveats)
                 call_state.started_item_count += len(indexes)
 
-                batch = whole_call.select(indexes)
+                batch = all_items.select(indexes)
                 batch_keys = lookup.select(indexes)
                 new_rows += yield from self._fill_batch(batch, batch_keys, call_state)
                 advance_bar(len(indexes))
@@ -708,7 +717,9 @@ class BatchedCalls(CachedCalls):
         together. A slow batch claims its own keys when it starts.
         """
         early_claims = call_state.early_claims
-        if not call_state.may_claim_ahead:  # Leftover claims might expire before they are used.
+        if not call_state.may_claim_ahead:
+            # The last batch was slow, or its keys changed. Release the claims that we took ahead,
+            # since they might expire before they are used.
             yield from early_claims.withdraw()
             return
 
@@ -789,7 +800,8 @@ class BatchedCalls(CachedCalls):
 
         first_miss = None
         if len(cached_rows) < len(distinct_calls):
-            # A script may have stored the other rows before its project was renamed.
+            # A script may have stored the other rows before its project was renamed. Any that are
+            # found are added to ``lookup.cached_rows``.
             add_older_rows = self._add_rows_from_former_names(batch, lookup)
             yield from self._try_deriving_key(add_older_rows)
 
@@ -860,8 +872,8 @@ class BatchedCalls(CachedCalls):
         has_mostly_missed = False
         position = 0
         while position < len(calls):
-            # Misses do not let the pace grow, since later items may still have huge values. So take
-            # a large page to get past them quickly. `_read_page` then skips the absent keys.
+            # After many misses, take a large page to get past them quickly. That is safe, because
+            # `_read_page` first asks which of its keys exist, and reads those at the usual pace.
             page_size = MAX_READ_SIZE if has_mostly_missed else pace.keys_per_request
             page = calls[position : position + page_size]
             position += len(page)
@@ -963,6 +975,7 @@ class BatchedCalls(CachedCalls):
         self, batch: Batch, lookup: _Lookup, call_state: _CallState
     ) -> Procedure[dict[Key, Row]]:
         """Compute and store the rows that ``lookup`` has not found, and return them by key."""
+        # Usually all items are missing. Otherwise, narrow the batch down to those that are.
         missing_batch = batch
         missing_calls = lookup.item_calls
         if lookup.cached_rows:
@@ -993,9 +1006,12 @@ class BatchedCalls(CachedCalls):
     ) -> Procedure[_Lookup | None]:
         """Derive the keys of a batch again just before it runs, and read them if they have changed.
 
-        An earlier batch may have changed an argument, as ``model.eval()`` does, and with it the
-        keys. The same happened when the program last ran, so the results may be cached under the
-        new keys. Return None if the arguments can no longer be hashed.
+        For example, the first batch may call ``model.eval()``, which changes the model and so the
+        keys of all later items. The program's previous run did the same, so their results may be
+        cached under the new keys.
+
+        Returns:
+            The current keys, and the rows found under them. None if the arguments cannot be hashed.
         """
         keys = yield from self._try_deriving_key(self._derive_keys(batch, earlier=missed))
         if keys is None:
@@ -1031,23 +1047,19 @@ class BatchedCalls(CachedCalls):
         if mode == switches.ON and self._keys.scheme.searches_all_variants:
             choices = yield from self._variants.choose(item_calls)
             item_calls = [choice.call for choice in choices]
-        whole_call = shared_call.including(item_calls)
+        merged_call = shared_call.including(item_calls)
         keys = [call.key for call in item_calls]
-        sampled_indexes: list[int] = []  # the rows with records, if not all rows have one
+
+        # `fill` below claims the keys, and then calls `compute`, which fills these two lists.
         result_rows: list[Row] = []
+        sampled_indexes: list[int] = []
 
         def compute(item_metadata: Sequence[Metadata | None]) -> Procedure[RunResults]:
-            """Run the function on the batch, and return each item's result in the form to store."""
-            run = yield from self._run_batch(batch, whole_call, item_calls)
+            run = yield from self._run_batch(batch, merged_call, item_calls)
             result_rows.extend(run.rows)
+
             results = self._results_to_store(run, item_calls, item_metadata, call_state)
-
-            # A record describes a result in listings. To save time, only a sample of the rows
-            # gets one if they are many and were quick to compute.
-            sampled_indexes.extend(_choose_rows_to_record(results, shared_call, call_state))
-            for index in sampled_indexes:
-                results[index] = cast(Storable, results[index])._replace(has_record=True)
-
+            sampled_indexes.extend(_add_records_to_sample(results, shared_call, call_state))
             call_state.note_finished_run(keys, elapsed_s=run.cost_s * len(item_calls))
             return results
 
@@ -1064,11 +1076,7 @@ class BatchedCalls(CachedCalls):
         def compute_and_store() -> Procedure[None]:
             outcomes = yield from fill.run(compute)
 
-            # A later batch supplies records if ours were not stored, or a `clear` has taken them.
-            statuses = [outcome.status for outcome in outcomes]
-            is_sample_lost = any(statuses[index] is not Status.STORED for index in sampled_indexes)
-            if is_sample_lost or Status.SUPERSEDED in statuses:
-                call_state.sampled_kind = None
+            call_state.forget_sample_if_lost(outcomes, sampled_indexes)
 
             if mode == switches.REFRESH:
                 yield from self._delete_unreplaced(item_calls, outcomes)
@@ -1077,19 +1085,19 @@ class BatchedCalls(CachedCalls):
         return result_rows
 
     def _run_batch(
-        self, batch: Batch, whole_call: Call, item_calls: list[Call]
+        self, batch: Batch, merged_call: Call, item_calls: list[Call]
     ) -> Procedure[_BatchRun]:
         """Run the function on a batch, measuring its time and recording the inputs that it reads.
 
         Args:
             batch: The arguments of the batch.
-            whole_call: A call with the inputs of all items in the batch.
+            merged_call: A call with the inputs of all items in the batch.
             item_calls: A call for each item, with its key.
         """
         are_keys_current = self._are_keys_still_valid(item_calls)
 
-        run = begin_run(self._keys, self._trust.libraries, whole_call)
-        stopwatch = Stopwatch(is_thorough=whole_call.check_s > NOTICEABLE_CHECK_S)
+        run = begin_run(self._keys, self._trust.libraries, merged_call)
+        stopwatch = Stopwatch(is_thorough=merged_call.check_s > NOTICEABLE_CHECK_S)
         started_at = monotonic()
         result = yield from run.compute(Compute(batch.bind(self._function)))
         elapsed_s = monotonic() - started_at
@@ -1098,7 +1106,7 @@ class BatchedCalls(CachedCalls):
         result_rows = call_user_code(self._split_result, result, batch)
 
         traces, reason_not_stored = yield from self._try_building_traces(
-            run, whole_call, result, batch.items
+            run, merged_call, result, batch.items
         )
         if not are_keys_current:
             reason_not_stored = INPUTS_CHANGED
@@ -1160,24 +1168,26 @@ class BatchedCalls(CachedCalls):
         """Pair each row of a batch with its metadata, or else with the reason not to store it."""
         batch_size = len(item_calls)
 
-        # A record describes a result in listings. Writing one for each of many quick rows would be
-        # too slow, so the caller later picks a sample of those rows.
-        are_many_and_quick = is_sampled(item_calls[0].version, batch_size, run.cost_s)
-        has_record = not are_many_and_quick
-        persist = self._choose_persistence(run.cost_s * len(call_state.missing_keys))
+        # A record is a second entry that describes a result in listings. One for each of many quick
+        # rows would be too slow, so the caller later adds records to a sample of them.
+        has_record = not is_sampled(item_calls[0].version, batch_size, run.cost_s)
+        estimated_total_s = run.cost_s * len(call_state.missing_keys)
+        persist = self._choose_persistence(estimated_total_s)
 
-        # The rows mostly have the same metadata and trace (list of inputs), so reuse the result.
-        add_details = partial(_with_run_details, run, persist=persist, has_record=has_record)
-        with_run_details = cache(add_details)
+        # This adds the run's time and a trace (list of inputs) to an item's metadata. Most items
+        # have the same metadata and trace, so its results are cached.
+        with_run_details = cache(
+            partial(_with_run_details, run, persist=persist, has_record=has_record)
+        )
 
         # Hot path: usually all rows are alike, and are then built without a loop in Python.
         first_metadata = item_metadata[0]
         if first_metadata and self._are_all_storable_alike(run, item_metadata):
             row_metadata = with_run_details(first_metadata, run.traces[0])
-            fields = zip(
+            storable_fields = zip(
                 run.rows, item_calls, repeat(row_metadata), repeat(batch_size), repeat(has_record)
             )
-            return list(map(_new_storable, fields))
+            return list(map(_new_storable, storable_fields))
 
         results: list[Storable | Outcome] = []
         for index, (row, metadata) in enumerate(zip(run.rows, item_metadata, strict=True)):
@@ -1243,6 +1253,16 @@ def _are_equal(values: Sequence[object]) -> bool:
     return values.count(values[0]) == len(values)
 
 
+def _add_records_to_sample(
+    results: list[Storable | Outcome], shared_call: Call, call_state: _CallState
+) -> list[int]:
+    """Mark a few of a quick batch's results to be stored with a record. Return their indexes."""
+    indexes = _choose_rows_to_record(results, shared_call, call_state)
+    for index in indexes:
+        results[index] = cast(Storable, results[index])._replace(has_record=True)
+    return indexes
+
+
 def _choose_rows_to_record(
     results: RunResults, shared_call: Call, call_state: _CallState
 ) -> list[int]:
@@ -1259,8 +1279,8 @@ def _choose_rows_to_record(
     is_persistent = bool(first_row.metadata.persist)
     kind_of_rows = (shared_call.key, is_persistent)
 
-    # Skip this batch if an earlier one has just supplied a sample for the same kind of rows. An
-    # older sample is renewed, so that it does not expire before the rows that it stands for.
+    # One sample is enough for all batches with the same shared key and persistence. But renew it
+    # from time to time, so that it does not expire before the rows that it stands for.
     has_sample = call_state.sampled_kind == kind_of_rows
     is_sample_recent = monotonic() < call_state.sampled_at + REWRITE_INTERVAL_S
     if has_sample and is_sample_recent:

@@ -164,11 +164,12 @@ class PayoffMonitor:
         times = _times_of(call, started_at, key, item_count)
         with fork_lock():
             is_slow_again = self._payoff.was_last_check_slow and call.check_s > SLOW_CHECK_S
+            # Both of these record the call's time, and say whether it is time to react.
             slow_calls = self._payoff.collect_slow_calls(times)  # empty until there are enough
             is_warning_due = self._payoff.add_moderate_check(call.check_s)
 
-        # A function whose runs mostly wait may be calling a paid service, and must stay cached.
-        # Check that first, so that caching is not turned off below.
+        # Before caching can be turned off below, see whether this run mostly waited. The function
+        # may then be calling a paid service, and must stay cached.
         if is_slow_again and times.run is not None:  # Only a miss has a run.
             yield from self._keep_caching_if_run_waited(times.run)
 

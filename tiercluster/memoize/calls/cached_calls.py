@@ -29,6 +29,7 @@ from typing import Any, NamedTuple, NoReturn, Self, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Fetch
+from tiercluster.calls.locks import CacheLock
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration
 from tiercluster.errors import DeadlineExceeded, SerializationError, TierclusterError, Unavailable
@@ -451,9 +452,9 @@ class CachedCalls:
         api = self._api
         deadline = first_read_deadline(api)
 
-        # On a miss, `claim.fetch` also reserves (claims) the key for our result, which saves a
-        # request. That is premature with a lock, since another caller may get to compute. It is
-        # also premature if the function has yet to import modules that will change its key.
+        # Before a result is computed, its key must be reserved (claimed). `claim.fetch` does that
+        # in the same request as a read that misses. Use a plain read if we may not be the one to
+        # compute (with a lock), or if imports may still change the key.
         claim = Claim(api, call.key)
         is_too_early_to_claim = self._lock or call.modules_to_import
         fetch: Fetch = api.fetch if is_too_early_to_claim else claim.fetch
@@ -574,14 +575,17 @@ class CachedCalls:
             record_files(call_with_imports.keyed_paths)
             return (yield from self._get_or_compute(call_with_imports, started_at))
 
-        # Our read could reserve (claim) the key only if the call had no stored results at all.
+        # If our read has reserved (claimed) the key, the call has no stored results at all. Steps 2
+        # and 3 would then find nothing.
         may_have_other_results = not claim.is_owned
         if may_have_other_results:
             # 2. A call may have several results ("variants"), computed from different input files.
             choice = yield from self._choose_variant(call, claim)
             if choice.cached is not None:
                 return (yield from self._use_stored_variant(call, choice, started_at))
-            call = choice.call  # None is usable. This has the key under which to store a new one.
+            call = (
+                choice.call
+            )  # No variant is usable, so take the key that was chosen for a new one.
 
             # 3. If the stored result came from another random seed, ours has a key of its own.
             call_with_seed = self._trust.with_generator_states(call)
@@ -717,20 +721,26 @@ class CachedCalls:
                 yield from cache_lock.release()
             return outcome
         except Exception:
-            # Keep the lock until it expires, so that other callers go on using the cached result
-            # instead of each running a function that is failing.
-            cache_lock.let_expire()
-
-            # With ``lock=``, a caller that misses waits for the lock's holder. If the result
-            # expires meanwhile, it would wait for us in vain, so leave a marker of our failure.
-            do_misses_wait_for_lock = bool(self._lock)
-            if do_misses_wait_for_lock:
-                with suppress(TierclusterError):
-                    yield from mark_failure(self._api, loader.encoded_key, cache_lock, lock.ttl_s)
+            yield from self._keep_lock_after_failure(cache_lock, loader.encoded_key, lock.ttl_s)
             raise
         except BaseException:  # cancelled: nothing is wrong with the function
             cache_lock.give_up()
             raise
+
+    def _keep_lock_after_failure(
+        self, cache_lock: CacheLock, encoded_key: bytes, lock_ttl_s: float
+    ) -> Procedure[None]:
+        """After a failed renewal, keep its lock until that expires.
+
+        Other callers then keep using the cached result, instead of each running a failing function.
+        """
+        cache_lock.let_expire()
+
+        # With ``lock=``, a caller that misses waits for the lock's holder. If the result expires
+        # meanwhile, it would wait for us in vain, so leave a marker of our failure.
+        if self._lock:
+            with suppress(TierclusterError):
+                yield from mark_failure(self._api, encoded_key, cache_lock, lock_ttl_s)
 
     def _renew_under_lock(
         self, stale: ResultWithTtl, loader: CallLoader, lock_state: LockState
@@ -779,16 +789,16 @@ class CachedCalls:
     def _recompute(self, call: Call, *, delete_other_versions: bool = False) -> Procedure[Any]:
         """Run the function for a refresh, and replace the call's cached result.
 
-        Another caller may be running the same call, with data that is now outdated. Its result
-        must not be stored after ours. Writing or deleting the entry under that caller's key
-        prevents this, because a result is stored only if that entry has stayed unchanged.
+        Another caller may have begun the same call before the refresh, with outdated data. It must
+        not store its result after ours. A caller can store only if the entry under its key is
+        unchanged, so we overwrite or delete the entry under every key that it may be using.
         """
         call_with_imports = yield from self._try_deriving_key(self._add_lazy_imports_to_key(call))
         if call_with_imports is not None:
             call = call_with_imports
 
-        # 1. Delete the other keys for these arguments, if the user wants that. Also do so if the
-        # key depends on files or imports, since the other caller may then have a different key.
+        # 1. Delete the other keys for these arguments. If keys depend on files or imports, the
+        #    other caller may be using one of them.
         may_key_change = can_key_change(call)
         prefix_for_arguments = call.group_prefix
         if delete_other_versions or may_key_change:
@@ -802,8 +812,8 @@ class CachedCalls:
         outcome = yield from loader.compute_and_store(without_lock)
         yield from self._delete_unreplaced([call], [outcome])
 
-        # 3. If that has failed, the other caller may have finished first. Its run may have changed
-        # the key, so its outdated result can be under any key for these arguments.
+        # 3. If our result was not stored, the other caller may have stored its outdated one first.
+        #    That can be under any key for these arguments, so delete them all.
         was_stored = outcome.status is Status.STORED
         if may_key_change and not was_stored:
             yield from self._delete_all_versions(prefix_for_arguments)
@@ -814,8 +824,8 @@ class CachedCalls:
     ) -> Procedure[None]:
         """After a refresh, delete the old results that it has not overwritten.
 
-        There are two kinds. An old result remains if the new one could not be stored. A call may
-        also have further results ("variants"), which were computed from other input files.
+        A call's old result remains if the new one could not be stored. Its results for other input
+        files (its other *variants*) remain in any case.
         """
         other_variant_keys = [
             key for call in calls for key in self._variants.keys_of_later_variants(call)
@@ -830,12 +840,12 @@ class CachedCalls:
         call_ids = _ids_to_invalidate_after_refresh(calls)
 
         if unreplaced_keys:
-            # These calls will now miss. `_delete_keys` records the reason for `explain`, and also
-            # invalidates those other functions.
+            # `_delete_keys` does both steps below. It also records why these calls will now miss.
             yield from self._delete_keys(unreplaced_keys + other_variant_keys, call_ids)
             return
 
-        # All new results are in place, so there is no miss to explain.
+        # All new results are in place, so only delete the other variants, and invalidate the
+        # callers.
         if other_variant_keys:
             yield from self._api.errors.or_recompute(self._api.delete_many(other_variant_keys))
         if call_ids:

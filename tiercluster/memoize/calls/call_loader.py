@@ -185,13 +185,14 @@ class CallLoader:
         If the result must not be stored, return an `Outcome` with the reason instead. ``metadata``
         is None if the cluster has failed before the run.
         """
-        are_inputs_unchanged = self._is_key_still_valid(lock_state)
+        # The inputs may have changed since the key was derived, as while waiting for a lock.
+        was_key_valid_at_start = self._is_key_still_valid(lock_state)
         run = begin_run(self._keys, self._context.trust.libraries, self.call)
         timed = yield from self._run_and_time(run, lock_state)
 
         if metadata is None:
             return Outcome(timed.value, Status.UNPREPARED)
-        if not are_inputs_unchanged:
+        if not was_key_valid_at_start:
             return Outcome(timed.value, Status.NOT_STORED, INPUTS_CHANGED)
         reason = reason_not_to_store(self._decorated, timed.value)
         if reason is not None:

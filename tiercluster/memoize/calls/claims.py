@@ -139,7 +139,8 @@ class Claim:
             yield from with_deadline(monotonic() + INTERRUPTED_S, withdraw([self]))
             raise
         finally:
-            # The key is ours only if the store has added the claim entry.
+            # The store reports a version only if it has added our claim entry. Then the key is
+            # ours.
             self.state = State.UNCLAIMED
             claimed_version = read.claimed
             if claimed_version:
@@ -219,12 +220,15 @@ def take(api: Api, claims: Sequence[Claim], *, is_exclusive: bool = False) -> Pr
 
 
 def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) -> Procedure[None]:
-    """Claim each key, by remembering the version of the entry under it.
+    """Reserve (claim) keys before their results are computed, by noting each entry's version.
 
-    The result will be stored by compare-and-set on that version, which fails if the key has been
-    invalidated meanwhile. A claim leaves the state REQUESTED once it has a version.
+    A result is later stored by compare-and-set on that version. So the store fails if the key has
+    been invalidated meanwhile.
 
-    ``is_exclusive`` says that the caller holds the keys' lock, and has just missed again.
+    Args:
+        api: The client's operations.
+        claims: Those in the state REQUESTED are handled, and leave that state on success.
+        is_exclusive: Whether the caller holds the keys' lock, and has missed while holding it.
     """
     # An entry may be deleted between the two steps, so they may have to be repeated.
     for _ in range(CLAIM_TRIES):
@@ -266,7 +270,10 @@ class EarlyClaims:
         yield from take(self._api, claims)
 
     def hand_over(self, keys: Sequence[Key]) -> list[Claim]:
-        """Return a claim for each key of the next batch. Those that were not foreseen are new."""
+        """Return a claim for each key of the next batch, using those taken in advance if possible.
+
+        A key may have changed since then. It gets a new claim, and its old one stays in `unused`.
+        """
         if not self.unused:
             return new_claims(self._api, keys)
 
@@ -275,9 +282,11 @@ class EarlyClaims:
             del self.unused[: len(keys)]
             return next_claims
 
-        foreseen = {claim.key: claim for claim in next_claims}
-        claims = [foreseen.pop(key) if key in foreseen else Claim(self._api, key) for key in keys]
-        self.unused[: len(keys)] = foreseen.values()
+        early_by_key = {claim.key: claim for claim in next_claims}
+        claims = [
+            early_by_key.pop(key) if key in early_by_key else Claim(self._api, key) for key in keys
+        ]
+        self.unused[: len(keys)] = early_by_key.values()  # those that matched no key
         return claims
 
     def withdraw(self) -> Procedure[None]:
@@ -293,10 +302,10 @@ def take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
 
 
 def _take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
-    """Move each claim to an unused key of its call, and reserve that key with a claim entry.
+    """Reserve a second key for each of these calls, in addition to its normal key.
 
-    A call has a few alternative keys ("variants"), so that it can keep several results. A claim
-    stays UNCLAIMED if all keys of its call are in use.
+    A call has a few alternative keys ("variants"), so that it can keep several results. Each claim
+    moves to an unused one. It stays UNCLAIMED if there is none.
     """
     remaining = claims
     for _ in range(CLAIM_TRIES):
@@ -383,13 +392,13 @@ def _claim_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None
     peek = PeekOp(_keys_of(claims), with_heads=True)  # reads the headers, but not the values
     yield peek
 
-    expiring_remnants = []
+    damaged = []
     for index, claim in enumerate(claims):
-        # A large result is stored in parts. If some were evicted, its entry is only a remnant, and
-        # may expire while we compute. Our compare-and-set would then fail.
-        is_remnant = yield from _is_expiring_with_lost_parts(api, claim.key, peek, index)
-        if is_remnant:
-            expiring_remnants.append(claim)
+        # A large result is stored in parts, some of which may have been evicted. If its entry also
+        # expires while we compute, our compare-and-set will fail.
+        is_damaged = yield from _is_expiring_with_lost_parts(api, claim.key, peek, index)
+        if is_damaged:
+            damaged.append(claim)
             continue
 
         version = peek.versions[index]
@@ -401,9 +410,9 @@ def _claim_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None
         is_another_caller_computing = is_claim(peek.heads[index], peek.flags[index])
         claim.is_contended = is_another_caller_computing
 
-    # Replace the remnants with claim entries, which last long enough.
-    if expiring_remnants:
-        yield from _claim_unusable_entries(expiring_remnants)
+    # Replace the damaged entries with claim entries, which last until we have finished.
+    if damaged:
+        yield from _claim_unusable_entries(damaged)
 
 
 def _is_expiring_with_lost_parts(api: Api, key: Key, peek: PeekOp, index: int) -> Procedure[bool]:
@@ -504,7 +513,7 @@ def _split_by_size(entries: Sequence[Entry], indexes: list[int]) -> Iterator[lis
     There are limits on the number of entries, on the size of their data, and on the size of their
     attached records. Either all of these entries have a record, or none has.
     """
-    # Hot path: searching in running totals is quicker than adding sizes up in a loop.
+    # Hot path: a binary search in running totals (offsets) is quicker than adding up in a loop.
     data_sizes = [len(entries[index].data) for index in indexes]
     data_offsets = list(accumulate(data_sizes, initial=0))
 

@@ -98,17 +98,21 @@ class DrawDetector:
                 continue
 
             # 1. The state that a hit must find. It does not matter if the function sets its own
-            # seed, or only uses the numbers to vary the pauses between retries.
+            #    seed, or only uses the numbers to vary the pauses between retries.
             start_hash = None
             if not sets_own_seed:
                 start_hash = _hash_of_state(before)
-                if name in used_without_change or not _is_only_for_pauses(call, name, used_network):
+                affects_result = name in used_without_change or not _is_only_for_pauses(
+                    call, name, used_network
+                )
+                if affects_result:
                     _require_start_state(draws, name, start_hash, after, is_batch=is_batch)
 
-            # 2. The state that a hit must leave behind.
-            can_save_end_state = bool(after.pack())
-            if can_save_end_state and after.is_seeded() and not is_batch:
-                draws.changes.append(GeneratorChange(name, start_hash, after.pack()))
+            # 2. The state that a hit must leave behind. An unseeded generator may be in any state.
+            #    A batch's end state does not belong to any single item.
+            end_state = after.pack()  # empty if the state cannot be saved
+            if end_state and after.is_seeded() and not is_batch:
+                draws.changes.append(GeneratorChange(name, start_hash, end_state))
         return draws
 
 
@@ -171,7 +175,7 @@ def _is_only_for_pauses(call: Call, generator: str, used_network: bool) -> bool:
     has_random_pause_in_code = any(
         generator in code.random_use.pausing_generators for code in call.reachable_code
     )
-    if generator != "random":  # such as numpy's, which libraries do not use for pauses
+    if generator != "random":  # Libraries do not use other generators, like numpy's, for pauses.
         return has_random_pause_in_code
 
     # Network clients and retry libraries take their pauses from Python's module `random`.

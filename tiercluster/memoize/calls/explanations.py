@@ -363,7 +363,8 @@ class Explainer:
         related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
 
         # A batched function stores most of its results without records, unless it has ``key=``.
-        may_lack_records = self._is_batched and call.version != NO_VERSION
+        has_custom_key = call.version == NO_VERSION
+        may_lack_records = self._is_batched and not has_custom_key
         if may_lack_records and not related.records:
             explanation = yield from self._explain_from_stored_rows(call)
             if explanation is not None:
@@ -457,7 +458,8 @@ class Explainer:
 
         changed = yield from self._compare_with_most_similar(call, list(self._recent_records))
 
-        # If only a sample of a batch's results got records, a missing record proves nothing.
+        # "Never computed" may be wrong for a batched function, since most of its results have no
+        # record.
         details = []
         if any(record.is_sample for record in self._recent_records):
             details.append(
@@ -529,7 +531,8 @@ class Explainer:
 
             # Under another Python, all hashes of code differ, so there is no use in comparing them.
             old_python = python_release_of(record.version)
-            if python and old_python and old_python != python:
+            is_other_python = python and old_python and old_python != python  # if both are known
+            if is_other_python:
                 python_change = f"the version of Python (from {old_python} to {python})"
                 changes_by_version[record.version] = [python_change]
             elif len(changes_by_version) <= MAX_COMPARED_VERSIONS:

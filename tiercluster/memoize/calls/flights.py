@@ -90,9 +90,10 @@ class Flight:
         self._stalls.watch = None  # `_flights_of_watch` would otherwise keep the watch alive
 
     def wait(self) -> Procedure[Ending | None]:
-        """Wait until this flight has ended, and return how. Return None if we give up waiting.
+        """Wait until the other caller's run has ended, and return how it has.
 
-        We give up if waiting would cause a deadlock, or if the flight seems to be stuck.
+        Return None if we give up, because waiting would cause a deadlock or the run seems to be
+        stuck.
         """
         # The caller may be inside cached functions that are flights themselves. If ``a()`` calls
         # ``b()`` in one thread, and ``b()`` calls ``a()`` in another, each would wait for the

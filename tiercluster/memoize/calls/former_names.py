@@ -86,21 +86,21 @@ class FormerNames:
         return self._names_owned_by_this_copy(entries)
 
     def has_copy_under_other_name(self) -> Procedure[bool]:
-        """Return whether another copy of this script has run the function, in another project.
+        """Return whether a copy of this script has run the function under another project name.
 
-        Keys contain the project's name. So a colleague whose copy of the script is in a project
-        with another name does not share our results, which explains a miss.
+        Keys contain the project's name. So if a colleague keeps the script in a project with
+        another name, we do not get their results. That explains a miss.
         """
         if not self._script.path:
             return False
 
-        # Each copy of the script has a random token in the cache. The first copy to use a project
-        # name also stores its token under that name.
+        # Each copy of the script (a path on a machine) is identified by a random token. The cache
+        # also records the token of the first copy that used each project name.
         entries = yield from self._read_ownership()
         our_token = entries[self._token_key]
-        token_under_our_name = entries[self._current_owner_key]
+        first_user_of_our_name = entries[self._current_owner_key]
 
-        has_other_copy_used_our_name = token_under_our_name not in (None, our_token)
+        has_other_copy_used_our_name = first_user_of_our_name not in (None, our_token)
         if has_other_copy_used_our_name:
             return False  # The copies agree on the name, so that is not the problem.
 

@@ -141,14 +141,15 @@ class ValueLoader:
         if callable(value):
             value, cost_s = yield from inheritance.run(lock_state.compute_timed(value))
 
-        # Do not store the value if its own tags or the inherited ones could not be read.
+        # Without the current state of all its tags, we could not notice an invalidation of the
+        # value. So do not store it if reading its own tags, or the inherited ones, has failed.
         if metadata is None:
             return Outcome(value, Status.UNPREPARED)
         inherited_tags = yield from inheritance.finish(own_tag_count=len(metadata.tokens))
         if not inheritance.is_complete:
             return Outcome(value, Status.UNPREPARED)
 
-        # Nor if it depends on something that a hit could not check, such as too many tags.
+        # Do not store a value that a hit could not check, for example because it has too many tags.
         if inheritance.hidden_inputs:
             error = SerializationError(inheritance.hidden_inputs[0].reason)
             self.api.swallowed.note(error, NOT_CACHED)

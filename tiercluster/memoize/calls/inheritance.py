@@ -173,7 +173,7 @@ class Inheritance:
         """
         self._called_functions.add(source.name)
 
-        # If the caller is under `functools.cache`, later runs get this result without any call.
+        # Note who is calling. A `functools.cache` helper would keep this result for later runs.
         record_cached_call(sys._getframe())
 
         if not self.is_complete:  # An earlier read has failed, so our result will not be stored.
@@ -190,7 +190,8 @@ class Inheritance:
         if not unread_ids or self._has_too_many_tags():
             return
 
-        ids_to_read = unread_ids[: 2 * MAX_TAGS]  # a result with more could never be stored
+        # Limit the size of the request. A result with even more tags could not be stored anyway.
+        ids_to_read = unread_ids[: 2 * MAX_TAGS]
         tokens = yield from self._read_current_tokens(ids_to_read)  # None if that fails
         self.add_tokens(source, tokens or (), is_complete=tokens is not None)
 
@@ -341,6 +342,7 @@ class Inheritance:
         For example, the tags for ``price("a")`` and ``price("b")`` are replaced by the tag for any
         call of ``price``. A tag's token is a random value that changes when it is invalidated.
         """
+        # Select the automatic tags for calls. The user's own tags cannot be merged.
         old_tokens = {
             tag_id: token for tag_id, token in self._tokens.items() if CallTags.containing(tag_id)
         }
@@ -361,7 +363,7 @@ class Inheritance:
             del self._tokens[tag_id]
         self._tokens.update(new_tokens)
 
-        if self.is_complete:
+        if self.is_complete:  # Also update the copies that are kept for `functools.cache` helpers.
             self._replace_tokens_in_helpers(old_tokens.keys(), new_tokens)
 
     def _replace_tokens_in_helpers(self, old_ids: Collection[bytes], new_tokens: Tokens) -> None:

@@ -147,9 +147,9 @@ class Payoff:
         return slow_calls
 
     def _update_slow_calls(self, times: CallTimes) -> None:
-        """Add a call to the list of consecutive slow calls, or empty the list if it was quick.
+        """Keep the list of consecutive calls that were slow to hash (check) their inputs.
 
-        What matters is how long the call took to check (hash) its inputs.
+        A slow call is appended to the list, and a quick call empties it.
         """
         if times.check_s <= SLOW_CHECK_S:
             self.was_last_check_slow = False
@@ -164,7 +164,7 @@ class Payoff:
             self._slow_calls = []
             return
 
-        # Nor is a call counted that overlapped the first one, since that hash was not ready yet.
+        # A call that overlapped the first one could not use that hash yet, so skip it too.
         has_overlapped_first = times.started_at < self._first_slow_check_ended_at
         if not has_overlapped_first:
             self._slow_calls.append(times)

@@ -152,9 +152,10 @@ def _on_exec(frame: FrameType, code: CodeType) -> None:
 
 @events.handles("import")
 def _on_import(frame: FrameType, module_name: str, *details: object) -> None:
-    """Record a plugin when ``import_module`` asks for a module of the user's that is loaded.
+    """Record that a run has asked for one of the user's modules by name, through ``import_module``.
 
-    A module that is not loaded yet is about to be executed, and `_on_exec` will record it then.
+    This handles the modules that are loaded already. Any other is about to be executed, and
+    `_on_exec` records it then.
     """
     module: Any = sys.modules.get(module_name)
     namespace = globals_in(module)
@@ -208,9 +209,9 @@ def _record_plugin(frame: FrameType, plugin: Plugin) -> None:
     if is_requested_by_tiercluster:
         return
 
-    # A library may keep a plugin that it has loaded, and use it again without another import. So
-    # later runs that use the library must depend on the plugin, too. That is not assumed of a
-    # module that the program had imported anyway.
+    # A library that has loaded a plugin may keep it, and use it again without another import. Then
+    # later runs that use the library depend on the plugin too. We do not assume that for a module
+    # which the program had imported before.
     library_may_keep_it = _was_loaded_by_run(plugin)
 
     # Each cached function that is running has a watch, which collects its inputs.
@@ -263,10 +264,11 @@ class PluginInputs:
             return call
 
         strings = collect_call_strings(self._keys.settings.function, call, items)
+        # ``computed_imports`` lists the code's own calls such as ``import_module(name)``.
         may_run_code_outside_key = call.computed_imports or _may_bring_new_code(plugins, strings)
         if not may_run_code_outside_key:
-            # The key covers all code that has run, so recording the source files is enough. The
-            # main script is left out, or any edit of the program would cause a miss.
+            # The simple case: the plugins lead to no further code, so check only their own files.
+            # Leave out the main script, or any edit of the program would cause a miss.
             source_files = _paths_of(plugins) - _script_files()
             self._record_source_files(source_files)
             return call
@@ -349,7 +351,10 @@ class PluginInputs:
     def _follow_plugin_code(
         self, call: Call, namespaces: Mapping[Plugin, Namespace], strings: CallStrings
     ) -> Call:
-        """Record the globals that plugins read, and return the call extended by the plugins' code.
+        """Make the result depend on the globals and the data files that plugins' code may read.
+
+        The globals are recorded here. For the files, this returns the call with the plugins' code
+        added, which the caller then searches for file names.
 
         Args:
             call: The call, after its run.
@@ -367,9 +372,8 @@ class PluginInputs:
         self._keys.code.check_fully_hashed(all_code)
         self._record_inputs_of_modules(call, all_code)
 
-        # The returned call is later searched for names of input files, so give it only the
-        # functions that it mentions. Another function might name a log file, which changes all the
-        # time, and would make every call a miss.
+        # For file names, use only the plugin functions that the call mentions. An unused function
+        # might name a log file, which changes all the time, and would make every call a miss.
         likely_used = requested or all_plugins
         mentioned_code = self._find_code_used_by(
             likely_used, namespaces, mentioned_names, whole_files=False
@@ -452,7 +456,7 @@ class PluginInputs:
                 variable.name in code.writes.altered_globals for code in all_code
             )
 
-            if not may_have_changed:
+            if not may_have_changed:  # So its present value is also the one that the run has read.
                 self._record_global(module, variable.qualified_name)
             elif not _is_change_harmless(variable, module, call):
                 yield HiddenInput(
@@ -602,8 +606,8 @@ def _find_loaded_code(plugins: Iterable[Plugin], call: Call) -> dict[Plugin, Nam
     A plugin may use any of those modules. The main script is left out, and so are the packages
     whose source files are all in the call's key already.
     """
-    # A plugin that `runpy` has run is not in `sys.modules`, so start with made-up globals for each
-    # plugin. The loop replaces them with the real ones where it can.
+    # Start with minimal globals for each plugin, because one that `runpy` has run is not in
+    # `sys.modules`. The loop replaces them with the real globals of the others.
     namespaces = {plugin: {"__name__": str(plugin), "__file__": str(plugin)} for plugin in plugins}
 
     for module in list(sys.modules.values()):
@@ -676,11 +680,10 @@ def _globals_read_by(plugin_code: Reach) -> Iterator[_Global]:
     for symbol, variable in plugin_code.variables.items():
         owner, name = variable.id  # The owner of a class attribute is the `id` of its class.
 
-        # Skip what has no name to look up, and what is tracked through its package's files instead.
-        is_named_variable = bool(name)
-        is_covered_by_package_files = bool(variable.summary)
-        if not is_named_variable or is_covered_by_package_files:
-            continue
+        if not name:
+            continue  # A hit could not look it up.
+        if variable.summary:
+            continue  # It belongs to a large package, whose source files are checked instead.
 
         is_in_class = owner in class_names
         qualified_name = f"{class_names[owner]}.{name}" if is_in_class else symbol.name

@@ -154,9 +154,12 @@ def _fields_of(value: Any) -> dict[str, Any]:
     elif is_dataclass(cls) or any(derives_from(cls, name) for name in _RECORD_CLASSES):
         fields = {name: item for name, item in attributes(value).items() if name[:1] != "_"}
 
+    if len(fields) > MAX_PREVIEW_FIELDS:
+        return {}
+
     # A key that is not a plain name may be private data, such as an e-mail address or a token.
     has_plain_names = all(type(name) is str and _FIELD_NAME().fullmatch(name) for name in fields)
-    return fields if has_plain_names and len(fields) <= MAX_PREVIEW_FIELDS else {}
+    return fields if has_plain_names else {}
 
 
 def _format_fields(

@@ -81,13 +81,13 @@ class ResultWriter(NamedTuple):
         Each tag has a random token in the cache, and a result is valid only while the tokens of
         its tags are unchanged. So losing a token would invalidate the result.
         """
-        tokens = [
-            token
-            for write in writes
-            if write.metadata.tokens
-            if write.entry.flags & PERSISTENT and not write.metadata.has_persistent_tokens
-            for token in write.metadata.tokens
-        ]
+        tokens: list[tuple[bytes, bytes]] = []
+        for write in writes:
+            if not write.metadata.tokens:
+                continue
+            is_result_persistent = write.entry.flags & PERSISTENT
+            if is_result_persistent and not write.metadata.has_persistent_tokens:
+                tokens += write.metadata.tokens
         if tokens:
             distinct_tokens = tuple(dict.fromkeys(tokens))
             metadata = Metadata(distinct_tokens, is_optional=True)

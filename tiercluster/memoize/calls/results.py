@@ -266,8 +266,9 @@ class CacheFill:
         inherited_tags = yield from inheritance.finish(own_tag_count)
         failure = yield from self._check_inheritance(inheritance)  # for example, too many tags
 
-        # Storing the results will need their TTL, and the ``untracked=`` entries that applied.
+        # Our results must not outlive those that they were computed from.
         self._ttl_s = inheritance.limit_ttl(self._ttl_s)
+        # Store which ``untracked=`` entries applied, so that removing one causes a miss.
         self._extra_inputs += tuple(untracked.used_patterns_as_inputs())
 
         if failure is not None:
@@ -320,7 +321,8 @@ class CacheFill:
         yield from claims.take(self._api, self._claims, is_exclusive=holds_lock)
         claimed_indexes = [index for index, claim in enumerate(self._claims) if claim.is_taken]
 
-        # A refresh must replace the normal key, and a key from ``key=`` has no alternatives.
+        # A call can have a second (backup) key, but not in a refresh, which must replace the normal
+        # one. A key from ``key=`` has no alternatives either.
         can_use_backup_key = self._is_miss and self._context.keys.scheme.has_variants
 
         for index in claimed_indexes:
@@ -363,7 +365,7 @@ class CacheFill:
         """
         to_move = self._results_with_backup_key(results)
 
-        # Ask the cluster which moves are needless. If it cannot answer, moving all results is safe.
+        # Narrow that down by asking the cluster. If it cannot answer, moving all of them is safe.
         already_cached = set[int]()
         with suppress(TierclusterError):
             to_move = yield from self._select_needing_backup(to_move)
@@ -390,25 +392,30 @@ class CacheFill:
     def _select_needing_backup(
         self, results: dict[int, Storable]
     ) -> Procedure[dict[int, Storable]]:
-        """Select the results that cannot use their normal key, and need a second (backup) key.
+        """Return the results that must be stored under a second (backup) key.
 
-        Another caller is computing the same calls, and wants to store under the same keys.
+        Another caller is computing the same calls, and will store its results under the normal
+        keys. Ours need backup keys if they may differ from that caller's, since both should be
+        kept.
         """
-        # A result that has read no files or variables is the same for both callers. Any other
-        # result may differ, because the other caller may have different files.
-        claims_of_identical_results = [
+        # A result that has read no files or variables equals the other caller's, so it does not
+        # matter which of the two is kept.
+        claims_of_equal_results = [
             self._claims[index]
             for index, result in results.items()
             if not self._has_recorded_inputs(result)
         ]
 
-        # Even an identical result can use the normal key only if nobody has changed that key.
-        usable_claims = yield from claims.find_intact(claims_of_identical_results)
-        return {
-            index: result
-            for index, result in results.items()
-            if self._claims[index] not in usable_claims
-        }
+        # Such a result keeps its normal key, unless that key was written or deleted during our run.
+        # Our compare-and-set would then fail.
+        unchanged_claims = yield from claims.find_intact(claims_of_equal_results)
+
+        needing_backup = {}
+        for index, result in results.items():
+            keeps_normal_key = self._claims[index] in unchanged_claims
+            if not keeps_normal_key:
+                needing_backup[index] = result
+        return needing_backup
 
     def _has_recorded_inputs(self, result: Storable) -> bool:
         trace = unpack_trace(result.metadata.trace)
@@ -454,8 +461,8 @@ class CacheFill:
                     writes.append(encoded)
             index += 1
 
-            # Encoding one row of a batch leaves a template. The rows that follow mostly fit it,
-            # and are then encoded much more quickly. The loop goes on after the last that fits.
+            # Hot path: the rows of an array all have the same header. Once one row is encoded, its
+            # header serves as a template for the following rows, up to the first that differs.
             if self._row_template is not None:
                 similar_rows = self._encode_like_template(self._row_template, results, start=index)
                 writes += similar_rows
@@ -502,9 +509,12 @@ class CacheFill:
         """
         codec = self._api.values
         value_to_encode = result.value
-        users_value = result.value
+        users_value = result.value  # what the function has returned, to be searched for paths
+
+        # A batch's row is either a pair of a type name and the user's value, or an array's raw
+        # bytes.
         is_row_of_batch = result.batch_size is not None
-        if is_row_of_batch:  # a row wraps the user's value, or holds it as raw bytes
+        if is_row_of_batch:
             users_value = rows.part_of(result.value)
             if not codec.is_built_in:  # the user's own serializer may not accept raw bytes
                 value_to_encode = rows.as_pair(result.value)
@@ -533,9 +543,11 @@ class CacheFill:
     def _encode_like_template(
         self, template: _RowTemplate, results: RunResults, *, start: int
     ) -> list[EncodedResult]:
-        """Serialize packed rows from the index ``start`` on, for as long as they fit the template.
+        """Quickly encode an array's rows, from the index ``start`` up to the first that differs.
 
-        Such a row needs no encoder: it only has to be put between the template's bytes.
+        Each row is raw bytes. The entries of rows with the same size and metadata differ only in
+        those bytes. So the ``template`` holds what comes before and after them in an earlier row's
+        entry.
         """
         metadata, row_bytes, before, after, flags = template
         writes = []
@@ -547,13 +559,15 @@ class CacheFill:
 
             row, call, row_metadata, _, has_record = result
             is_similar = type(row) is bytes and len(row) == row_bytes and row_metadata is metadata
-            if not is_similar or call.key != claim.key:
+            if not is_similar or call.key != claim.key:  # The run may have changed the key.
                 break
 
             data = before + row + after
             if has_record:
                 writes.append(self._build_write(index, result, data, flags, size_bytes=row_bytes))
             else:
+                # Hot path: `_new` builds a named tuple faster than its constructor. Each None says
+                # that the row has no record for listings.
                 entry = _new(Entry, (claim, data, flags, None))
                 writes.append(_new(EncodedResult, (index, entry, metadata, row_bytes, None)))
         return writes
@@ -615,7 +629,8 @@ class CacheFill:
         trust = self._context.trust
         metadata = result.metadata._replace(trace=trust.sign(result.call, trace))
 
-        # Keep this for the next rows. A signed trace would not do: it is valid for only one key.
+        # Reuse this for the batch's next rows, unless it has a signature, which is for only one
+        # key.
         is_row_of_batch = result.batch_size is not None
         if is_row_of_batch and not trust.needs_signature(trace):
             self._completed_metadata[sources] = metadata
@@ -674,7 +689,8 @@ class CacheFill:
 
         # Each result without an error was either stored, or refused ("superseded") because its key
         # was changed or invalidated during the run.
-        # Hot path: enum members and the constructor of `Outcome` are too slow for this loop.
+        # Hot path: locals are quicker than enum members, and `_new` is quicker than
+        # ``Outcome(...)``.
         stored_state = State.STORED
         stored_status = Status.STORED
         no_reason = None
@@ -708,7 +724,8 @@ class CacheFill:
         is_outage = isinstance(error, OUTAGE_ERRORS)
         outcomes = {}
         for write in writes:
-            # A request can go to several nodes. Skip the results whose node did answer.
+            # A request can go to several nodes. If this result's node did answer, its claim has
+            # already ended as stored or rejected.
             if not write.entry.claim.is_taken:
                 continue
 

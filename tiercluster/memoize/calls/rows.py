@@ -266,7 +266,8 @@ def select_rows(values: Mapping[K, Any]) -> dict[K, Row]:
     """
     rows = {}
 
-    # Parsing each packed row would be slow, so first compare it with the last valid one.
+    # Parsing each packed row would be slow. So remember the header and size of the last valid one,
+    # and accept a row without parsing if it has the same.
     valid_header = b""
     valid_size = None
     for key, value in values.items():
@@ -379,7 +380,8 @@ def _join_packed(rows: Sequence[Row]) -> Any:
     first_row = packed_rows[0]
     header = _header_of(first_row)
     first_array = _numpy_formats().unpack_small_array(first_row)
-    if len(first_array) != 1 or not all(map(bytes.startswith, packed_rows, repeat(header))):
+    have_same_header = all(map(bytes.startswith, packed_rows, repeat(header)))
+    if len(first_array) != 1 or not have_same_header:
         return None
 
     numpy = import_module("numpy")
@@ -388,8 +390,8 @@ def _join_packed(rows: Sequence[Row]) -> Any:
     for start in range(0, len(rows), _ROWS_PER_COPY):
         block = packed_rows[start : start + _ROWS_PER_COPY]
 
-        # The joined bytes are: header, numbers, header, numbers, ... The offset skips the first
-        # header. Each step along the first axis is a whole packed row, which skips the others.
+        # The joined bytes are: header, numbers, header, numbers, ... View them as an array that has
+        # only the numbers. It starts after the first header, and steps by one packed row.
         joined[start : start + len(block)] = numpy.ndarray(
             shape=(len(block), *row_shape),
             dtype=first_array.dtype,

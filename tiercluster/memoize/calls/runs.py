@@ -277,6 +277,7 @@ class DefaultKeyRun:
             imports_in_code = reachable_code.imports
             attempted_imports = imports_in_code.modules & self._watch.imports
 
+            # Each check raises an error if one of the modules is not loaded in this process.
             if attempted_imports:
                 _check_all_loaded(attempted_imports, problem="it failed to import")
             elif self._may_have_used_other_processes(call):

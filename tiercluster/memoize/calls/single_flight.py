@@ -182,19 +182,20 @@ class LockState:
         # 1. We read the old price from the database.
         # 2. Another client changes the price, and invalidates its tag.
         # 3. We read the tag's new token, and store the old price with it, as valid.
-        read = api.tags.add_tokens_by_id(distinct_ids, base, api.persists(base.persist))
-        with_all_tokens = yield from api.errors.best_effort(with_one_timeout(read), fallback=None)
-        if with_all_tokens is None:
+        is_persistent = api.persists(base.persist)
+        read = api.tags.add_tokens_by_id(distinct_ids, base, is_persistent)
+        combined_metadata = yield from api.errors.best_effort(with_one_timeout(read), fallback=None)
+        if combined_metadata is None:
             return None
 
         # If a token were evicted during the computation, the value would be invalid from the start.
-        token_keys = api.tags.encode_keys(tag for tag, _ in with_all_tokens.tokens)
+        token_keys = api.tags.encode_keys(tag for tag, _ in combined_metadata.tokens)
         self.keys_to_keep_alive.extend(token_keys)
 
         # Give each value only the tokens of its own tags.
-        token_by_id = dict(zip(distinct_ids, with_all_tokens.tokens, strict=True))
+        token_by_id = dict(zip(distinct_ids, combined_metadata.tokens, strict=True))
         return [
-            with_all_tokens._replace(tokens=tuple(token_by_id[tag_id] for tag_id in ids))
+            combined_metadata._replace(tokens=tuple(token_by_id[tag_id] for tag_id in ids))
             for ids in ids_per_value
         ]
 
@@ -334,12 +335,12 @@ def load_missing(
     return _load_once_in_process(loader, started_at)
 
 
-def _load_once_in_process(loader: Loader, started_at: float) -> Procedure[Outcome]:
+def _load_once_in_process(loader: Loader, missed_at: float) -> Procedure[Outcome]:
     """Compute a missing value, unless another thread or task of this process is doing so already.
 
     The first caller is the *leader*, and its computation is a *flight*. The other callers wait for
     the flight to end, and then read the cache. If the leader has failed, one of them leads next.
-    ``started_at`` is the monotonic time before the read that has missed.
+    ``missed_at`` is the monotonic time before the read that has missed.
     """
     key = (id(loader.api.store), loader.encoded_key)
     lock_state = LockState()
@@ -350,9 +351,9 @@ def _load_once_in_process(loader: Loader, started_at: float) -> Procedure[Outcom
         flight, is_leader = flights.begin_or_find(key, owns_claim=loader.owns_claim)
         if is_leader:
             with flight.leading():
-                # An earlier leader may have stored the value since our miss. That is ruled out
-                # if our read has reserved ("claimed") the empty key.
-                may_be_stored = not loader.owns_claim and flights.was_stored_since(key, started_at)
+                # Read again if an earlier leader has stored the value since our miss. That cannot
+                # be so if our own read has reserved ("claimed") the empty key.
+                may_be_stored = not loader.owns_claim and flights.was_stored_since(key, missed_at)
                 return (yield from _lead(flight, loader, lock_state, read_first=may_be_stored))
 
         # Another caller is leading, so wait for it.
@@ -363,7 +364,7 @@ def _load_once_in_process(loader: Loader, started_at: float) -> Procedure[Outcom
         if ending is Ending.UNCACHEABLE:
             break  # No leader will be able to store this value.
 
-        started_at = monotonic()
+        missed_at = monotonic()
         cached = yield from loader.read()
         if cached is not None:
             return Outcome(cached.value, Status.ALREADY_CACHED)
@@ -594,7 +595,7 @@ class SingleFlight:
             if cached is not None:
                 yield from self._release(cache_lock)
                 return Outcome(cached.value, Status.ALREADY_CACHED)
-            if _has_fixed_lock_expired(cache_lock):
+            if _has_fixed_lock_expired(cache_lock):  # Another caller may hold the lock by now.
                 yield from self._release(cache_lock)
                 return None
 

@@ -159,9 +159,10 @@ class Variants:
         calls is checked, and only once per process.
         """
         scheme = self._scheme
-        is_known = scheme.searches_all_variants or self._has_tried_detection
-        if is_known or not scheme.has_variants:  # keys from ``key=`` cannot have variants
-            return
+        if not scheme.has_variants:
+            return  # Keys from ``key=`` cannot have variants.
+        if scheme.searches_all_variants or self._has_tried_detection:
+            return  # The answer is known already.
         self._has_tried_detection = True
 
         sampled_calls = _sample_evenly(missed_calls)

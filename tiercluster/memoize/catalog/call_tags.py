@@ -92,9 +92,9 @@ class CallTags(NamedTuple):
             for start in range(0, len(ids), _MAX_IDS_PER_DELETE):
                 yield from api.tags.invalidate_ids(ids[start : start + _MAX_IDS_PER_DELETE])
 
-            # A report that has used many prices has a single tag, which stands for any call.
-            # That tag must come last. A running report may be switching to it right now, and then
-            # checks its tags for single calls once more. In this order, it cannot miss both.
+            # A report that has used many prices replaces their tags with one tag for "any call". It
+            # first reads that tag, and then checks the tags of the single calls once more. We
+            # invalidate in the opposite order, so it notices at least one of the two changes.
             yield from api.tags.invalidate_ids([self.any])
         except TierclusterError as error:
             self._leave_pending(api, error, calls)  # to be retried later

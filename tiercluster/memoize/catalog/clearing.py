@@ -71,6 +71,7 @@ def _clear_custom_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
     while not scan.is_done:
         page = yield from scan.encoded_keys()
         records = yield from _read_possibly_custom_records(page, versions_with_default_keys)
+        # Only a result with a default key has a code version. Skip its other records from now on.
         versions_with_default_keys.update(record.version for record in records if record.version)
 
         # Keys from a template such as "user:{id}" are deleted at the end, by their pattern. Keys
@@ -81,8 +82,8 @@ def _clear_custom_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
             catalog, custom_records, on_keys
         )
 
-    # During an outage, the scan may have missed records, and their results would survive. That is
-    # no risk for a function that is known to use default keys, which are deleted by their prefix.
+    # During an outage, the scan may have missed records, and their results would survive. That
+    # cannot happen with default keys, which the caller deletes by their common prefix.
     has_only_default_keys = bool(versions_with_default_keys) and not key_patterns
     if not has_only_default_keys:
         yield from catalog.api.store.check_listable()  # raises during an outage

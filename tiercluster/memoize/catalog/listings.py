@@ -187,8 +187,9 @@ class ListedFunction:
 
         for version, record_keys in keys_by_version.items():
             for batch in in_batches(record_keys):
+                # Ask again for each batch, since the records that we read may reveal more.
                 if version in self._batched_versions:
-                    break  # most of its results have no record, so `count_rows` counts them
+                    break  # Most of its results have no record, so `count_rows` counts them.
                 if version in self._default_key_versions:
                     # A result's key follows from its record's key, so the record is not read.
                     yield from self._count_default_key_results(version, batch)
@@ -248,13 +249,13 @@ class ListedFunction:
         # The space that older versions of the code take up is shown separately.
         earlier_versions = self._bytes_by_version.keys() - self.current_versions
 
-        # Say why the function runs uncached, unless it has stored a result since then.
-        uncached_reason = ""
-        if self._last_uncached_call and self.newest_version is None:
-            uncached_reason = self._last_uncached_call.why
-
         newest_version = self.newest_version
         newest = None if newest_version is None else self._newest_records[newest_version]
+
+        # Say why the function runs uncached, unless it has stored a result since then.
+        uncached_reason = ""
+        if self._last_uncached_call and newest is None:
+            uncached_reason = self._last_uncached_call.why
         return FunctionStats(
             namespace=self.namespace,
             name=self.name,
@@ -315,9 +316,8 @@ class ListedFunction:
         if newest is None or record.stored_at >= newest.stored_at:
             self._newest_records[record.version] = record
 
-        # Results are counted in one of three ways: for custom keys (``key=``), for default keys,
-        # and for batched functions. Classify each version only once, so that no result counts
-        # twice.
+        # How a version's results are counted depends on whether it has default keys, and whether it
+        # is batched. Decide that only once, so that no result is counted in two ways.
         is_classified = record.version in self._default_key_versions
         if not is_classified and self._has_default_key(record):
             self._default_key_versions.add(record.version)
@@ -470,24 +470,24 @@ class Listing:
         keys_by_function = dict(self._group_by_function(keys))
 
         all_stats = []
-        unhandled = set(keys_by_function)  # neither listed, nor known to have nothing to list
+        left_out = set(keys_by_function)  # Each function is removed once it has been dealt with.
         with suppress(DeadlineExceeded):
             sizes = yield from _estimate_sizes(keys_by_function, estimate_deadline)
 
             # A function without a name has no valid entries, so there is nothing to list.
             named = [function for function in sizes if function.name]
-            unhandled -= {function for function in sizes if not function.name}
+            left_out -= {function for function in sizes if not function.name}
 
             named.sort(key=lambda function: sizes[function], reverse=True)
             for function in named[:MAX_LISTED_FUNCTIONS]:
                 stats = yield from _compute_stats(function, keys_by_function[function], max_keys)
                 if not function.is_empty:
                     all_stats.append(stats)
-                unhandled.remove(function)
+                left_out.remove(function)
 
         has_unread_keys = len(keys) == max_keys
         has_uncounted_rows = any(function.has_uncounted_rows for function in keys_by_function)
-        is_partial = has_unread_keys or has_uncounted_rows or bool(unhandled)
+        is_partial = has_unread_keys or has_uncounted_rows or bool(left_out)
         return _largest_first(all_stats), is_partial
 
     def _find_newest_records(self, versions: Mapping[ListedFunction, set[str]]) -> Procedure[None]:

@@ -37,8 +37,8 @@ def list_results(
     records_prefix = catalog.catalog_api.space.starting_with(catalog.keys.records_prefix)
     record_keys = [key for key in catalog_keys if key.startswith(records_prefix)]
 
-    # A batched function may have results (rows) without records. Start with one made-up record for
-    # each version of the code that has such results.
+    # A batched function may have stored results, but no records at all. So begin with one made-up
+    # record for each code version that has such results.
     all_records = yield from read_synthetic_records(catalog_keys)
 
     # Add the real records. A record outlives its result, so check which results still exist.

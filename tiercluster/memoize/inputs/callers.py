@@ -62,14 +62,14 @@ def _is_in_standard_library(source_file: str) -> bool:
 
 
 def find_caller(frame: FrameType | None, *, ignore_libraries: bool = False) -> Caller | None:
-    """Walk up the stack to find out whether the user's code or a library caused an access.
+    """Return whose code is accessing a file or variable: the user's, or a library's.
 
-    The nearest frame that belongs to either one decides. The frames above it are still examined,
-    because a library's access does not count if the library is being imported.
+    This walks up the stack from ``frame``. The nearest frame of either kind gives the answer. The
+    walk then continues, to rule out that a library is merely being imported.
 
     Returns:
-        None if the access is not an input, because tiercluster or the import system caused it.
-        With ``ignore_libraries``, also None if a library caused it.
+        None if the access is not an input of the cached function. That is so if tiercluster or the
+        import of a library caused it. With ``ignore_libraries``, any library's access gives None.
     """
     caller = None
     # In a thread pool, stop at `run_job`: the frames above it belong to the pool, not to the job.

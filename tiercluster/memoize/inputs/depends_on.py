@@ -122,7 +122,9 @@ class DependsOn:
             _ValueGetter(Symbol(SymbolKind.PACKAGE_VERSION, package), lambda: version)
         )
 
-    def _add_function(self, function: Callable[..., Any], available: Collection[str]) -> None:
+    def _add_function(
+        self, function: Callable[..., Any], cached_parameters: Collection[str]
+    ) -> None:
         """Make the cache key depend on a function in ``depends_on``: on its result, code, or both.
 
         With ``depends_on=[lambda table: last_update(table)]``, the lambda is called for each key.
@@ -130,7 +132,7 @@ class DependsOn:
 
         Args:
             function: The function that the user has listed.
-            available: The names of the cached function's parameters.
+            cached_parameters: The names of the cached function's parameters.
         """
         name = getattr(function, "__name__", type(function).__name__)
         is_lambda = name == "<lambda>"
@@ -138,10 +140,15 @@ class DependsOn:
         parameters = [parameter for parameter in all_parameters if parameter.kind not in VARIADIC]
 
         # The function can be called only if we have an argument for each required parameter.
-        required = [each.name for each in parameters if each.default is each.empty]
-        missing = [required_name for required_name in required if required_name not in available]
+        missing = [
+            parameter.name
+            for parameter in parameters
+            if parameter.default is parameter.empty and parameter.name not in cached_parameters
+        ]
         if not missing:
-            passed = [parameter.name for parameter in parameters if parameter.name in available]
+            passed = [
+                parameter.name for parameter in parameters if parameter.name in cached_parameters
+            ]
             symbol = Symbol(SymbolKind.FUNCTION_RESULT, f"{name}()")
             self._getters.append(_ValueGetter(symbol, function, passed))
         elif is_lambda:  # A lambda is written only to be called, so this must be a mistake.
@@ -150,8 +157,9 @@ class DependsOn:
                 "the cached function"
             )
 
-        # The cached function may also call this function itself, with other arguments. One result
-        # would then not show every edit that matters, so the code is hashed as well.
+        # A named function such as ``rate(country)`` may also be called in the cached function's
+        # body, with other arguments. An edit could change only those other results, so hash its
+        # code too.
         if parameters and not is_lambda:
             self.code.append(function)
 

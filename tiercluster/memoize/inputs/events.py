@@ -370,14 +370,15 @@ def _record_stringified_path(frame: FrameType | None, text: str) -> None:
     """
     watches = active_watches()
     stdlib_function_name = outermost_standard_function(frame)
-    if watches and stdlib_function_name in _SELF_REPORTING_FUNCTIONS:
-        return  # A function such as ``Path.read_text`` raises an event for the file itself.
+    is_about_to_be_opened = stdlib_function_name in _SELF_REPORTING_FUNCTIONS
+    if watches and is_about_to_be_opened:
+        return  # For example, ``Path.read_text`` opens the file, and we record it then.
 
     caller = find_caller_for_file(text, frame)
     if caller is None or frame is None:
         return
     if stdlib_function_name == "join" and caller is Caller.USER:
-        return  # This is only one part of a path. The joined path is recorded instead.
+        return  # `os.path.join` is converting one of its parts. We record its result instead.
 
     if watches:
         _record_path_for_native_code(watches, frame, text, caller)
@@ -438,11 +439,14 @@ def _record_command(frame: FrameType, command: Any) -> None:
         if len(watch.command_words) < watching.MAX_WATCHED:
             watch.command_words.update(arguments, words)
 
-    # A module such as `platform` starts programs for its own purposes, unlike `subprocess`.
-    is_started_on_request = outermost_standard_package(frame) in _PROGRAM_STARTERS
-    if words:
-        starter = caller if is_started_on_request else Caller.LIBRARY
-        watching.record_program(_program_name(words), starter)
+    if not words:
+        return
+
+    # A call of `subprocess` starts the caller's own choice of program. But a module such as
+    # `platform` starts programs for its own purposes, so attribute those to a library.
+    is_chosen_by_caller = outermost_standard_package(frame) in _PROGRAM_STARTERS
+    started_by = caller if is_chosen_by_caller else Caller.LIBRARY
+    watching.record_program(_program_name(words), started_by)
 
 
 def _program_name(words: list[str]) -> str:
@@ -558,8 +562,8 @@ def _record_variable(
     """Record a read of an environment variable for all the cached functions that are running.
 
     Returns:
-        Whose further reads of this variable can be skipped, because all those functions have
-        recorded one: the user's, a library's, or None if every read must still be recorded.
+        The `Caller` (user or library) for which every one of those functions has now recorded a
+        read. Further reads by that caller add nothing, and can be skipped. None if there is none.
     """
     # ``os.environ.get(name)`` asks for one variable. But ``os.environ[name]`` may be a step of
     # ``dict(os.environ)``, and copying the environment does not make each variable an input.
@@ -578,6 +582,7 @@ def _record_variable(
 
     recorded_caller = _caller_recorded_by_all(recorded_reads)
     if recorded_caller is not None and caller is Caller.LIBRARY:
+        # The library may keep the value, and use it in later calls without reading it again.
         _remember_if_library_keeps(frame, name, value)
     return recorded_caller
 

@@ -132,11 +132,11 @@ class FileChanges:
         if not self.has_changed(path):
             return False
 
-        # The file has changed, but it is still an input if it goes to a function like `read_csv`.
-        # We may have seen that call before the change. Or the code uses the name only that way.
-        if self._has_changed_since_native_read(path):
-            return False
-        return not self._strings.is_only_given_to_readers(path)
+        # The file has changed during the run. But if the function passes it to a reader such as
+        # `read_csv`, it is an input that somebody else has edited.
+        was_read_before_change = self._has_changed_since_native_read(path)
+        is_input = was_read_before_change or self._strings.is_only_given_to_readers(path)
+        return not is_input
 
     def _has_changed_since_native_read(self, path: str) -> bool:
         """Return whether a file went to a function such as `read_csv`, and changed afterwards."""

@@ -59,7 +59,7 @@ class FileChoices:
         self._changes = changes
         self._listings = listings
         self._files_in_key = files_in_key
-        self._named = named
+        self._mentioned_files = named
         self._passed_paths = passed
 
     def chosen_in(self, folder_path: str) -> Mapping[str, list[str]]:
@@ -73,20 +73,27 @@ class FileChoices:
         ``photos/7.jpg``, it does not depend on the other photos. The list is empty if nothing shows
         which files it has used.
         """
-        # The best evidence is that it has opened or written a match, or passed one to a library.
-        used_files = [*self._opened_choices, *self._written_names]
-        used_files += [name for name in self._passed_paths if self._is_existing_choice(name)]
-        used_matches = self._without_hard_coded(fstring_glob.matches_among(used_files))
+        used_matches = self._accessed_matches_of(fstring_glob)
         if used_matches:
             return used_matches
 
-        # Weaker evidence is that an argument mentions a match. Trust that only if there are so many
-        # matches that depending on all of them would be costly.
-        mentioned_paths = [*self._named, *self._strings.named_directories]
-        mentioned_matches = self._without_hard_coded(fstring_glob.matches_among(mentioned_paths))
+        # Otherwise, guess that it has used the matches that its arguments mention. A guess may be
+        # wrong, so accept it only if there are too many matches to check them all cheaply.
+        mentioned_matches = self._mentioned_matches_of(fstring_glob)
         if mentioned_matches and _has_more_matches_than(named_files.MAX_GUESSED, fstring_glob):
             return mentioned_matches
         return []
+
+    def _accessed_matches_of(self, glob: Listing) -> list[str]:
+        """Return the matches that the function has opened, written or passed to a library."""
+        accessed = [*self._opened_choices, *self._written_names]
+        accessed += [name for name in self._passed_paths if self._is_existing_choice(name)]
+        return self._without_hard_coded(glob.matches_among(accessed))
+
+    def _mentioned_matches_of(self, glob: Listing) -> list[str]:
+        """Return the matches that the call mentions, unless their names are hard-coded."""
+        mentioned = [*self._mentioned_files, *self._strings.named_directories]
+        return self._without_hard_coded(glob.matches_among(mentioned))
 
     def _is_existing_choice(self, name: str) -> bool:
         return os_path.exists(name) and not self._is_only_previewed(name)
@@ -171,7 +178,7 @@ class FileChoices:
         varying_names = {name for name in self._opened_choices if may_vary(name)}
 
         choices: dict[str, dict[str, list[str]]] = {}
-        for name in (*self._opened_choices, *self._named, *self._written_names):
+        for name in (*self._opened_choices, *self._mentioned_files, *self._written_names):
             for folder_path in self._folders_chosen_from(name, may_vary=name in varying_names):
                 names_by_type = choices.setdefault(folder_path, {})
                 names_by_type.setdefault(file_type_of(name), []).append(name)

@@ -113,7 +113,7 @@ def make_mapped_writes_visible(files: Mapping[str, os.stat_result]) -> None:
     Raises:
         UncheckableInput: The helper process has failed.
     """
-    wants_hash = False
+    wants_hash = False  # The helper then only saves each file's pending writes.
     questions = [
         (_path_for_helper(path, status), stamp_of(status), wants_hash)
         for path, status in files.items()
@@ -163,7 +163,8 @@ def _hash_in_helper(
         reliable_stamps: The inode, size and times of those files whose hashes may be remembered.
     """
     try:
-        # Given a stamp, the helper also shares the file's hash with other processes.
+        # Each question is (path, stamp, whether to hash). If it has a stamp, the helper also shares
+        # the hash with the user's other processes.
         wants_hash = True
         questions = [
             (_path_for_helper(path, status), reliable_stamps.get(path, ()), wants_hash)
@@ -174,6 +175,7 @@ def _hash_in_helper(
         raise _helper_failure(files, error) from error
 
     digests = {}
+    # An answer is either (device, inode, hash), or the number of an OS error.
     for (path, status), answer in zip(files.items(), answers, strict=True):
         match answer:
             case device, inode, digest if (device, inode) == (status.st_dev, status.st_ino):

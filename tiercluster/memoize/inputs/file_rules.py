@@ -18,7 +18,7 @@ See docs/design/inputs.md#which-files-count.
 from __future__ import annotations
 
 import stat
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from glob import has_magic
 from types import FunctionType, ModuleType, NoneType
@@ -258,15 +258,17 @@ class FileRules:
     def _add_opened_files(self) -> None:
         """Add the data files that Python opened for reading as inputs of the cached result."""
         for path, read in self.changes.read.items():
-            if not (self._may_be_input(path) and self._is_input_data(path, read)):
+            if not self._may_be_input(path):
+                continue
+            if not self._is_input_data(path, read):
                 continue
 
             is_requested = self._is_requested_by_user(read.name, read.caller)
             if is_requested or self._is_in_project(path) or self._is_settings_file(read.name):
                 file = FileInput(read.name)
             else:
-                # This is a library's download. A colleague's machine may lack it, which should not
-                # cause a miss.
+                # A library has read this on its own, as it does with a downloaded model. A
+                # colleague's machine may lack the file, so a hit also accepts its absence.
                 file = FileInput(read.name, other_valid_states=(ABSENT,))
 
             self.files[path] = file
@@ -383,7 +385,8 @@ class FileRules:
         if self._watch.absolute(name) in self._missing_named_files or self._is_settings_file(name):
             return True
 
-        # The name will be stored in the cache for all to see, so it must not be the user's text.
+        # Every reader of the cache can see the names of a result's inputs. This "name" could be
+        # private text, such as a prompt, unless it is in the code or has a suffix such as ".json".
         base_name = os_path.basename(name)
         is_safe_to_store = self._strings.is_named_in_code(name) or has_common_suffix(base_name)
         if not is_safe_to_store:
@@ -530,23 +533,25 @@ class FileRules:
     def _add_passed_paths(self) -> None:
         """Make the result depend on the paths that the function may have passed to native code.
 
-        These are the paths that it has turned into strings, as in ``str(DATA / "a.csv")``. Each may
-        be a file, a folder or a glob.
+        Native code needs a string, so these are the paths that the function has converted, as in
+        ``str(DATA / "a.csv")``.
         """
-        # A path counts if it is in a folder that the code or arguments mention, or looks like data.
-        passed = self._passed_paths
-        names = [*passed.in_named_folders, *filter(self._may_be_data, passed.elsewhere)]
-        self._add_possibly_read_files(list(filter(os_path.isfile, names)))
+        # Outside the folders that the call mentions, consider only the paths that look like data.
+        data_elsewhere = [name for name in self._passed_paths.elsewhere if self._may_be_data(name)]
+        names = [*self._passed_paths.in_named_folders, *data_elsewhere]
+
+        self._add_possibly_read_files([name for name in names if os_path.isfile(name)])
 
         missing_names = []
         for name in names:
             if os_path.isdir(name):
-                is_only_start_of_paths = self._strings.is_only_a_prefix(name)
-                if not is_only_start_of_paths:
+                # A folder that only serves to build longer paths is not read as a whole.
+                if not self._strings.is_only_a_prefix(name):
                     self._add_folder(name)
             elif not os_path.exists(name) and self._path_of(name) not in self.changes.read:
                 missing_names.append(name)
 
+        # A path that does not exist may still stand for files, for example as a glob.
         self._add_files_behind_missing_paths(missing_names)
 
     def _add_files_behind_missing_paths(self, names: Sequence[str]) -> None:
@@ -581,7 +586,7 @@ class FileRules:
         if len(found) >= files.MAX_FILES:  # The search stopped early.
             self._watch.is_incomplete = True
 
-        # The first few strings of each value were handled earlier, with the strings in the code.
+        # Skip the strings that other rules have handled, which include the first few of each value.
         handled = self._strings.all_strings
         new_names = {file.name for file in found if slashed(file.text) not in handled}
         data_names = [
@@ -627,10 +632,11 @@ class FileRules:
         """Make the result depend on the files that match a glob, and on which files match."""
         for listing in self._select_expandable(listings):
             names = listing.names()
-            # Libraries raise an error for a glob without matches. The function has succeeded, so it
-            # cannot have used such a glob, unless it catches that error.
-            if names or self._catches_read_errors:
-                self.listings.setdefault(listing, names)
+            # Libraries raise an error for a glob without matches. So the function can have used
+            # such a glob, and still have succeeded, only if it catches that error.
+            may_be_used = bool(names) or self._catches_read_errors
+            if may_be_used:
+                self.listings.setdefault(listing, names)  # A hit will check for new matches.
 
             paths = listing.paths_of(names)
             for path in paths:
@@ -658,9 +664,12 @@ class FileRules:
         for glob, used_matches in used_matches_by_glob.items():
             if used_matches:
                 self._add_used_matches(glob, used_matches)
-            elif glob.directory == "." and has_used_any_match:
-                continue  # The f-string evidently refers to another directory than the current one.
-            else:
+                continue
+
+            # The working directory is only a guess. Drop it if the function has used a match
+            # elsewhere.
+            is_wrong_guess = glob.directory == "." and has_used_any_match
+            if not is_wrong_guess:
                 self._add_all_matches(glob)
 
     def _add_used_matches(self, fstring_glob: Listing, used_matches: Sequence[str]) -> None:
@@ -685,9 +694,9 @@ class FileRules:
 
         outputs = self._outputs_among(matches)
         if outputs:
-            # The function writes such files, so most matches are probably the outputs of other
-            # calls. Keep only this call's outputs, and the matches that one of its strings would
-            # produce.
+            # This call wrote ``plot_3.png``, so ``plot_4.png`` is probably another call's output.
+            # Keep only our own outputs, and the names that this call's strings give in the
+            # f-string.
             named_matches = list(self._strings.fill_template(fstring_glob))
             self._add_matches(fstring_glob, outputs + named_matches)
             return
@@ -750,19 +759,25 @@ class FileRules:
             self.too_large.add(name)
             return
 
-        # The particular files that the function has opened, such as {"*.jpg": ["photos/7.jpg"]}.
+        # The files that the function has picked, by type, such as {"*.jpg": ["photos/7.jpg"]}.
         chosen_by_type = self._choices.chosen_in(path)
-
-        # If it has only written those, it may have read all others of their type. For example, it
-        # may write ``total.csv`` from the other CSV files. So the others are inputs after all.
-        for file_type, chosen in chosen_by_type.items():
-            are_all_outputs = all(self.changes.is_output(self._path_of(file)) for file in chosen)
-            if are_all_outputs:
-                self._add_all_but_outputs(folder, Listing(name, file_type), outputs=chosen)
+        self._add_siblings_of_outputs(name, folder, chosen_by_type)
 
         # Add the files of all other types, even those that were deleted during the run.
         self._add_folder_contents(name, folder, skipped_types=chosen_by_type.keys())
         self._add_removed_files(path, chosen_types=chosen_by_type.keys())
+
+    def _add_siblings_of_outputs(
+        self, name: str, folder: Folder, chosen_by_type: Mapping[str, list[str]]
+    ) -> None:
+        """Add a folder's files of each type that the function has used only for its outputs.
+
+        A function that writes ``total.csv`` may have computed it from the other CSV files there.
+        """
+        for file_type, chosen in chosen_by_type.items():
+            are_all_outputs = all(self.changes.is_output(self._path_of(file)) for file in chosen)
+            if are_all_outputs:
+                self._add_all_but_outputs(folder, Listing(name, file_type), outputs=chosen)
 
     def _add_folder_contents(
         self, name: str, folder: Folder, skipped_types: Collection[str]
@@ -788,11 +803,11 @@ class FileRules:
             if are_all_inputs:
                 input_only_types.append(file_type)
 
-        # 2. A new file of those types must cause a miss. A new file of another type must not, or
-        # each call's output would outdate the results of the other calls.
-        is_whole_folder_input = not skipped_types and len(input_only_types) == len(file_types)
-        if is_argument and is_whole_folder_input:
-            # Nothing shows which types the run reads, so even a file of a new type matters.
+        # 2. Make a new file cause a miss, but only for the types that the function does not write.
+        #    Otherwise each call's output would outdate the results of the other calls.
+        has_no_outputs = len(input_only_types) == len(file_types)
+        may_read_any_file = is_argument and has_no_outputs and not skipped_types
+        if may_read_any_file:  # even one of a type that the folder does not have yet
             self._add_check_for_new_files(name, ALL_FILE_TYPES)
         elif input_only_types:
             self._add_check_for_new_files(name, input_only_types)
@@ -1003,6 +1018,7 @@ class FileRules:
         is_large = total_bytes > MAX_HASHED_BYTES
 
         def add(name: str) -> bool:
+            """Add one file, and return whether it has become a new input."""
             kind = Kind.STAMP if is_large and _is_identified_by_stamp(name) else Kind.FILE
             return self._add_input_or_output(FileInput(name, kind, group=group))
 

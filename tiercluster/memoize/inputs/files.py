@@ -107,7 +107,8 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
         SerializationError: The directory holds more than `MAX_FILES`.
         UncheckableInput: The path is a pipe or a device, or a file cannot be hashed.
     """
-    markers: dict[str, bytes] = {}  # in place of a hash, for directories and unreadable paths
+    # A directory or an unreadable path gets a short marker instead of a hash.
+    markers: dict[str, bytes] = {}
     regular_files: dict[str, os.stat_result] = {}  # These are hashed together at the end.
     visited_inodes = set[tuple[int, int]]()
     pending = [path, *_nonempty_companions(path)]
@@ -406,9 +407,11 @@ class RealPaths(dict[str, str]):
         if name in ("", os.curdir, os.pardir) or os_path.islink(path):
             real_path = os_path.realpath(path)
         else:
-            # This is not a link, so only its directory needs resolving. Looking the directory up in
-            # this dict remembers it for the other files there. Its final slash ends the recursion.
-            real_directory = self[os_path.join(directory, "")]
+            # The file is not a link, so only its directory needs resolving. That lookup calls this
+            # method again, which takes the first branch because of the final slash. The answer is
+            # then remembered for the other files in the directory.
+            directory_with_slash = os_path.join(directory, "")
+            real_directory = self[directory_with_slash]
             real_path = os_path.join(real_directory, name)
 
         self[path] = real_path

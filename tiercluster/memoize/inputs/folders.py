@@ -130,8 +130,8 @@ def names_that_may_exist(directory: str, names: Collection[str]) -> Collection[s
     if not existing or len(existing) >= files.MAX_FILES:
         return names
 
-    # The listing cannot rule out a name in a subdirectory. Nor can it rule out one that is not
-    # ASCII, because file systems compare those in different ways.
+    # Keep the listed names, and two kinds that the listing cannot rule out: names in
+    # subdirectories, and non-ASCII names, which file systems compare in different ways.
     return [name for name in names if "/" in name or not name.isascii() or name.lower() in existing]
 
 

@@ -143,8 +143,9 @@ class InputChecker(NamedTuple):
             if self.pattern_for_path(absolute_path):
                 return True
 
-        # Each ``pattern_for_...`` method returns the entry of ``untracked`` that matches, if any.
-        # ``recorded.option`` is the usual entry for the input, such as "env:API_KEY".
+        # Each ``pattern_for_...`` method returns the entry of ``untracked=`` that matches one of
+        # the given spellings. ``recorded.option`` is how a user would list this input, as in
+        # "env:API_KEY".
         match recorded.kind:
             case Kind.VARIABLE | Kind.SETTINGS:
                 return bool(self.pattern_for_variable(name))

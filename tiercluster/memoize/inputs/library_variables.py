@@ -71,8 +71,9 @@ def may_affect_result(name: str) -> bool:
         return False
     if not environment.may_be_setting(name):
         return False
-    # A secret has rules of its own, whether or not it is set now.
-    return not (is_secret(name, "a value") or _SET_BY_LIBRARY().fullmatch(name))
+    if is_secret(name, "a value"):  # Judge only the name, whether or not the variable is set.
+        return False  # Secrets have rules of their own.
+    return not _SET_BY_LIBRARY().fullmatch(name)
 
 
 def is_in_key(name: str, packages: Collection[str]) -> bool:

@@ -100,48 +100,66 @@ class MemoValues:
         self.has_too_many = False
         self._size_at_last_scan = 0
 
+        # Build a new dict, so that the values which the helper has evicted are forgotten.
         entries = {}
         for key, value in _items_of(memoized):
             entry_id = (id(key), id(value))
             entry = self._entries.get(entry_id)
-            is_new = entry is None
             if entry is None:
-                entry = _Entry(
+                entry = self._new_entry(
+                    key,
                     value,
-                    arguments=self._hash_key(key),
-                    is_reproducible=is_by_cached_call,
-                    is_mutable=_may_change(value),
+                    is_by_cached_call=is_by_cached_call,
+                    may_be_changed=may_change_new_values,
                 )
+            else:
+                self._rehash(entry, is_by_cached_call=is_by_cached_call)
             entries[entry_id] = entry
-            self._rehash(entry, is_by_cached_call=is_by_cached_call)
-
-            # The call that loaded a value may have modified it before our first hash. A random
-            # generator is modified by any use.
-            may_be_modified = is_new and is_by_cached_call and entry.is_mutable
-            if may_be_modified and (may_change_new_values or is_random_generator(type(value))):
-                self._count_change(entry)
         self._entries = entries
 
-    def _rehash(self, entry: _Entry, *, is_by_cached_call: bool) -> None:
-        """Hash a memoized value again, and record whether it has been modified.
+    def _new_entry(
+        self, key: Any, value: Any, *, is_by_cached_call: bool, may_be_changed: bool
+    ) -> _Entry:
+        """Start to track a value that has appeared in the `functools.cache` helper."""
+        entry = _Entry(
+            value,
+            arguments=self._hash_key(key),
+            is_reproducible=is_by_cached_call,
+            is_mutable=_may_change(value),
+        )
+        self._rehash(entry, is_by_cached_call=is_by_cached_call)
 
-        A value is *reproducible* if we saw it being loaded, and nobody has modified it since.
-        ``is_by_cached_call`` says whether a cached function has run since the last hash, as opposed
-        to the rest of the program.
+        # The cached call that loaded the value may have modified it before this first hash.
+        if is_by_cached_call and entry.is_mutable:
+            is_changed_by_any_use = is_random_generator(type(value))
+            if may_be_changed or is_changed_by_any_use:
+                self._count_change(entry)
+        return entry
+
+    def _rehash(self, entry: _Entry, *, is_by_cached_call: bool) -> None:
+        """Hash a value in a `functools.cache` helper again, and record who has modified it.
+
+        ``is_by_cached_call`` is True if a cached function has run since the last hash, and False if
+        the rest of the program has.
         """
-        # An immutable value is hashed at most once, and not at all if it is reproducible.
-        needs_first_hash = entry.digest is None and not entry.is_reproducible
-        if not (entry.is_mutable or needs_first_hash):
-            return
+        if not entry.is_mutable:
+            if entry.digest is not None:
+                return  # The earlier hash is still right.
+            if entry.is_reproducible:
+                return  # We saw it being loaded, so its inputs identify it without a hash.
 
         fingerprint = self._fingerprint(entry.value)
         if entry.digest is not None:
-            has_changed = fingerprint.digest != entry.digest
-            # Merely using a value may fill caches inside it, which is harmless.
-            has_real_change = fingerprint.digest_without_caches != entry.digest_without_caches
-            if has_changed and not is_by_cached_call:
-                entry.is_reproducible = False  # The rest of the program has modified it.
-            elif has_real_change:
+            has_any_change = fingerprint.digest != entry.digest
+            # Merely using a value may fill caches inside it, which a cached function is free to do.
+            has_change_outside_caches = (
+                fingerprint.digest_without_caches != entry.digest_without_caches
+            )
+            if has_any_change and not is_by_cached_call:
+                entry.is_reproducible = (
+                    False  # Loading it again would not repeat the program's change.
+                )
+            elif has_change_outside_caches:
                 self._count_change(entry)  # A cached function has modified it.
 
         entry.digest = fingerprint.digest
@@ -279,7 +297,8 @@ def depends_only_on_arguments(memoized: Any) -> bool:
 
     # The only globals that it may use are itself and the module `math`.
     global_names = {use.name for use in analysis.uses if use.is_global}
-    used_values = [function.__globals__[name] for name in global_names & set(function.__globals__)]
+    namespace = function.__globals__
+    used_values = [namespace[name] for name in global_names if name in namespace]
     return all(value is memoized or value is math for value in used_values)
 
 
@@ -329,12 +348,12 @@ def _pair_keys_with_values(keys: Sequence[Any], referents: Sequence[Any]) -> lis
     """
     remaining_key_ids = {id(key) for key in keys}
     items = []
-    is_value = False
+    previous_was_key = False
     for referent, next_referent in pairwise(referents):
-        if is_value:  # Skip it, even if the same object is also a key.
-            is_value = False
+        if previous_was_key:  # So this is a value. Skip it, even if the same object is also a key.
+            previous_was_key = False
         elif id(referent) in remaining_key_ids:
             remaining_key_ids.remove(id(referent))
             items.append((referent, next_referent))
-            is_value = True
+            previous_was_key = True
     return items

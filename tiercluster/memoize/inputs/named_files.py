@@ -320,20 +320,23 @@ class CallStrings:
         If so, the function cannot have written the file. In case of doubt, the answer is False.
         """
         name = _base_name(path)
-        mentions = self._literals_and_variables_holding(name)
+        literals_and_variables = self._literals_and_variables_holding(name)
         queries = [text for text in self.code_strings if name in text and _base_name(text) != name]
-        if not mentions and not queries:
+        if not literals_and_variables and not queries:
             return False  # The name is not in the code at all.
 
         # An f-string such as ``f"plot_{n}.png"`` may produce the name, for an unknown purpose.
-        matches_f_string = self.guess_output_pattern(path) != file_type_of(path)
+        pattern = self.guess_output_pattern(path)  # ``plot_*.png``, or else just ``*.png``
+        matches_f_string = pattern != file_type_of(path)
         if matches_f_string:
             return False
 
         # A longer string that contains the name is taken to be SQL, and must only read the file.
         if not all(is_only_read_in_query(query, name) for query in queries):
             return False
-        return all(self._is_only_passed_to_readers.get(mention) for mention in mentions)
+        return all(
+            self._is_only_passed_to_readers.get(mention) for mention in literals_and_variables
+        )
 
     def _literals_and_variables_holding(self, name: str) -> list[Mention]:
         """Return the string literals, variables and parameters that end in a file's base name."""
@@ -442,7 +445,7 @@ class CallStrings:
         """
         existing_paths = [path for path in self.paths if os_path.isdir(path)]
         directories = dict.fromkeys(["", *existing_paths])  # an ordered set
-        if self._home_and_parents:  # The code uses ``~``, ``path.parent`` or the like.
+        if self._home_and_parents:  # These are the further starting points, such as ``~``.
             directories |= dict.fromkeys(self._find_folders_in_home_and_parents(directories))
 
         # Try each string as a subdirectory of each directory found so far. Repeating this follows a
@@ -469,7 +472,7 @@ class CallStrings:
 
         found: list[str] = []
         for name in likely_names:
-            # Skip a name that already makes sense in a directory that we know.
+            # If the name exists in a directory that we know, the code probably means that one.
             parents = (*known_directories, *found)
             if any(os_path.exists(os_path.join(parent, name)) for parent in parents):
                 continue
@@ -618,11 +621,12 @@ class CallStrings:
 
     @lazy_property
     def _uses_by_name(self) -> dict[str, set[_StringUse]]:
-        """How the code uses each string that may name a folder, by the string's last segment.
+        """How the code uses each string that may name a folder: as a whole path, or as a part.
 
-        In ``read(folder)``, the string is used as a WHOLE path, so any file below it may be read.
-        In ``read(f"{folder}/a.csv")``, it is only a PARTIAL path, and the folder's other files do
-        not matter.
+        In ``read(folder)``, the string is a WHOLE path, so any file below it may be read. In
+        ``read(f"{folder}/a.csv")``, it is PARTIAL, and the folder's other files do not matter.
+
+        The keys are base names, such as "sales" for the string "data/sales".
         """
         # Analyze the bytecode, to get the role of each literal and variable.
         path_parameters = frozenset(self._parameters_naming_entries())
@@ -632,7 +636,8 @@ class CallStrings:
         for directory in self.package_directories:  # such as the directory of ``__file__``
             uses[_base_name(directory)].add(_StringUse(directory, Role.PARTIAL, is_path=False))
 
-        # A string's source is the literal or the variable that it comes from.
+        # ``source`` is the literal or the variable that holds the string. If in doubt, assume
+        # WHOLE.
         for source, text, is_path in self._strings_with_sources():
             name = _base_name(text)
             if name in self._names_in_unread_attributes:  # The code never even sees the string.
@@ -679,6 +684,7 @@ class CallStrings:
         if not unread_attributes:
             return set()
 
+        # A name counts as read if it is in the code, or in any attribute that the code reads.
         unread_names = set()
         read_names = set(self._code_base_names)
         for attribute, text, _ in self._strings_in_arguments:

@@ -59,14 +59,13 @@ class PassedPaths:
         self._result = result
 
     def can_replace_whole_folder(self, folder: str) -> bool:
-        """Return whether the result may depend on just some files in a folder, instead of all.
+        """Return whether it is enough to check a folder's used files, instead of all of them.
 
-        For ``read_parquet(DATA / "a.parquet")``, only that file matters, and not the rest of
-        ``DATA``. But if native code may have got the path of ``DATA`` itself, it may have read any
-        file there.
+        For ``read_parquet(DATA / "a.parquet")``, only that file matters. But if the function may
+        have passed ``DATA`` itself to native code, that code may have read any file there.
         """
         path = self._watch.absolute(folder)
-        if path in self._passed_names_by_path:
+        if path in self._spelling_by_passed_path:
             return False  # The folder's own path was turned into a string, as by ``str(DATA)``.
         if not self._has_seen_all_paths:
             return False  # We may have missed such a conversion.
@@ -75,12 +74,12 @@ class PassedPaths:
         if self._was_never_a_string(folder):
             return True
 
-        # The folder's name is a string, which native code could use without our noticing. That is
-        # ruled out if the code only joins the string with further parts.
+        # The folder's path is a string already, so passing it to native code would go unnoticed.
+        # That is ruled out if the string is only used to build longer paths.
         if self._may_read_natively and not self._strings.is_only_joined(folder):
             return False
 
-        # If we saw no use of anything in the folder, we do not know what it is needed for.
+        # Finally, we must have seen the use of some file in it. Otherwise its purpose is unknown.
         return any(used.startswith(f"{path}/") for used in self._used_paths)
 
     def _was_never_a_string(self, folder: str) -> bool:
@@ -88,7 +87,7 @@ class PassedPaths:
 
         If so, native code cannot have opened the folder, because it needs a string for that.
         """
-        was_converted_to_string = self._watch.absolute(folder) in self._passed_names_by_path
+        was_converted_to_string = self._watch.absolute(folder) in self._spelling_by_passed_path
         if was_converted_to_string:
             return False
 
@@ -96,7 +95,7 @@ class PassedPaths:
         texts = self._strings.texts_ending_in(folder)
         if texts is None:  # The name was computed at run time, so we cannot tell.
             return False
-        if not texts:
+        if not texts:  # No string in the code or arguments has this name.
             return True
         if any("/" in text for text in texts):  # Such a string may be the whole path.
             return False
@@ -121,7 +120,9 @@ class PassedPaths:
         """The passed paths outside the named folders, as the run spelled them."""
         if not self._watch.stringified_paths:
             return []
-        names = set(self._passed_names_by_path.values()).intersection(self._watch.stringified_paths)
+        names = set(self._spelling_by_passed_path.values()).intersection(
+            self._watch.stringified_paths
+        )
         return sorted(names.difference(self.in_named_folders))
 
     @lazy_property
@@ -129,7 +130,7 @@ class PassedPaths:
         """The passed paths in the named folders. One that is missing may be a glob or a prefix."""
         is_in_named_folder = self._strings.directory_above
         return sorted(
-            name for path, name in self._passed_names_by_path.items() if is_in_named_folder(path)
+            name for path, name in self._spelling_by_passed_path.items() if is_in_named_folder(path)
         )
 
     @lazy_property
@@ -147,14 +148,14 @@ class PassedPaths:
         if uses_other_processes or not watch.has_all_stringified_paths:
             return False
 
-        # With a function such as `dirname`, code can turn a path that we saw into one that we did
-        # not.
+        # ``dirname("data/a.csv")`` gives the string "data", without any conversion that we would
+        # see.
         may_shorten_paths = not _SHORTENERS.isdisjoint(self._strings.identifiers)
         if may_shorten_paths and self._may_read_natively:
             return False
 
-        # A library may append a suffix to a path that does not exist. Finding the real file takes a
-        # directory listing, so we do that only for a few paths.
+        # If a passed path such as "model" does not exist, the library may have opened "model.bin".
+        # Finding that file takes a directory listing, so we do it for only a few paths.
         missing = [name for name in self.in_named_folders if not os_path.exists(name)]
         return len(missing) <= MAX_MISSING_PATHS
 
@@ -171,23 +172,36 @@ class PassedPaths:
         return not _LIBRARIES_THAT_READ_IN_PYTHON.issuperset(packages - sys.stdlib_module_names)
 
     @lazy_property
-    def _passed_names_by_path(self) -> dict[str, str]:
-        """The paths that native code may have got, as they were spelled, by absolute path."""
-        # Start with all paths that were turned into strings, each with whose code has used it.
-        caller_by_name = dict(self._watch.stringified_paths)
+    def _spelling_by_passed_path(self) -> dict[str, str]:
+        """The paths that the function may have passed to native code, each with its spelling.
 
-        # If no library reads files natively, we see each file that is opened. A path then matters
-        # only if it was given to a library, or if the function has returned it to its caller.
-        if caller_by_name and not self._may_read_natively:
-            returned = {os_path.normpath(text) for text in strings_in(self._result)}
-            caller_by_name = {
-                name: caller
-                for name, caller in caller_by_name.items()
-                if caller is Caller.LIBRARY or name in returned
-            }
+        Native code, such as Polars, opens files without Python reporting it. But it needs each path
+        as a string, and we do see conversions such as ``str(path)``.
+        """
+        caller_by_spelling = dict(self._watch.stringified_paths)
+        if caller_by_spelling and not self._may_read_natively:
+            own_spellings = self._select_passed_on(caller_by_spelling)
+        else:
+            own_spellings = list(caller_by_spelling)
 
-        names = [*list(self._watch.stringified_paths_of_other_threads), *caller_by_name]
-        return {self._watch.absolute(name): name for name in names}
+        other_threads_spellings = list(self._watch.stringified_paths_of_other_threads)
+        return {
+            self._watch.absolute(spelling): spelling
+            for spelling in (*other_threads_spellings, *own_spellings)
+        }
+
+    def _select_passed_on(self, caller_by_spelling: dict[str, Caller]) -> list[str]:
+        """Select the paths that a library has converted to strings, or that the result contains.
+
+        If the function's own code uses no native reader, these are the only paths that could still
+        reach one.
+        """
+        returned = {os_path.normpath(text) for text in strings_in(self._result)}
+        return [
+            spelling
+            for spelling, caller in caller_by_spelling.items()
+            if caller is Caller.LIBRARY or spelling in returned
+        ]
 
     @lazy_property
     def _used_paths(self) -> set[str]:

@@ -54,8 +54,8 @@ def wrap_import(import_module: Callable[..., Any]) -> Callable[..., Any]:
     is_finalizing = sys.is_finalizing  # kept here, since globals may be gone when Python exits
 
     def __import__(name: str, *args: Any, **kwargs: Any) -> Any:
-        # Report only a library's explicit calls. Import statements come here too, but their code
-        # does not mention `__import__`.
+        # Report only a library's explicit calls of ``__import__(name)``. An import statement also
+        # comes here, but then the calling code does not contain the name "__import__".
         frame = None if is_finalizing() else sys._getframe().f_back
         if frame is not None and "__import__" in frame.f_code.co_names:
             is_user_or_library = role_of(frame.f_code.co_filename) is CodeRole.USER_OR_LIBRARY

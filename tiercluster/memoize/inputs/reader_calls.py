@@ -138,7 +138,11 @@ def _occurrences_in(code: CodeType, reader: re.Pattern[str]) -> Iterator[_Occurr
             is_in_reader_call = True
         elif is_name or is_literal:
             mention = Mention(argument, is_literal)
-            yield _Occurrence(mention, is_in_reader_call, _variable_assigned_by(following))
+            yield _Occurrence(
+                mention,
+                is_passed_to_reader=is_in_reader_call,
+                assigned_to=_variable_assigned_by(following),
+            )
         elif instruction.name.startswith("CALL") or instruction.name in STATEMENT_ENDS:
             is_in_reader_call = False
 

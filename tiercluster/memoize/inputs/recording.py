@@ -172,7 +172,8 @@ class Recording:
         Raises:
             SerializationError: A file changed during the run, so the result may be outdated.
         """
-        # Find the files whose time is in the future. This works only before they are hashed.
+        # If a file's time is in the future, we cannot tell whether it changed during the run.
+        # `has_unknown_age` can detect that only before the file is hashed, so ask it first.
         from_the_future = [
             file.name
             for path, file in self._files.items()
@@ -349,6 +350,7 @@ class Recording:
         """
         paths_by_alias = defaultdict[str, set[str]](set)
         for path, file in self._files.items():
+            # A file whose name is in the code is used for every item, and belongs to none of them.
             is_shared_by_all_items = self._strings.is_named_in_code(file.name)
             if not is_shared_by_all_items:
                 for alias in _aliases_of(file):
@@ -434,11 +436,13 @@ class Recording:
         for name, value in sorted(self._variables.items()):
             if name == HOME_VARIABLE:
                 continue  # `_depends_on_home_location` decides whether this is an input.
-            if not is_secret(name, value):  # `_secret_inputs` handles the others.
-                # If the run set the variable, as `load_dotenv` does, both values are valid.
-                original = self._watch.original_values.get(name, value)
-                states = [environment.value_digest(value), environment.value_digest(original)]
-                yield _make_input(Kind.VARIABLE, name, states)
+            if is_secret(name, value):
+                continue  # `_secret_inputs` handles it.
+
+            # If the run has set the variable, as `load_dotenv` does, a hit accepts either value.
+            original = self._watch.original_values.get(name, value)
+            states = [environment.value_digest(value), environment.value_digest(original)]
+            yield _make_input(Kind.VARIABLE, name, states)
 
         if self._watch.has_iterated_environment:  # Then any variable may have been read.
             yield self._settings_input()
@@ -485,22 +489,21 @@ class Recording:
                 yield _make_input(Kind.ABSENT_MODULE, name, [ABSENT])
 
     def _depends_on_home_location(self, result: Any) -> bool:
-        """Return whether a user with another home directory must not get this result.
+        """Return whether the result depends on where the user's home directory is.
 
-        Most functions use the home directory only to find files. A colleague can share such a
-        result if their own home has the same files. But a function may also use the directory's
-        path as a value, as in ``Path.home().name``.
+        A function that reads ``~/data.csv`` does not. A colleague with the same file in their own
+        home can share the result. But one that returns ``Path.home().name`` does.
         """
         if self._watch.exclusions.excludes_variable(HOME_VARIABLE):  # by ``untracked=``
             return False
         if self._relocator.uses_home and _contains_name_of_home(result):
             return True
 
-        has_path_of_home = HOME_VARIABLE in self._variables or self._relocator.holds_home_itself
-        if not has_path_of_home:
-            return False
+        has_read_home_variable = HOME_VARIABLE in self._variables
+        if not (has_read_home_variable or self._relocator.holds_home_itself):
+            return False  # The function has never had the home's path.
 
-        # A function that has this path, but uses no file below it, must need it as a value.
+        # The function has had that path. If it uses no file below it, it must need the path itself.
         used_paths = [file.name for file in self._files.values()]
         used_paths += [listing.directory for listing in self._rules.listings]
         used_paths += self._files_in_key
@@ -534,8 +537,7 @@ class Recording:
             name: read.value for name, read in reads.items() if self._always_matters(name, read)
         }
 
-        # Add the variables that the user's code mentions. That search takes time, and can only find
-        # something if a read was left out above, or if the code accesses the environment itself.
+        # The search for mentioned variables is slow, so skip it if it cannot add anything.
         has_omitted_reads = len(values) < len(reads)
         if self._code_uses_environment() or has_omitted_reads:
             values |= self._find_mentioned_variables(reads)
@@ -611,6 +613,7 @@ class Recording:
         if self._has_possible_source():  # It may be reading a known file, a URL or a buffer.
             return
 
+        # ``reader`` is a name such as "imread", and ``libraries`` has names such as "cv2.imread".
         for reader in filter(_FILE_READER.fullmatch, _attributes_always_used_by(code)):
             is_from_native_library = any(
                 f"{library}.{reader}" in self._strings.libraries for library in native_libraries
@@ -691,11 +694,13 @@ class Recording:
         """
         libraries = {name.partition(".")[0] for name in self._strings.libraries}
         uses_native_reader = not NATIVE_READERS.isdisjoint(libraries)
-        if not (uses_native_reader or self._watch.has_workers or self._watch.command_words):
+        uses_other_processes = self._watch.has_workers or self._watch.command_words
+        if not (uses_native_reader or uses_other_processes):
             return
 
-        # Searching is slow, so it normally gives up after a number of files that name nothing. It
-        # must not do so if native code may read any name that it gets, as from a table's cell.
+        # The search is slow, so it normally gives up after several files that name nothing. But it
+        # must go on if the code passes names from its data to native code, as in
+        # ``imread(row.path)``.
         rules = self._rules
         is_exhaustive = rules.may_read_cells_natively and has_native_reader(self._strings.libraries)
 

@@ -67,17 +67,18 @@ class Relocator:
         Our ``/home/ann/shop/a.csv``, for example, may be their ``/home/bob/shop/a.csv``. The file
         must exist at a location that ``is_required``, and may be missing at the others.
         """
-        # This is the path relative to the project if it is inside, or else relative to the home.
+        # For example, "a.csv" relative to the project, or else "shop/a.csv" relative to the home.
         usual_location = self._relative_to_root(path)
 
-        # 1. A path that the code spells out is the same for everyone. Others are built at run time.
+        # 1. A path that the code spells out is the same for everyone. A path that is built at run
+        #    time, as from ``__file__``, may start somewhere else for a colleague.
         is_hard_coded = path.startswith(self._hard_coded_prefixes)
         if is_hard_coded:
             yield Location(Root.NONE, path)
         else:
             yield from self._locations_of_built_path(path, usual_location)
 
-        # 2. If the code uses the home directory, it may have built the path from that after all.
+        # 2. Code that calls ``Path.home()`` or the like may also look in the colleague's home.
         yield from self._location_in_home(path, usual_location, is_hard_coded=is_hard_coded)
 
         # 3. A path outside the project may have been built from it, as in ``PROJECT / "../data"``.
@@ -173,8 +174,9 @@ class Relocator:
         first_segment = segments[0] if segments else ""
         is_spelled_in_code = first_segment in self._all_segments
 
-        # If it does, and nothing else explains the path, the code has built it from the project's
-        # directory. A colleague's run would do the same, so the file must exist there for a hit.
+        # If so, the code has built the path from the project's directory, unless the path is
+        # hard-coded or starts from the home. A colleague's run would do the same, so a hit requires
+        # the file there.
         is_built_from_home = usual_location.root is Root.HOME and self.uses_home
         is_required = is_spelled_in_code and not is_hard_coded and not is_built_from_home
         return Location(Root.PROJECT, relative_path, is_required)

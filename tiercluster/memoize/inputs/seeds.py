@@ -60,7 +60,8 @@ class SeedDetector:
         An unseeded state is remembered, so that later states can be recognized as following from
         it.
         """
-        # The first state was saved at import time. Examining it is slow, and was put off until now.
+        # On the first call, examine the state that was saved at import time. That is too slow to do
+        # during the import.
         first_state = self._unchecked_first_state
         if first_state is not None:
             if _is_new_and_unseeded(first_state):
@@ -79,10 +80,10 @@ class SeedDetector:
         return True
 
     def _continues_unseeded_sequence(self, state: State) -> bool:
-        """Return whether a state has resulted from the last unseeded one just by drawing numbers.
+        """Return whether the program has only drawn numbers since the last known unseeded state.
 
-        This replays the generator from that unseeded state, chunk by chunk, and looks in its output
-        for the bytes that ``state`` would give next.
+        If so, replaying the generator from that old state must eventually produce the same bytes
+        that ``state`` gives next. This searches for those bytes, a chunk at a time.
         """
         start = self._unseeded_state
         if start is None:

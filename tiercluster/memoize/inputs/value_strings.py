@@ -88,15 +88,15 @@ def _is_standard_path(value: Any) -> bool:
 
 
 def variable_strings_in(name: str | None, value: Any) -> set[VariableString]:
-    """Return the strings in the variable ``name``, each with the name that code reads it by.
+    """Return the strings and paths in a variable, each labelled with the name that holds it.
 
-    For ``args = Namespace(out="a", inputs=["b"])``, that name is ``out`` for "a". It is None for
-    "b", which is only an item of a list.
+    For ``args = Namespace(out="a", inputs=["b"])``, the string "a" gets the name ``out``. The
+    string "b" gets None, because it is only an item of a list.
     """
     if type(value) is int:  # A number may be a part of a file's name.
         return {VariableString(None, text) for text in strings_in(value)}
 
-    # The variable itself has a name, and so has each attribute of a plain data object.
+    # 1. Strings with a name: the variable itself, and the attributes of a plain data object.
     values_by_name = {name: value}
     has_instance_dict = type(value).__dictoffset__ != 0
     if has_instance_dict and _is_record_class(type(value)):
@@ -108,7 +108,7 @@ def variable_strings_in(name: str | None, value: Any) -> set[VariableString]:
         if text:
             named_strings.add(VariableString(item_name or None, text, _is_standard_path(item)))
 
-    # The strings that are nested more deeply have no name.
+    # 2. Strings without a name: all those that are nested more deeply.
     named_texts = {(string.text, string.is_path) for string in named_strings}
     nested_texts = set(_texts_in(value)) - named_texts
     return named_strings | {VariableString(None, text, is_path) for text, is_path in nested_texts}
@@ -301,7 +301,9 @@ class FileSearch:
         del self.found[count_before:]
 
         if not sampled_names:
-            return self._is_exhaustive  # An exhaustive search goes on regardless.
+            return (
+                self._is_exhaustive
+            )  # Only an exhaustive search looks for what the sample missed.
         return self._is_worth_searching(sampled_names)
 
 

@@ -232,7 +232,8 @@ class Watch:
         path = os_path.realpath(name)
 
         # If the function has produced all of the file's contents itself, they are not an input.
-        if path in self.written and path not in self.appended:
+        has_written_whole_file = path in self.written and path not in self.appended
+        if has_written_whole_file:
             self.reread.add(path)
             return
 
@@ -277,7 +278,8 @@ class Watch:
             return
 
         if path not in self.written and self._has_room_for_more(len(self.written)):
-            # If the run has tried to read the file, it did not exist yet. So it is only an output.
+            # Any earlier read has failed, because the file did not exist yet. So it is not an
+            # input.
             self.read.pop(path, None)
             self.written[path] = FileWrite(self._normalize(name), caller)
             if is_append:

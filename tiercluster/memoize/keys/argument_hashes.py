@@ -77,8 +77,9 @@ class ArgumentHasher:
     ) -> tuple[dict[Symbol, bytes], Mapping[Symbol, Any]]:
         """Hash a call's arguments, and record in ``call`` what was found in them.
 
-        All results for the same arguments have keys with the same prefix, whatever the version of
-        the code. That prefix is computed here too.
+        This also computes the start of the call's key, ``call.group_prefix``. It depends only on
+        the arguments, so `invalidate` can use it to find their results for every version of the
+        code.
 
         Args:
             call: The call, whose attributes are filled in.
@@ -105,8 +106,8 @@ class ArgumentHasher:
             if type(argument.value) not in PRIMITIVES:  # it is hashed again after the run
                 mutable_arguments.append((argument, fingerprint))
 
-            # `invalidate` finds results by their prefix, so the prefix must be stable. It omits
-            # default values, which may be edited, and caches such as cached properties.
+            # The prefix must stay the same when the code is edited, or an object is merely used. So
+            # it omits default values, and caches such as cached properties.
             has_default = argument.default is not Parameter.empty
             if has_default and self._is_default(argument, fingerprint):
                 continue
@@ -159,17 +160,17 @@ class ArgumentHasher:
         if _is_default_string(argument) and portable_path(value, self._settings.checkout) != value:
             value = Path(value)
 
-        earlier_path_count = len(hasher.paths)
+        path_count_before = len(hasher.paths)
         try:
             return hasher.fingerprint_argument(value)
         except TypeError as error:
             if not self._is_hashed_as_variable(argument, function_code):
                 raise self.no_key_error(argument, error) from error
-            return _NO_FINGERPRINT
+            return _NO_FINGERPRINT  # It is a default value, which the hash of the code covers.
         finally:
             # A log file, which the function only appends to, is not an input. So drop its path.
             if argument.name in self._log_parameters:
-                del hasher.paths[earlier_path_count:]
+                del hasher.paths[path_count_before:]
 
     def _is_hashed_as_variable(self, argument: Argument, function_code: Reach | None) -> bool:
         """Return whether an argument is a default that the function's own hash covers in full."""

@@ -182,7 +182,7 @@ class Parameters:
                 position_or_keyword = self._positions_or_keywords[position]
                 arguments.append(Argument(position_or_keyword, name, value, parameter.default))
             elif name in self._ignored and self._has_own_variadics():
-                continue  # ``ignore=["kwargs"]`` leaves out all the items
+                continue  # For example, ``ignore=["kwargs"]`` leaves out all items of ``**kwargs``.
             elif parameter.kind is Parameter.VAR_KEYWORD:  # ``**kwargs``
                 arguments += [Argument(keyword, keyword, item) for keyword, item in value.items()]
             else:  # ``*args``
@@ -296,7 +296,8 @@ def _shifts_positional_arguments(wrapper: Any) -> bool:
     if is_callable_object:
         parameters_before_star -= 1  # the caller does not pass ``self``
 
-    # Find the names under which the wrapper's code can call the function that it wraps.
+    # The wrapper keeps the wrapped function in a closure variable or an attribute, such as ``f``.
+    # Find those names, and then inspect the calls of them in the wrapper's bytecode.
     variables = {**getattr(wrapper, "__dict__", {}), **closure_of(function)}
     wrapped_names = [name for name, value in variables.items() if value is wrapper.__wrapped__]
     return shifts_arguments(code, star_args_name, parameters_before_star, wrapped_names)

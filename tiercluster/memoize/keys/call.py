@@ -170,7 +170,7 @@ class Call:
         A batched call such as ``embed(texts, model)`` is split up for caching. ``self`` holds what
         all items share (``model``), and each of ``items`` holds one text.
         """
-        # Plain items differ only in their values, which the batch's run is given separately.
+        # Plain items (strings and numbers) hold no code or paths, so one can stand for all of them.
         if items and items[-1].is_plain_item:
             items = items[-1:]
 

@@ -172,9 +172,9 @@ class CodeHasher:
         for symbol, definition in sorted_definitions:
             code_digest = batch_cache[id(definition)].digest
 
-            # A notebook may define ``Order`` twice with the same code. An instance of the old class
-            # fails ``isinstance(order, Order)``, and so needs a key of its own. To tell the classes
-            # apart, also hash the names by which the code refers to this very class object.
+            # Equal code is not enough. A notebook may define ``Order`` twice, and an instance of
+            # the old class then fails ``isinstance(order, Order)``. So also hash the names that
+            # refer to this very class object: "Order" for the new class, and None for the old one.
             names_in_code = [code.definitions.class_labels.get(id(definition)) for code in all_code]
             digests[Symbol(SymbolKind.CODE, symbol)] = digest_of([code_digest, names_in_code])
         return all_code, digests
@@ -192,12 +192,14 @@ class CodeHasher:
         # 2. Large packages that are already in the key need not be hashed again.
         code_with_package_hashes = _with_most_summaries(code_so_far)
 
-        # 3. There is a budget for the analysis of one key. Tell the new analysis only whether that
-        # is spent. The exact amount varies among calls, and would prevent reuse.
+        # 3. Analyzing the code for one key has a limit on its work. Pass on only "none used" or
+        #    "all used". The exact amount varies among calls, and would prevent reuse of the
+        #    analysis.
         is_budget_spent = sum(code.work for code in code_so_far) > MAX_TOTAL_WORK
         earlier_work = MAX_TOTAL_WORK if is_budget_spent else 0
 
-        # The id cannot be reused by another object, because a cached analysis keeps its definition.
+        # Reuse an analysis that was made under the same three conditions, if its code is unchanged.
+        # It keeps its definition alive, so no other object can have taken that id.
         cache_key = (id(definition), introspected, earlier_work)
         cached = self._earlier_analyses.get(cache_key)
         if cached is not None:
@@ -298,7 +300,8 @@ class CodeHasher:
         if changes.by_others:
             raise _changed_during_run(call, changes.by_others)
 
-        # Only lazy loading and the like has happened. A new analysis shows what was loaded.
+        # All changes were harmless, such as lazy loading. Analyze the code again, to see what was
+        # loaded.
         function_code = self.current_version().reach
         if function_code.indexed_variables:  # it reads items such as ``RATES[country]``
             call.reachable_code_after = self.hash_selected_parts(call, function_code).reachable_code

@@ -417,11 +417,18 @@ class DefaultKeys:
     def _hash_item_identities(
         self, shared: Call, items: Sequence[Any], parameter: str
     ) -> dict[int, dict[Symbol, bytes]]:
-        """Hash which objects each item of a batch shares with global variables, by the item's id.
+        """Find the items of a batch that are, or contain, the very object that a global holds.
 
-        Code such as ``item is DEFAULT`` can tell a global from an equal copy, so they need
-        different keys. ``shared`` is the call without its items, and ``parameter`` is the one that
-        takes them.
+        Code such as ``item is DEFAULT`` can tell that object from an equal copy, so the two need
+        different keys.
+
+        Args:
+            shared: The call without its items.
+            items: The items.
+            parameter: The parameter that takes the items.
+
+        Returns:
+            The hashes to add to the key of each such item, by the item's `id`.
         """
         other_arguments = [
             argument.value for argument in shared.arguments if argument.name != parameter
@@ -440,7 +447,7 @@ class DefaultKeys:
         return digests_by_id
 
     def calls_of_plain_items(
-        self, shared: Call, name: str, items: Sequence[Any], arguments_of: Callable[[int], Any]
+        self, shared: Call, parameter: str, items: Sequence[Any], arguments_of: Callable[[int], Any]
     ) -> list[Call] | None:
         """Give each item of a batch its own cache key, quickly, if all are strings or numbers.
 
@@ -449,7 +456,7 @@ class DefaultKeys:
 
         Args:
             shared: The call without its items.
-            name: The parameter that takes the items.
+            parameter: The parameter that takes the items.
             items: The items.
             arguments_of: Returns the ``args`` and ``kwargs`` for the item at an index.
 
@@ -464,7 +471,7 @@ class DefaultKeys:
         # A key consists of a prefix for the arguments, and a suffix for the code and other inputs.
         # Each item gets a prefix of its own, and all items have the same suffix.
         digests = self.arguments.new_hasher().digest_primitive_arguments(items)
-        plain_items = PlainItems(shared, name, items, digests, arguments_of)
+        plain_items = PlainItems(shared, parameter, items, digests, arguments_of)
         key_suffix = str(shared.key).removeprefix(shared.group_prefix)
 
         calls = PlainItemCalls()
@@ -498,7 +505,7 @@ class DefaultKeys:
         return PRIMITIVES.difference(self.settings.tracking.hash_by)
 
     def _add_item_contents(
-        self, call: Call, contents: Hasher, code_cache: dict[int, Reach], torch_state: object
+        self, call: Call, item_hasher: Hasher, code_cache: dict[int, Reach], torch_state: object
     ) -> None:
         """Extend the cache key of one item of a batch to the code, files and tensors in the item.
 
@@ -507,22 +514,23 @@ class DefaultKeys:
 
         Args:
             call: The item's call, which is updated.
-            contents: The code, paths and tensors that were found when the item was hashed.
+            item_hasher: Has hashed the item, and has collected its code, paths and tensors.
             code_cache: The code that earlier items have already hashed.
             torch_state: PyTorch's gradient and autocast settings.
         """
         shared_key_suffix = str(call.key).removeprefix(call.group_prefix)
         shared_code = call.reachable_code
 
-        # 1. Hash the item's code, and PyTorch's settings if the item has tensors. For now, the call
-        # lists only the item's code, so that the shared code's files are not read for each item.
+        # 1. Hash the item's code, and PyTorch's settings if the item has tensors.
         all_code, code_digests = self.code.hash_definitions(
-            contents.definitions, shared_code, code_cache
+            item_hasher.definitions, shared_code, code_cache
         )
+
+        # Until step 3, hide the shared code. Its files would otherwise be read again for each item.
         item_code = all_code[len(shared_code) :]
         call.reachable_code = item_code
-        call.paths = contents.paths
-        call.has_tensors = contents.has_tensors
+        call.paths = item_hasher.paths
+        call.has_tensors = item_hasher.has_tensors
 
         digests = {**call.inputs, **code_digests}
         if call.uses_tensors:
@@ -610,7 +618,8 @@ class DefaultKeys:
             if symbol.kind is not SymbolKind.CODE and digest != call.inputs.get(symbol):
                 raise error
 
-        # The new modules may add only constants: the run could have changed any other variable.
+        # The new modules' variables are hashed only now, and the run may have changed them already.
+        # So the key is right only if all of them are constants.
         old_namespace_ids = {id(globals_in(module)) for module in earlier_modules.values()}
         for new_code in new_call.reachable_code:
             if not new_code.adds_only_constants(call.reachable_code, old_namespace_ids):

@@ -200,8 +200,8 @@ def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
     if is_input:
         return False  # something other than the function has changed it
 
-    # The path is new, but native code may have written it unseen. Assume so if the call was given
-    # this path, or a directory above it, when that did not exist yet.
+    # The path is new, and native code may have written it unseen. Assume so for an argument such as
+    # ``output="plots"``: this path, or a folder above it, that did not exist before the run.
     was_given_as_missing_path = any(
         f"{path}/".startswith(f"{missing}/") for missing in before.missing_paths
     )

@@ -75,12 +75,13 @@ class _Checklist:
         self.extension_digests = _hash_tracked_extensions(modules, tracking)
         self.has_docstring_reader = any(map(may_read_docstrings, packages))
 
-        # Where to look for patches. That includes pandas even if the code never imports it, since a
-        # library or a pickle may return a DataFrame.
+        # Where to look for patches: in the packages that the code uses. Also in pandas and the
+        # like, since another library or a pickle may return a DataFrame without our code importing
+        # pandas.
         standard_library = packages & sys.stdlib_module_names
         self._packages = third_party | standard_library
         may_get_any_object = bool(third_party) or "pickle" in packages
-        self._other_packages = _ACCESSOR_LIBRARIES if may_get_any_object else ()
+        self._indirect_packages = _ACCESSOR_LIBRARIES if may_get_any_object else ()
 
         # The guards are quick checks for each call. They fail once a patch is added or replaced.
         self.guards = Guards()
@@ -100,7 +101,7 @@ class _Checklist:
         self, uses: Sequence[LibraryUse], modules: set[str], libraries: set[str]
     ) -> None:
         """Add the guards that fail when a library is imported, or a likely class gets a member."""
-        for package in {*libraries, *self._other_packages}:
+        for package in {*libraries, *self._indirect_packages}:
             self.guards.expect(partial(sys.modules.get, package), sys.modules.get(package))
 
         classes = [cls for use in uses for cls in use.classes]
@@ -109,7 +110,7 @@ class _Checklist:
     def find_patches(self) -> list[MonkeyPatch]:
         """Search all classes of the libraries, which is too slow for each hit."""
         found = [each for package in self._packages for each in monkey_patches_in(package)]
-        for package in self._other_packages:
+        for package in self._indirect_packages:
             if package not in self._packages and package in sys.modules:
                 found += [each for each in monkey_patches_in(package) if each.name in self._names]
 
@@ -136,13 +137,13 @@ class LibraryInputs:
         Raises:
             NoKey: A setting, or a variable of a patch, cannot be hashed.
         """
-        # The checklist says what has to be hashed for the libraries that the call's code uses.
+        # Find the checklist of what has to be hashed for the libraries that the call's code uses.
         for code in call.reachable_code:  # hot path: a generator would slow each hit down
             call.libraries += (code.library_use,)
         checklist = self._checklist_for(call)
 
         digests: dict[Symbol, bytes] = {}
-        if checklist.patch_code:
+        if checklist.patch_code:  # A patch may use more libraries, which extends the checklist.
             digests, checklist = self._hash_patches(call, checklist)
 
         if checklist.extension_digests:  # of compiled extension modules
@@ -153,7 +154,8 @@ class LibraryInputs:
                 if not self._settings.tracking.is_untracked(name, f"env:{name}"):
                     digests[Symbol(SymbolKind.OTHER, f"environment variable {name}")] = digest
 
-        # A setting is hashed only if it differs from its default.
+        # Hash the settings that differ from their defaults. That includes the globals of the user's
+        # packages that are too large to be analyzed like other code.
         changed_settings = global_settings.read_changed(checklist.setting_groups)
         for code in call.reachable_code:
             if code.origin.large_packages:
@@ -161,8 +163,11 @@ class LibraryInputs:
         if changed_settings:
             digests |= self._hash_settings(changed_settings)
 
-        if checklist.has_docstring_reader and (docstrings := _docstrings_in(call.reachable_code)):
-            digests[_DOCSTRINGS] = digest_of(docstrings)
+        # Docstrings matter only if a library may read them, for example to build a prompt.
+        if checklist.has_docstring_reader:
+            docstrings = _docstrings_in(call.reachable_code)
+            if docstrings:
+                digests[_DOCSTRINGS] = digest_of(docstrings)
         return digests
 
     def _hash_patches(
@@ -183,6 +188,7 @@ class LibraryInputs:
                 {_PATCH_CODE: patches}, call.reachable_code, batch_cache={}
             )
 
+            # The analysis of the patches was appended last. Extend the checklist by its libraries.
             code_of_patches = call.reachable_code[-1]
             call.libraries += (code_of_patches.library_use,)
             checklist = self._checklist_for(call)
@@ -256,7 +262,7 @@ class LibraryInputs:
         settings.pop(global_settings.CURRENT_FIGURE, None)
 
         after = self._hash_settings(settings)
-        differences = before.items() ^ after.items()
+        differences = before.items() ^ after.items()  # those added, removed or changed
         return sorted({symbol.name for symbol, _digest in differences})
 
 

@@ -85,8 +85,9 @@ class LibraryVersions:
         if recorded.requirement_hashes is None:
             return changed
 
-        # For each indirect requirement, the result has only a hash of its name and version. So a
-        # requirement has changed if its present hash is not among those.
+        # The result also depends on what those libraries require, as pandas requires numpy. It
+        # stores only a hash of each such name and version, so look for the present hashes among
+        # those.
         directly_used = _distributions_of(recorded.used)
         recorded_hashes = _split_hashes(recorded.requirement_hashes)
         for name, version in sorted(required_versions(directly_used).items()):

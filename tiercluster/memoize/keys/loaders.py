@@ -124,15 +124,17 @@ class Loaders:
 
         hidden_inputs: list[HiddenInput] = []
         for memoized in _memoized_functions_of(call):
-            was_filled = memoized in filled_before
-            hidden_inputs += self._record_memoized(call, memoized, arguments, was_filled=was_filled)
+            hidden_inputs += self._record_memoized(
+                call, memoized, arguments, had_unknown_values=memoized in filled_before
+            )
         return hidden_inputs
 
     def _record_lazy_variables(self, call: Call, arguments: Sequence[Any]) -> None:
         """Make the result depend on the files behind variables that are loaded on first use.
 
         After ``if model is None: model = load(path)``, later runs use the model without reading its
-        file. So the variable's *history* remembers the file, as an input for those runs.
+        file. So each such variable has a `_History` of the files that went into it. This run
+        inherits that history, and then adds its own reads to it.
         """
         cached_function = innermost(call.reachable_code[0].origin.root)
 
@@ -148,7 +150,7 @@ class Loaders:
             self._remember_inputs(history, loaders, arguments)
 
     def _record_memoized(
-        self, call: Call, memoized: Any, arguments: Sequence[Any], *, was_filled: bool
+        self, call: Call, memoized: Any, arguments: Sequence[Any], *, had_unknown_values: bool
     ) -> list[HiddenInput]:
         """After a run, make its result depend on what it got from a `functools.cache` helper.
 
@@ -156,20 +158,25 @@ class Loaders:
             call: The cached call.
             memoized: The helper.
             arguments: The arguments of the cached call.
-            was_filled: Whether the helper was discovered only during the run, but had values
-                before.
+            had_unknown_values: Whether the helper already held values before this run, but we
+                learned of the helper only during the run.
 
         Returns:
             The reasons, if any, why changes to the helper's values would go unnoticed.
         """
         # The helper's counters show what it has done during the run.
         info = memoized.cache_info()
-        history = _histories.setdefault(memoized, _History(has_run_outside_cached_calls=was_filled))
+        history = _histories.setdefault(
+            memoized, _History(has_run_outside_cached_calls=had_unknown_values)
+        )
         has_loaded_new_value = info.misses != history.misses_after_last_call
         has_returned_old_value = info.hits > self._hits_before.get(memoized, 0)
 
         values, were_values_modified = self._hash_values_again(
-            call, memoized, was_filled=was_filled, has_loaded_new_value=has_loaded_new_value
+            call,
+            memoized,
+            had_unknown_values=had_unknown_values,
+            has_loaded_new_value=has_loaded_new_value,
         )
 
         if has_returned_old_value:  # The files that it has read earlier are inputs of this run.
@@ -189,12 +196,15 @@ class Loaders:
         return hidden_inputs
 
     def _hash_values_again(
-        self, call: Call, memoized: Any, *, was_filled: bool, has_loaded_new_value: bool
+        self, call: Call, memoized: Any, *, had_unknown_values: bool, has_loaded_new_value: bool
     ) -> tuple[memo_values.MemoValues, bool]:
         """Hash the values of a `functools.cache` helper after a run.
 
-        ``was_filled`` says that the helper was discovered only during the run, but had values
-        before.
+        Args:
+            call: The cached call.
+            memoized: The helper.
+            had_unknown_values: Whether it held values before we learned of it during this run.
+            has_loaded_new_value: Whether it has computed a value during this run.
 
         Returns:
             The hashed values, and whether the run has modified any of them.
@@ -204,7 +214,7 @@ class Loaders:
 
         # We can attribute the new values to this run only if we know which ones were there before.
         was_hashed_before_run = memoized in self._hits_before
-        are_earlier_values_known = was_hashed_before_run or not was_filled
+        are_earlier_values_known = was_hashed_before_run or not had_unknown_values
 
         values.update(
             memoized,
@@ -236,7 +246,8 @@ class Loaders:
             if len(history.stringified_paths) <= MAX_WATCHED:
                 history.stringified_paths |= watch.stringified_paths_by_code.get(code, set())
 
-        # A value that was built from another cached result takes on its tags and expiry.
+        # If a loader has called a cached function, its value inherits that result's tags and
+        # expiry.
         has_called_cached_function = not watch.cached_callers.isdisjoint(codes)
         if has_called_cached_function and self._inheritance is not None:
             self._inheritance.pass_on_to_loader(history.inherited_by_function)
@@ -274,15 +285,14 @@ class Loaders:
         name = memo_values.name_of(memoized)
         short_name = name.rpartition(".")[2]
         has_too_many = _has_too_many_to_check(memoized, values, history)
-        hashes_by_key = dict(values.valid_states())
+        hashes_by_key = dict(values.valid_states())  # for each value, the hashes that a hit accepts
         if not hashes_by_key and not has_too_many:
             return  # there is nothing to record or to report
         if self._watch.exclusions.excludes_name(f"loaded:{short_name}"):
             return  # the user has opted out with ``untracked=``
 
-        self._watch.memo_values.update(
-            {(name, key): hashes for key, hashes in hashes_by_key.items()}
-        )
+        for key, hashes in hashes_by_key.items():
+            self._watch.memo_values[name, key] = hashes
 
         if has_too_many:
             problem = f"more than {memo_values.MAX_ENTRIES} values, too many to check for changes"

@@ -50,15 +50,16 @@ def check_memos(
         seen: The hashes of the inputs that the run has read itself.
     """
     for memo, code_digest in _memos_of(call):
-        # The hash that each input had when the memo was filled. Later calls compare with these.
-        first_digests = _input_digests_of(memo)
+        # The hash that each input had when we first saw it with this memo.
+        digests_when_filled = _input_digests_of(memo)
 
-        # What the run has just read did not come from the memo, so it cannot be outdated.
+        # If the run has read an input itself, it has used the current contents and not the memo's.
+        # So accept the input's current hash from now on.
         for name, digest in seen.items():
-            first_digests.put(name, digest)
+            digests_when_filled.put(name, digest)
 
         inputs = [*_possible_inputs(settings, call, code_digest), *guessed.items()]
-        has_changed_input = _record_and_compare(first_digests, inputs)
+        has_changed_input = _record_and_compare(digests_when_filled, inputs)
 
         if has_changed_input:
             yield _describe_stale_memo(memo)
@@ -126,8 +127,8 @@ def _possible_inputs(
         function_code = call.reachable_code[0]
         yield settings.prefix, function_code.digest
     else:
-        # The hash depends on these options. With them as the id, it is only compared with hashes
-        # that were computed in the same way.
+        # Two cached functions with different options hash the same code differently. Using the
+        # options as the id keeps those hashes from being compared, and mistaken for an edit.
         options = (settings.tracking.untracked, *settings.tracking.hash_by)
         yield options, code_digest
 
@@ -139,14 +140,14 @@ def _possible_inputs(
 
 
 def _record_and_compare(
-    first_digests: Recent[Hashable, bytes], inputs: Iterable[tuple[Hashable, bytes]]
+    digests_when_filled: Recent[Hashable, bytes], inputs: Iterable[tuple[Hashable, bytes]]
 ) -> bool:
     """Remember the hashes of new inputs, and return whether any known input has changed."""
     has_changed = False
     for name, digest in inputs:
-        first_digest = first_digests.get(name)
+        first_digest = digests_when_filled.get(name)
         if first_digest is None:
-            first_digests.put(name, digest)
+            digests_when_filled.put(name, digest)
         elif first_digest != digest:
             has_changed = True
     return has_changed

@@ -72,7 +72,8 @@ class TemplateBinder:
                     self._wrapper_defaults.setdefault(parameter.name, parameter.default)
 
             takes_star_args = any(parameter.kind in VARIADIC for parameter in parameters)
-            if not takes_star_args and names <= signature.parameters.keys():
+            has_all_names = names <= signature.parameters.keys()
+            if has_all_names and not takes_star_args:
                 self._signature = signature
                 return
             function = function.__wrapped__

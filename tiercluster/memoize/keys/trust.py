@@ -155,15 +155,15 @@ class Trust:
         if self._ttl_s is None:
             return set()
 
-        # Only a result that was stored with a longer or an unknown TTL can be too old.
+        # Select the results that may be too old: those stored with a longer or an unknown TTL.
         has_custom_key = not self._keys.scheme.has_variants
-        original_ttls = {}  # of those results, by key
+        original_ttls = {}
         for encoded_key, signed in traces.items():
             if has_custom_key and not signed:
-                continue  # the user may have set this value under the custom key
+                continue  # The user may have stored this value directly, with a TTL of its own.
             trace = unpack_trace(signed[:-SIGNATURE_BYTES]) if signed else Trace()
             if trace is None:
-                continue  # it is malformed, and `accepts` refuses it
+                continue  # It is malformed, and `accepts` refuses it.
             if trace.ttl_s is None or trace.ttl_s > self._ttl_s:
                 original_ttls[encoded_key] = trace.ttl_s
         if not original_ttls:
@@ -179,19 +179,22 @@ class Trust:
             if _is_older_than(self._ttl_s, original_ttls[encoded_key], remaining_s)
         }
 
-    def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
+    def accepts(self, encoded_key: bytes, signed_trace: bytes) -> Procedure[bool]:
         """Return whether a cached result is still valid, and if so, prepare for the hit.
 
-        ``data`` is the result's trace, which lists the inputs that the result depends on, followed
-        by a signature. A hit also has to repeat some side effects of the original run.
+        ``signed_trace`` lists the inputs that the result depends on, and ends with a signature.
+        Preparing means repeating some side effects of the original run.
         """
-        trace = unpack_trace(data[:-SIGNATURE_BYTES])  # `_find_changes` verifies the signature
+        # The signature is verified later, by `_find_changes`.
+        trace = unpack_trace(signed_trace[:-SIGNATURE_BYTES])
         if trace is None:
-            return False  # the data is malformed
+            return False  # it is malformed
 
         # A trace that lists only libraries can be checked quickly. Any other needs a full check.
         if not self._is_known_to_hold(trace):
-            changed = yield from self._find_changes_without_blocking(encoded_key, data, trace)
+            changed = yield from self._find_changes_without_blocking(
+                encoded_key, signed_trace, trace
+            )
             if changed:
                 self._note_refusal(encoded_key, changed)
                 return False
@@ -222,18 +225,18 @@ class Trust:
         return is_safe_to_check and not self._keys.scheme.input_checker.find_changed(trace.inputs)
 
     def _find_changes_without_blocking(
-        self, encoded_key: bytes, data: bytes, trace: Trace
+        self, encoded_key: bytes, signed_trace: bytes, trace: Trace
     ) -> Procedure[Sequence[Input]]:
         """Return the inputs of a stored result that have changed, or that are unsafe to check.
 
-        ``data`` is the result's trace as it is stored, with its signature. ``trace`` is the same,
-        parsed.
+        ``trace`` lists those inputs. ``signed_trace`` is the same list as stored, with its
+        signature.
         """
         call = self._find_call(encoded_key)
         if call is None:  # We cannot tell what is safe to check, so report everything as changed.
             return (*trace.inputs, *trace.libraries.used)
 
-        find_changes = partial(self._find_changes, call, data, trace)
+        find_changes = partial(self._find_changes, call, signed_trace, trace)
         changes: _Changes
         if any(recorded.kind in ON_DISK for recorded in trace.inputs):
             # Hand the file reads to the caller, so that they do not block an event loop.
@@ -318,11 +321,11 @@ class Trust:
         descriptions = [recorded.change for recorded in changes.inputs]
         return list(dict.fromkeys(descriptions))  # without duplicates
 
-    def _find_changes(self, call: Call, data: bytes, trace: Trace) -> _Changes:
+    def _find_changes(self, call: Call, signed_trace: bytes, trace: Trace) -> _Changes:
         """Compare the inputs of a stored result with their current states. This may read files."""
-        # Without a trusted signature, the trace may list only what our own call refers to. Its
-        # writer could otherwise learn about any of our files, from whether we get a hit.
-        if trace.inputs and not self._has_trusted_signature(call, data):
+        # A stranger could list any of our files in a trace, and learn about it from whether we get
+        # a hit. So without a trusted signature, check only what our own call refers to.
+        if trace.inputs and not self._has_trusted_signature(call, signed_trace):
             forbidden = self._find_forbidden_input(call, trace.inputs)
             if forbidden is not None:
                 return _Changes([forbidden], are_forbidden=True)
@@ -332,7 +335,7 @@ class Trust:
         call.add_file_time(cpu_time() - started_at)
 
         has_other_seed = any(recorded.kind is Kind.GENERATOR for recorded in changed)
-        if has_other_seed:
+        if has_other_seed:  # The caller will then try a key that includes the generators' states.
             self._note_generators(call, trace)
 
         changed_libraries = self.libraries.find_changed_for(trace.libraries, call)
@@ -383,7 +386,8 @@ class Trust:
         if known_call is not None:
             return known_call
 
-        # Index all calls in progress at once, since the other items of a batch will be next.
+        # Index all calls in progress at once, since we will next be asked for a batch's other
+        # items.
         space = self._api.space
         calls_by_key = {
             without_variant(space.encode_key(call.key)): call for call in scheme.calls_in_progress()

@@ -252,7 +252,8 @@ class InputAllowlist:
         if not self._is_named_by_call(recorded, path):
             return False
 
-        # Our call must mention the pattern too, as it was recorded or as code would spell it.
+        # Our call must mention the pattern too, in either of two spellings: the stored one, or the
+        # one that code would use for this directory.
         pattern = os.fsdecode(recorded.pattern)
         pattern_in_code = self._pattern_as_in_code(pattern, path)
         is_mentioned = pattern in self._glob_patterns or pattern_in_code in self._glob_patterns
@@ -263,6 +264,7 @@ class InputAllowlist:
         if is_recursive and not files.is_searchable(path):
             return False
 
+        # A pattern such as "*.csv" in our own strings shows that our call may read its matches.
         is_spelled_out = any(text.endswith(pattern_in_code) for text in self._call_strings)
         matches_every_file = pattern_in_code == "*"
         if is_spelled_out and not matches_every_file:

@@ -172,8 +172,8 @@ def _find_credential_in_containers(
 
     for key, value in _find_entries(objects, keys):
         name = suspicious_names[key]
-        # Unlike "api_token", a key such as "token" may hold data, like the words of a text.
-        # So collect all of its values, and judge them together below.
+        # A key such as "api_token" clearly names a secret. But "token" may also hold data, like the
+        # words of a text. So collect all values of such a key, and judge them together below.
         is_ambiguous = name.endswith("token") and not name.endswith(_PASSWORD_NAMES)
         if is_ambiguous:
             values_by_ambiguous_key[_as_text(key)].add(_as_text(value))

@@ -122,7 +122,8 @@ def dump(value: Any, *, check_for_losses: bool) -> Dump:
     pickler = _LossCheckingPickler(file, buffers) if check_for_losses else _Pickler(file, buffers)
     file.watch(pickler)  # stops the pickler before memory runs out
 
-    # The stream gets two pickles: the value, and the attributes that `load` must find restored.
+    # Append a second pickle after the value. It lists the attributes that classes with their own
+    # pickling methods must restore, so that `load` can check them.
     pickler.dump(value)
     pickler.dump(pickler.expected_attributes.copy())
 
@@ -152,8 +153,8 @@ def _texts_among(objects: Sequence[Any], may_have_paths: bool) -> list[str | byt
 
 def _verify_by_loading(pickler: _Pickler, file: PickleFile, arrays: Sequence[Buffer]) -> None:
     """Load a test copy, and raise `WouldBeLost` if it lacks attributes that the pickle left out."""
-    # To find the copies of the doubtful objects, append a pickle that lists those objects. It
-    # refers to the objects in the earlier pickles, and is used only for this test.
+    # We need to find each doubtful object inside the copy. So append a third pickle that lists
+    # those objects. Pickle keeps identities, so loading that list gives us their copies.
     possible_losses = pickler.possible_losses
     pickler.dump([loss.item for loss in possible_losses])
     stream = file.getvalue()
@@ -346,7 +347,8 @@ class _LossCheckingPickler(_Pickler):
         if our_reduction is not NotImplemented:  # we know a more faithful way than the library's
             return our_reduction
 
-        # A data frame inside a library's object, such as a fitted model, is left to that library.
+        # Do not check a data frame inside a library's object, such as a fitted model. That library
+        # is responsible for restoring it.
         cls: type = type(item)
         if id(item) in self._restored_by_library and library_shapes.library_name(cls):
             return _USE_DEFAULT
@@ -363,16 +365,17 @@ class _LossCheckingPickler(_Pickler):
         if _converts_its_contents(cls):  # such as a `dict` subclass with its own ``__setitem__``
             return _reduce_as_built_in(item)
         if _pickling_overrides(cls):  # such as ``__getstate__``, which may drop attributes
-            return _with_cause(item, self._reduce_with_own_methods(item))
+            reduction = self._reduce_with_own_methods(item)
+            return _with_cause(item, reduction)
         if _may_save_its_hash(cls):
             _refuse_saved_hash(item)
         return _USE_DEFAULT
 
     def check_result(self, value: Any, objects: Sequence[Any]) -> None:
-        """Refuse an unnamed ``object()`` in the result's containers or in the user's objects.
+        """Raise `WouldBeLost` if the user's data holds a plain ``object()`` that is not a global.
 
-        Only the identity of such an object matters, and the user may hold the original elsewhere.
-        One inside a library's object is left to that library.
+        Such an object equals only itself, so a loaded copy would not equal the user's original. One
+        that occurs only inside a library's object is accepted, as that library's own concern.
         """
         if not self._anonymous_object_ids:
             return
@@ -447,8 +450,9 @@ class _LossCheckingPickler(_Pickler):
         attrs = attributes(item)
         state = _state_dict_of(reduction)
 
-        # A value such as 1 or None may be in the tuple by coincidence, and so be missing from
-        # ``omitted``. Count such an attribute as saved only if its name is in the pickled state.
+        # ``omitted`` was found by searching the tuple for each attribute's value. But a value such
+        # as 1 or None may be there by coincidence. For those, look for the attribute's name
+        # instead.
         scalars_not_in_state = [
             name for name in attrs if type(attrs[name]) in SCALAR_TYPES and name not in state
         ]
@@ -574,7 +578,7 @@ def _reduce_as_built_in(item: Any) -> _Reduction:
     """
     cls: type = type(item)
 
-    # Start from the usual ``__reduce__`` tuple. Its last three items are optional, so add Nones.
+    # Take the contents from the usual ``__reduce__`` tuple, whose last three items are optional.
     padded_reduction: Any = (*item.__reduce_ex__(PROTOCOL), None, None, None)
     _constructor, arguments, _state, list_items, dict_items = padded_reduction[:5]
 

@@ -169,9 +169,8 @@ class ResultCodec(ValueCodec):
                 raise  # a pickle would have the same problem, so do not suggest one
             raise _error_suggesting_pickle(error) from error
 
-        # The function may have imported a library in its body, and returned an object from it. On a
-        # hit in a new process, that library is not loaded. Decoding CBOR never imports anything,
-        # but unpickling does, so prefer a pickle in that case.
+        # Prefer a pickle if the result's class is from a library that the function imported in its
+        # body. A hit in a new process must import that library, which only unpickling does.
         if can_pickle and new_modules.define_an_encoded_class():
             with suppress(SerializationError):
                 return self._draft_pickle(value, encoded_key)
