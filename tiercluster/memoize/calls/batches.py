@@ -1123,7 +1123,7 @@ class BatchedCalls(CachedCalls):
         )
 
     def _try_building_traces(
-        self, run: Run, whole_call: Call, result: Any, items: list[Any]
+        self, run: Run, merged_call: Call, result: Any, items: list[Any]
     ) -> Procedure[tuple[list[bytes], str | None]]:
         """Return each item's trace: the files and variables that a later hit must check.
 
@@ -1132,7 +1132,7 @@ class BatchedCalls(CachedCalls):
             no traces and the reason.
         """
         try:
-            traces = yield from _build_item_traces(run, whole_call, result, items)
+            traces = yield from _build_item_traces(run, merged_call, result, items)
         except TierclusterError as error:
             reason = yield from self._decorated.context.report_refusal(error)
             return [], reason
@@ -1317,7 +1317,7 @@ def _global_names(function: Any) -> set[str]:
 
 
 def _build_item_traces(
-    run: Run, whole_call: Call, result: Any, items: list[Any]
+    run: Run, merged_call: Call, result: Any, items: list[Any]
 ) -> Procedure[list[bytes]]:
     """Return each item's recorded inputs.
 
@@ -1326,13 +1326,13 @@ def _build_item_traces(
     """
     call_after_run = yield from run.check_inputs()
 
-    has_written_input_files = call_after_run.files != whole_call.files
+    has_written_input_files = call_after_run.files != merged_call.files
     if has_written_input_files:
         raise SerializationError(
             "it wrote to files that are also its inputs; pass output paths as strings, not as "
             "Path objects"
         )
-    return (yield from run.build_traces(whole_call, result, items))
+    return (yield from run.build_traces(merged_call, result, items))
 
 
 def _rows_in_order(rows_by_key: Mapping[Key, Row], keys: Sequence[Key]) -> list[Row]:
