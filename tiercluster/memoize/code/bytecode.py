@@ -229,8 +229,8 @@ def _include_nested_code(outer: CodeAnalysis, nested_code: CodeType) -> CodeAnal
     # only the lookups whose keys come from the enclosing function.
     inner_uses = tuple(use.with_known_keys(nested_code.co_freevars) for use in inner.uses)
 
-    # Likewise for ``lambda year: f"{year}.csv"``. The string's template has a mark which says that
-    # its field is a parameter. That is not a parameter of the outer function, so drop the mark.
+    # ``f"{year}.csv"`` is stored as a template, in which the text PARAMETER marks a field that is a
+    # parameter. The inner function's parameters are not the outer one's, so remove those marks.
     inner_strings = {text.replace(PARAMETER, "") for text in inner.strings}
     closure_variables = outer.assigned_closure_variables | inner.assigned_closure_variables
 

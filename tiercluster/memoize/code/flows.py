@@ -171,9 +171,9 @@ def _is_harmless(statement: _Statement, later_statements: Sequence[_Statement]) 
     instruction shows which kind of statement this is.
     """
     last = statement.last
-    if _is_branch(last):  # ``if value:`` jumps forward, and ``while value:`` jumps backward
+    if _is_branch(last):
         jump_target: int = last.argument
-        return jump_target > last.offset
+        return jump_target > last.offset  # an ``if`` jumps forward, and a ``while`` backward
 
     if last.name == "STORE_FAST":  # ``a = value``
         # ``f(a := value)`` also leaves the value on the stack, from where it may go anywhere.
@@ -183,10 +183,10 @@ def _is_harmless(statement: _Statement, later_statements: Sequence[_Statement]) 
     if last.name == "POP_TOP":  # a call whose result is discarded, such as ``print(value)``
         return bool(statement.uses) and _is_message_or_pause(statement)
 
-    # If a function ends with an ``if``, Python adds ``return None`` to each branch. That is
-    # harmless, as long as it skips nothing but another ``return None``.
-    skips_nothing = all(later.is_return_of_none for later in later_statements)
-    return statement.is_return_of_none and skips_nothing
+    # The only other harmless statement is a ``return None`` that skips no real work. Python adds
+    # one to each branch of an ``if`` at the end of a function.
+    is_at_end = all(later.is_return_of_none for later in later_statements)
+    return statement.is_return_of_none and is_at_end
 
 
 def _is_message_or_pause(call: _Statement) -> bool:

@@ -100,10 +100,9 @@ def reads_folder_name(codes: Sequence[CodeType], depths: Mapping[Variable, int])
         for use in _uses_of_path_in(variable, codes):
             depth = max(lowest_depths[variable] - use.levels_up, 0)
 
-            if use.target is None:  # the code reads the last segment of the path
-                is_the_folder_or_above = depth == 0
-                if is_the_folder_or_above:
-                    return True
+            if use.target is None:  # the code reads the path's last segment, as with ``.name``
+                if depth == 0:
+                    return True  # that segment is the folder's name, or that of a folder above it
                 continue
 
             # The code stores the path in another variable. Follow that one too, unless we have
@@ -180,10 +179,11 @@ class _PathTracer:
                 yield from self._trace_path(variable, call_index)
 
             case [("GET_ITER", _), ("FOR_ITER", _), *_] | [_, ("BINARY_OP", "[]"), *_]:
-                # Both ``for x in variable`` and ``variable[key]`` get an item in two instructions.
-                item_index = load_index + 2
-                yield from self._trace_path(variable._replace(is_container=True), item_index)
-                yield from self._trace_path(variable, load_index)
+                # ``for x in variable`` or ``variable[key]``. The variable may hold a list of paths,
+                # so follow the item, which is ready two instructions later.
+                container = variable._replace(is_container=True)
+                yield from self._trace_path(container, load_index + 2)
+                yield from self._trace_path(variable, load_index)  # or it may be a path itself
 
             case _:
                 yield from self._trace_path(variable, load_index)

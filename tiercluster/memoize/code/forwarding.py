@@ -68,9 +68,10 @@ def _is_shifting_load(
     if build_list.name != "BUILD_LIST" or following.name != "LIST_EXTEND":
         return False
 
-    # ``retry(function, *args)`` moves nothing, since it will call ``function(*args)``.
+    # ``retry(function, *args)`` moves nothing, since ``retry`` will call ``function(*args)``.
     before_args = instructions[index - 2]
-    if before_args.name != "LOAD_CONST" and before_args.argument in wrapped_names:
+    is_variable = before_args.name != "LOAD_CONST"
+    if is_variable and before_args.argument in wrapped_names:
         return False
 
     leading_argument_count: int = build_list.argument

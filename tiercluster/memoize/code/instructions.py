@@ -84,9 +84,11 @@ def _normalize_instruction(
 ) -> Iterator[Instruction]:
     """Convert an instruction from `dis` to one or two that are alike in all versions of Python.
 
-    An instruction's *effect* is the change in the number of values on the stack. The caller drops
-    instructions such as PUSH_NULL, and passes their effect as ``extra_effect`` to keep the total
-    right.
+    Args:
+        code: The code that contains the instruction.
+        raw: The instruction.
+        extra_effect: How many values the instructions that the caller has dropped, such as
+            PUSH_NULL, add to the stack. They are counted as this instruction's.
     """
     name = _SYNONYMS.get(raw.opname, raw.opname)
     effect = dis.stack_effect(raw.opcode, raw.arg) + extra_effect

@@ -447,22 +447,26 @@ def class_identity(cls: type, may_be_replaced: bool) -> list[str | None]:
     """
     if native_base(cls) is cls:  # implemented in C
         return [cls.__module__, cls.__qualname__]
+    if is_from_script(cls):
+        return _script_class_identity(cls, may_be_replaced)
+    return [_importable_name(cls, may_be_replaced)]
 
+
+def _script_class_identity(cls: type, may_be_replaced: bool) -> list[str | None]:
+    """Return the full name of a class that a script defines, and the script's file name."""
     # A worker process gets pickled copies of a script's classes, which it cannot look up by name. A
-    # copy therefore carries the names of its original.
-    names_of_original = register_if_copied(cls) if is_from_script(cls) else None
-    is_in_script = module_of(cls) == SCRIPT
+    # copy carries the names of its original, and registering the copy returns them.
+    names_of_original = register_if_copied(cls)
     if names_of_original:
-        full_name, script_name = names_of_original
-        return [full_name, script_name] if is_in_script else [full_name]
+        full_name, file_name = names_of_original
+    else:
+        full_name = _importable_name(cls, may_be_replaced)
+        scope = current_scope.get()  # that of the cached function that is being called, if any
+        file_name = _script_file_name(scope.script if scope else None)
 
-    if not is_in_script:
-        return [_importable_name(cls, may_be_replaced)]
-
-    # Use the script of the cached function that is being called, if there is such a call.
-    scope = current_scope.get()
-    script_name = _script_file_name(scope.script if scope else None)
-    return [_importable_name(cls, may_be_replaced), script_name]
+    # After ``python -m shop.train``, the full name has "shop.train", which identifies the script.
+    has_own_module_name = module_of(cls) != SCRIPT
+    return [full_name] if has_own_module_name else [full_name, file_name]
 
 
 def _importable_name(cls: type, may_be_replaced: bool) -> str:

@@ -168,17 +168,15 @@ class _UseClassifier:
     def classify(self) -> Iterator[_Use]:
         """Yield each string, variable and attribute in the code, with its role in a path.
 
-        The role tells how much of a folder of that name the code may read:
+        If the value names a folder, the role tells how much of that folder the code may read:
 
         - PARTIAL, as in ``reply["data"]`` or ``DATA / "a.csv"``: nothing, or only one file.
         - JOINED, as in ``ROOT / "data"``: whatever the code then does with the joined path.
         - WHOLE, as in ``load("data")``: possibly everything.
         """
-        loads = [
-            _Load(source, start=index, end=self._end_of_path(index))
-            for index, instruction in enumerate(self._instructions)
-            for source in _sources_loaded_by(instruction)
-        ]
+        loads = list(self._find_loads())
+
+        # In ``folder = "data"; load(folder)``, the role of "data" depends on that of ``folder``.
         used_as_whole_path = {load.source for load in loads if self._may_be_whole_path(load.end)}
 
         for load in loads:
@@ -188,6 +186,12 @@ class _UseClassifier:
                 yield _Use(load.source, Role.JOINED)
             else:
                 yield _Use(load.source, Role.WHOLE)
+
+    def _find_loads(self) -> Iterator[_Load]:
+        """Yield each string, variable and attribute, with the instructions that load it."""
+        for index, instruction in enumerate(self._instructions):
+            for source in _sources_loaded_by(instruction):
+                yield _Load(source, start=index, end=self._end_of_path(index))
 
     def _is_joined(self, load: _Load) -> bool:
         """Return whether a value is used like ``x`` in ``ROOT / x`` or ``Path(x)``."""

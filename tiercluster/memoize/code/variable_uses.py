@@ -210,15 +210,15 @@ class _ValueTracer:
 
         # In ``value[key]`` and ``value / "text"``, the right operand lies above the value.
         is_left_operand = self._values_above_on_stack == 1 and current.name == "BINARY_OP"
-        if not is_left_operand:
-            return False
+        return is_left_operand and self._follow_operator(current.argument, right_operand=previous)
 
-        operator = current.argument
-        right_operand_is_text = previous.name == "LOAD_CONST" and type(previous.argument) is str
-        if operator == SUBSCRIPT:  # ``value[key]``
+    def _follow_operator(self, operator: str, right_operand: Instruction) -> bool:
+        """Record ``value[key]`` or ``value / "text"``. Return False for any other operator."""
+        is_text = right_operand.name == "LOAD_CONST" and type(right_operand.argument) is str
+        if operator == SUBSCRIPT:
             self.attribute_path.append(SUBSCRIPT)
-        elif operator == "/" and right_operand_is_text:
-            self.joined_segments.append(previous.argument)
+        elif operator == "/" and is_text:
+            self.joined_segments.append(right_operand.argument)
         else:
             return False
 

@@ -50,18 +50,19 @@ def checks_before_writing(code: CodeType, writer: CodeType) -> bool:
     if is_writer_a_helper and writer.co_name not in analyze(code).names_read:
         return False  # the code never calls the writer
 
-    # Go through the code in order, and look for a read of a name that is still to be written.
+    # Go through the code in order. Once a name has been written, reading it is no longer a check.
     not_yet_written: set[str | None] = {write.name for write in writes_in(writer)}
     for statement in statements_of(code):
         for use in statement.uses:
-            if is_writer_a_helper and use.last_name == writer.co_name:
-                return False  # we have come to the call of the writer without finding a read
+            calls_writer = is_writer_a_helper and use.last_name == writer.co_name
+            if calls_writer:
+                return False  # no check came before this call
 
-            not_yet_written.discard(_written_name(use))  # in case this use is itself a write
+            not_yet_written.discard(_written_name(use))  # as for ``self.model = ...``
             if _may_read_any_of(use, not_yet_written):
                 return True
 
-        not_yet_written.discard(statement.variable)  # the variable that it assigns, if any
+        not_yet_written.discard(statement.variable)  # as for ``_model = ...``
     return False
 
 

@@ -134,10 +134,10 @@ def _guess_role_of_private(cls: type, name: str) -> AttributeRole:
 
 
 def refine_role(cls: type, name: str, guess: AttributeRole, value: Any) -> AttributeRole:
-    """Correct the guessed role of an attribute if its present value contradicts the guess.
+    """Return whether an attribute is ordinary state or a kind of cache, now that we see its value.
 
-    The ``guess`` comes from the code of ``cls`` alone. It says whether the attribute ``name`` is
-    ordinary state or some kind of cache. The attribute's ``value`` may show otherwise.
+    The ``guess`` is based on the code of ``cls`` alone, and the ``value`` may contradict it. For
+    example, an attribute that we took for a library's counter is real state if it holds a list.
     """
     value_type: type = type(value)
     match guess:
@@ -291,7 +291,20 @@ def _is_loaded_by_each_reader(cls: type, name: str) -> bool:
     if other_writes:
         return False  # some method changes the attribute in another way, so it is real state
 
-    # Find the methods that check whether the attribute is missing, and then load it.
+    return _public_readers_check_first(methods, loaders=loaders, readers=readers)
+
+
+def _public_readers_check_first(
+    methods: list[CodeType], *, loaders: list[CodeType], readers: list[CodeType]
+) -> bool:
+    """Return whether each public method that reads an attribute checks whether it is loaded.
+
+    Args:
+        methods: All methods of the class.
+        loaders: The methods that load a value into the attribute.
+        readers: The methods that only read the attribute.
+    """
+    # A checker has code such as ``if self.model is None: self.load()``.
     checkers = [
         method
         for method in methods
@@ -300,9 +313,11 @@ def _is_loaded_by_each_reader(cls: type, name: str) -> bool:
     if not checkers:
         return False
 
-    # Only private methods may read without checking, since their public callers have checked.
+    # A method also reads or checks the attribute if it calls a method that does.
     methods_that_read = _with_callers(readers, methods)
     methods_that_check = _with_callers(checkers, methods)
+
+    # Only private methods may read without checking, since their public callers have checked.
     unchecked_readers = methods_that_read - methods_that_check
     return all(_PRIVATE_NAME.match(reader.co_name) for reader in unchecked_readers)
 
@@ -406,24 +421,39 @@ def _classify_writes(method: CodeType, name: str, is_user_class: bool) -> Iterat
 
     for index, (use, always_runs) in enumerate(_uses_in_order(method)):
         path = use.full_attribute_path  # ("_model", "limit") for ``self._model.limit``
-        is_about_attribute = use.name == self_name and path[:1] == (name,)
-        if not is_about_attribute:
-            continue
+        if use.name == self_name and path[:1] == (name,):
+            yield from _classify_use(method, index, use, always_runs, is_user_class)
 
-        is_assignment = use.access is Access.WRITE
-        if not is_assignment:
-            calls_mutating_method = len(path) > 1 and _MUTATING_METHOD.fullmatch(path[-1])
-            if calls_mutating_method:  # ``self._model.fit(x)``
-                yield _WriteKind.MUTATE
-        elif len(path) == 1:  # ``self._model = ...``
-            is_after_check = _follows_check(method, always_runs=always_runs)
-            yield _classify_assignment(
-                method, name, is_after_check=is_after_check, is_user_class=is_user_class
-            )
-        elif path[1] == SUBSCRIPT:  # ``self._squares[key] = ...``
-            yield _classify_item_assignment(method, index, always_runs=always_runs)
-        elif is_user_class and _assigns_part_from_arguments(method, path):
-            yield _WriteKind.MUTATE  # ``self._model.limit = limit``
+
+def _classify_use(
+    method: CodeType, index: int, use: Use, always_runs: bool, is_user_class: bool
+) -> Iterator[_WriteKind]:
+    """Yield the kind of write that one use of an attribute makes, or nothing for a read.
+
+    Args:
+        method: The method that contains the use.
+        index: The position of the use among all uses of variables in the method.
+        use: An expression that begins with the attribute, such as ``self._model.fit``.
+        always_runs: Whether every call of the method gets to this use.
+        is_user_class: Whether the user has written the class.
+    """
+    path = use.full_attribute_path  # ("_model", "fit") for ``self._model.fit``
+
+    if use.access is not Access.WRITE:
+        calls_mutating_method = len(path) > 1 and _MUTATING_METHOD.fullmatch(path[-1])
+        if calls_mutating_method:  # ``self._model.fit(x)``
+            yield _WriteKind.MUTATE
+        return
+
+    if len(path) == 1:  # ``self._model = ...``
+        is_after_check = _follows_check(method, always_runs=always_runs)
+        yield _classify_assignment(
+            method, path[0], is_after_check=is_after_check, is_user_class=is_user_class
+        )
+    elif path[1] == SUBSCRIPT:  # ``self._squares[key] = ...``
+        yield _classify_item_assignment(method, index, always_runs=always_runs)
+    elif is_user_class and _assigns_part_from_arguments(method, path):
+        yield _WriteKind.MUTATE  # ``self._model.limit = limit``
 
 
 def _uses_in_order(method: CodeType) -> list[tuple[Use, bool]]:

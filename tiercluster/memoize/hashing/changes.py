@@ -116,11 +116,8 @@ def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str
     if before.digest_without_caches != after.digest_without_caches:
         return True
 
-    # Reading from a stream such as a `BytesIO` moves its position. A cache hit can imitate that
-    # only if the stream was read to its end (`repeat_stream_reads`).
-    for old, new in zip(before.stream_positions, after.stream_positions, strict=False):
-        if new.offset != old.offset and not new.is_at_end:
-            return True
+    if _has_partly_read_stream(before, after):
+        return True
 
     for entry_id, entry in _new_or_changed_entries(before, after).items():
         # A real cache only gains entries. Only metadata, such as a timestamp, may be overwritten.
@@ -128,20 +125,33 @@ def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str
         if old_entry is not None and old_entry.role is not AttributeRole.METADATA:
             return True
 
-        # A cached property that the function assigns does not hold the property's own result.
+        # ``order.total = 5`` is a real change, even if ``total`` is a cached property.
         if entry.role is AttributeRole.CACHED_PROPERTY and entry.name in assigned:
             return True
     return False
 
 
+def _has_partly_read_stream(before: Fingerprint, after: Fingerprint) -> bool:
+    """Return whether a function has moved the position of a `BytesIO`, but not to its end.
+
+    A cache hit can imitate reading a stream only if the stream was read to its end
+    (`repeat_stream_reads`).
+    """
+    for old, new in zip(before.stream_positions, after.stream_positions, strict=False):
+        if new.offset != old.offset and not new.is_at_end:
+            return True
+    return False
+
+
 def remember_fills(before: Fingerprint, after: Fingerprint) -> None:
-    """Remember the entries that a function has added to an object's caches, so keys omit them.
+    """Remember which cache entries a function has filled in an object, so later keys omit them.
 
     Suppose that ``f(order)`` reads the cached property ``order.total``. That stores the total in
     ``order``, but the next ``f(order)`` must still get the same key.
 
-    ``before`` and ``after`` are the object's hashes around the call. The caller must have checked
-    that nothing else in the object has changed.
+    Args:
+        before: The object's hashes before the call.
+        after: Its hashes afterwards. The caller has checked that only its caches differ.
     """
     for entry_id, entry in _new_or_changed_entries(before, after).items():
         if _varies_between_calls(entry_id, entry):

@@ -194,22 +194,26 @@ class Settings:
         description: list[Any] = [cls.__name__]
         for name, role in _roles_of_possible_settings(cls, tuple(attrs)).items():
             value = attrs[name]
-            # Upgrading the library must not change the key, although it changes the version
-            # string and may add options that are None.
+            # Upgrading the library must not change the key. So skip its version, and the options
+            # that are None, as new ones usually are.
             if value is None or value is self._library_version:
                 continue
 
-            if self._is_setting(cls, name, role, value):
-                setting = self._describe_attribute(name, value)
-                if setting is not None:  # None stands for a lock, a pool or the like
-                    description.append([name, setting])
-            elif role in (AttributeRole.STATE, AttributeRole.CACHED_PROPERTY):
-                # This is internal state, but it may hide a mock or a hook of the user's. Collect
-                # those, so that the caller can hash them.
-                self.external_objects += _find_user_and_native_objects(
-                    value, self._client_class, MAX_DEPTH
-                )
+            if not self._is_setting(cls, name, role, value):
+                self._collect_external_objects(value, role)
+                continue
+
+            setting = self._describe_attribute(name, value)
+            if setting is not None:  # None stands for a lock, a pool or the like
+                description.append([name, setting])
         return description
+
+    def _collect_external_objects(self, internal_state: Any, role: AttributeRole) -> None:
+        """Collect the user's mocks and hooks in a client's internal state, to be hashed later."""
+        if role in (AttributeRole.STATE, AttributeRole.CACHED_PROPERTY):
+            self.external_objects += _find_user_and_native_objects(
+                internal_state, self._client_class, MAX_DEPTH
+            )
 
     def _is_setting(self, owner: type, name: str, role: AttributeRole, value: Any) -> bool:
         """Return whether an attribute in an API client is a setting, rather than internal state.
@@ -225,20 +229,21 @@ class Settings:
         is_public = not name.startswith("_")
 
         if cls in PRIMITIVES:  # such as ``base_url`` or ``_api_version``
-            # A public option such as ``use_cache`` is only named like a cache.
-            is_named_like_cache = role is AttributeRole.MEMO and is_public
-            return is_state or is_named_like_cache
+            # A public option such as ``use_cache`` is taken for a cache only because of its name.
+            is_mistaken_for_cache = role is AttributeRole.MEMO and is_public
+            return is_state or is_mistaken_for_cache
         if is_state and is_public:
             return True
 
-        # An object from outside the client's library, such as the user's hook, may affect results.
+        # What remains is private or a cache. The library's own data is a setting only sometimes.
         is_container = issubclass(cls, list | set | dict)
-        if not is_container and not _is_part_of_client(value, self._client_class):
-            # The exception is the enum in which an HTTP library keeps "open" or "closed".
-            is_connection_status = issubclass(cls, Enum) and _is_from_http_library(cls)
-            return not is_connection_status
+        if is_container or _is_part_of_client(value, self._client_class):
+            return is_state and self._is_private_setting(owner, name, value)
 
-        return is_state and self._is_private_setting(owner, name, value)
+        # Any other object, such as the user's hook, may affect results. The exception is the enum
+        # in which an HTTP library keeps "open" or "closed".
+        is_connection_status = issubclass(cls, Enum) and _is_from_http_library(cls)
+        return not is_connection_status
 
     def _is_private_setting(self, owner: type, name: str, value: Any) -> bool:
         """Guess whether a private attribute of the class ``owner`` holds settings.
@@ -373,15 +378,8 @@ def _find_user_and_native_objects(value: Any, client_class: type, max_depth: int
     if has_base(cls, _TRANSPORT_CLASSES):  # a lock, an event loop, an SSL context, etc.
         return []
 
-    # Search only inside containers, and inside the helper objects of the client's library.
-    if cls is dict:
-        children = list(islice(value.values(), MAX_OPTIONS))
-    elif cls in (list, tuple):
-        children = list(value[:MAX_OPTIONS])
-    elif _is_part_of_client(value, client_class):
-        refers_back_to_client = may_be_client(cls)
-        children = [] if refers_back_to_client else list(attributes(value).values())
-    else:
+    children = _children_to_search(value, client_class)
+    if children is None:
         return [value] if _is_user_mock_or_native(value) else []
 
     if max_depth <= 0:
@@ -392,6 +390,20 @@ def _find_user_and_native_objects(value: Any, client_class: type, max_depth: int
         if type(child) not in PRIMITIVES:
             found += _find_user_and_native_objects(child, client_class, max_depth - 1)
     return found
+
+
+def _children_to_search(value: Any, client_class: type) -> list[Any] | None:
+    """Return the values inside a container or a client's helper object; None for other objects."""
+    cls: Any = type(value)
+    if cls is dict:
+        return list(islice(value.values(), MAX_OPTIONS))
+    if cls in (list, tuple):
+        return list(value[:MAX_OPTIONS])
+    if not _is_part_of_client(value, client_class):
+        return None
+
+    refers_back_to_client = may_be_client(cls)
+    return [] if refers_back_to_client else list(attributes(value).values())
 
 
 def _is_user_mock_or_native(value: Any) -> bool:
@@ -451,10 +463,11 @@ class _JarInUse:
 
 
 def _cookies_to_hash(jar: Any, function: str) -> dict[_CookieId, str]:
-    """Return the cookies in a jar that belong in the key of the cached function of this name.
+    """Return the cookies in a jar that belong in the key of the cached function ``function``.
 
-    A server may set a cookie in each response. If those cookies were hashed, each call would change
-    the key of the next one. So they are hashed as they were before the function received them.
+    Say that the function sends a request, and the server's response updates a cookie. If we hashed
+    the new value, each call would change the key of the next one. So a cookie that this function
+    has received is hashed with the value that it had before.
     """
     _watch_jar_during_call(jar)
 

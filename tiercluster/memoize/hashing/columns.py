@@ -90,17 +90,9 @@ class Nesting(NamedTuple):
         ]
         if not enclosing_of_same_type:
             return False
-        if isinstance(sample, tuple):  # a cycle needs something mutable
-            return False
-
-        # Two equal immutable values may be one object in this process, and two in another.
-        # Comparing their ids would make the hash differ among processes, so assume a cycle.
-        if isinstance(sample, Hashable):
-            return True
-
-        group_ids = set(map(id, group))
-        enclosing_ids = map(id, chain.from_iterable(enclosing_of_same_type))
-        return not group_ids.isdisjoint(enclosing_ids)
+        if isinstance(sample, tuple):
+            return False  # a cycle of tuples must pass through a mutable object, where we catch it
+        return _may_share_objects(group, enclosing_of_same_type)
 
 
 def batches(items: Collection[Any], size: int = BATCH_ROWS) -> Iterator[Column]:
@@ -108,6 +100,18 @@ def batches(items: Collection[Any], size: int = BATCH_ROWS) -> Iterator[Column]:
     remaining = iter(items)
     while batch := list(islice(remaining, size)):
         yield batch
+
+
+def _may_share_objects(group: Column, other_groups: list[Column]) -> bool:
+    """Return whether an object in ``group`` may also be in other groups of the same type."""
+    # The answer affects the hash, so it must be the same in every process. But two equal hashable
+    # values may be one object here, and two objects elsewhere. So always say yes for those.
+    if isinstance(group[0], Hashable):
+        return True
+
+    group_ids = set(map(id, group))
+    other_ids = map(id, chain.from_iterable(other_groups))
+    return not group_ids.isdisjoint(other_ids)
 
 
 def group_by_type(items: Column) -> tuple[bytes, list[Column]]:
@@ -232,9 +236,9 @@ def containers_in_plain_rows(rows: Column) -> Column | None:
         types = list(map(type, level))
         container_types = set(types) - PRIMITIVES
         if not container_types:
-            return lists_and_dicts
+            return lists_and_dicts  # this is the deepest level
         if not container_types <= {dict, list, tuple}:
-            return None
+            return None  # the rows are not JSON-like
 
         is_container = map(container_types.__contains__, types)
         containers = list(compress(level, is_container))
@@ -366,13 +370,23 @@ def digest_of_object_array(array: Any, hash_elements: Callable[[Column], bytes])
     if previous is not None and previous.pointer_checksum == checksum([array.ravel()]):
         return previous.digest
 
-    # Forget the outdated hash, if there is one.
-    if views.by_layout.pop(layout, None) is not None:
+    return _hash_and_remember(array, hash_elements, views, layout)
+
+
+def _hash_and_remember(
+    array: Any,
+    hash_elements: Callable[[Column], bytes],
+    views: _HashedViews,
+    layout: tuple[Any, ...],
+) -> bytes:
+    """Hash an array of Python objects, and store the hash in ``views`` if they are immutable."""
+    outdated = views.by_layout.pop(layout, None)
+    if outdated is not None:
         views.element_count -= array.size
 
     copy = array.flatten()
-    array_digest, is_reusable = _hash_objects(copy.tolist(), hash_elements)
-    if is_reusable:
+    array_digest, are_immutable = _hash_objects(copy.tolist(), hash_elements)
+    if are_immutable:
         # The copy keeps the elements alive, so that no other object can get one of their addresses.
         views.by_layout[layout] = _HashedView(copy, checksum([copy]), array_digest)
         views.element_count += array.size
@@ -397,14 +411,15 @@ def _hashed_views_of(array: Any) -> _HashedViews:
         owner = owner.base
 
     views = _views.get(id(owner))
+    if views is not None and views.element_count <= MAX_COPIES * owner.size:
+        return views
+
     if views is None:
         # Forget the hashes when the array that owns the memory is garbage collected.
         finalizer = finalize(owner, _views.pop, id(owner), None)
         finalizer.atexit = False
-    elif views.element_count <= MAX_COPIES * owner.size:
-        return views
 
-    # Either there are no hashes yet, or the copies that are kept with them take too much memory.
+    # Start afresh: there are no hashes yet, or the copies kept with them take too much memory.
     views = _HashedViews()
     _views[id(owner)] = views
     return views

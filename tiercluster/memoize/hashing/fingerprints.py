@@ -217,7 +217,7 @@ class _Graph:
         # Some objects, such as those in a cycle, get a serial number now and a description later.
         self.numbered: list[Any] = []  # the index is the serial number
         self.queue: deque[tuple[Any, _Context]] = deque()  # numbered, but not yet described
-        self.dequeued: Any = None  # the object from the queue that is being described
+        self.taken_from_queue: Any = None  # the object from the queue that is being described
 
         # These only avoid repeated work.
         self.set_sorter = SetSorter()
@@ -227,10 +227,10 @@ class _Graph:
         # The internal caches of objects, such as cached properties, are hashed after the walk.
         self.deferred_cache_entries: list[_DeferredEntry] = []
 
-        # Two objects that differ only in those caches get the same description. So to tell
-        # ``[a, a]`` from ``[a, b]``, we note when (at which ``object_count``) each was visited.
-        self.first_visits_of_cache_owners: dict[int, int] = {}  # by the id of the object
-        self.repeated_cache_owners: list[tuple[int, int]] = []  # (later visit, first visit)
+        # Where each object with such a cache first occurs, and where it occurs again. A position is
+        # a value of ``object_count``.
+        self.first_positions_by_id: dict[int, int] = {}
+        self.repeats_of_objects_with_caches: list[tuple[int, int]] = []  # (repeat, first position)
 
         # Further findings, which are returned with the hash.
         self.mutable_objects: list[Any] = []  # lists, dicts and the like, once for each occurrence
@@ -249,6 +249,17 @@ class _Graph:
         self.numbered.append(value)
         self.queue.append((value, context))
         return reference
+
+    def record_if_has_caches(self, value_id: int, first_position: int) -> None:
+        """Remember where an object has occurred, if it or a part of it has an internal cache.
+
+        Descriptions omit caches such as cached properties. If ``a`` and ``b`` differ only in those,
+        then ``[a, a]`` and ``[a, b]`` get the same description. The positions tell them apart.
+        """
+        # The caches are listed in the order of the walk, and the object has just been described.
+        latest_cache = self.deferred_cache_entries[-1]
+        if latest_cache.object_index > first_position:
+            self.first_positions_by_id[value_id] = first_position
 
 
 class _SharingTracker:
@@ -398,13 +409,18 @@ class Hasher:
             raise_wrapped_interrupt(error)
             raise TypeError(f"{type(error).__name__}: {error}") from error
 
-        # ``f(a, a)`` needs another key than ``f(a, b)``, even if ``a`` and ``b`` have equal state.
-        # So remember this value's objects whose identity matters (``numbered``). If a later
-        # argument holds one of them, it is described as a reference to the earlier object.
-        self._earlier_objects += self._graph.numbered
-        for numbered in self._graph.numbered:
-            self._earlier_references[id(numbered)] = ["earlier", len(self._earlier_references)]
+        if self._graph.numbered:  # the objects whose identity matters
+            self._remember_for_later_arguments(self._graph.numbered)
         return fingerprint
+
+    def _remember_for_later_arguments(self, objects: list[Any]) -> None:
+        """Make the call's later arguments refer to these objects, instead of describing them.
+
+        ``f(a, a)`` then gets another key than ``f(a, b)``, even if ``b`` is a copy of ``a``.
+        """
+        self._earlier_objects += objects  # so that no other object can get one of their ids
+        for value in objects:
+            self._earlier_references[id(value)] = ["earlier", len(self._earlier_references)]
 
     # --- the walk -------------------------------------------------------------------------------
 
@@ -441,13 +457,14 @@ class Hasher:
 
         try:
             while graph.queue:
-                # Each object comes with its context, which says what it was found inside.
-                graph.dequeued, self._context = graph.queue.popleft()
+                # Restore the context, which says what kind of object this one was found in.
+                queued_object, self._context = graph.queue.popleft()
+                graph.taken_from_queue = queued_object  # so that it is not queued again
 
                 # The contents of a connection, such as one to a database, are not hashed.
                 is_inside_connection = id(self._context.possible_connection) in self._connections
                 if not is_inside_connection:
-                    description = self._describe_or_skip(graph.dequeued, MAX_DEPTH)
+                    description = self._describe_or_skip(queued_object, MAX_DEPTH)
                     descriptions.append(digest_of(description))
         finally:
             self._context = outer_context
@@ -483,61 +500,54 @@ class Hasher:
         return self._describe_once(value, max_depth)
 
     def _describe_once(self, value: Any, max_depth: int) -> list[Any]:
-        """Describe an object by a hash of its contents, and reuse that if the object occurs again.
-
-        An object that contains itself, or is nested too deeply, is queued to be described later. A
-        serial number stands for it here.
-        """
+        """Describe an object by a hash of its contents, which is reused if the object recurs."""
         graph = self._graph
         value_id = id(value)
 
-        # Hot path: look for an earlier description only if there can be one.
+        # The object may have occurred before: in this value, or in another one of the same call.
         has_hashed_other_values = self._earlier_references or self._enclosing_graphs
         if value_id in graph.descriptions or has_hashed_other_values:
             previous = self._find_previous_description(value_id)
             if previous is not None:
                 return previous
 
-        is_cycle = value_id in graph.in_progress
-        if is_cycle or max_depth <= 0:
+        # To end the recursion, give the object a serial number, and queue its contents for later.
+        contains_itself = value_id in graph.in_progress
+        if contains_itself or max_depth <= 0:
             return graph.enqueue(value, self._context)
 
-        position_in_walk = graph.object_count
-        cache_entries_before = len(graph.deferred_cache_entries)
+        position = graph.object_count
         graph.in_progress.add(value_id)
         try:
-            description = self._describe_or_skip(value, max_depth)
+            contents = self._describe_or_skip(value, max_depth)
         finally:
             graph.in_progress.discard(value_id)
 
-        # The description omits caches such as cached properties, so a copy with other cached values
-        # would look the same. Record the position, by which a repeat can refer to this very object.
-        contains_caches = len(graph.deferred_cache_entries) > cache_entries_before
-        if contains_caches:
-            graph.first_visits_of_cache_owners[value_id] = position_in_walk
+        if graph.deferred_cache_entries:  # rare: we have come across a cached property or the like
+            graph.record_if_has_caches(value_id, position)
 
-        has_serial_number = value_id in graph.descriptions  # it has turned out to contain itself
-        if not has_serial_number:
-            graph.descriptions[value_id] = ["value", digest_of(description)]
-            graph.kept_alive.append(value)
+        # Save the hash for reuse, unless a nested call has given the object a serial number.
+        if value_id not in graph.descriptions:
+            graph.descriptions[value_id] = ["value", digest_of(contents)]
+            graph.kept_alive.append(value)  # so that no other object can get its id
         return graph.descriptions[value_id]
 
     def _find_previous_description(self, value_id: int) -> list[Any] | None:
         """Return the description of an object that was visited before, or None for a new object."""
         graph = self._graph
 
-        # A description omits caches such as cached properties. So it cannot tell a repeat of this
-        # object from a copy with other cached values. Record the repeat separately.
-        if value_id in graph.first_visits_of_cache_owners:
-            first_visit = graph.first_visits_of_cache_owners[value_id]
-            graph.repeated_cache_owners.append((graph.object_count, first_visit))
+        # If ``a`` and ``b`` differ only in a cached property, they have the same description. So
+        # record that this is ``a`` again, or else ``[a, a]`` and ``[a, b]`` would share a hash.
+        if value_id in graph.first_positions_by_id:
+            first_position = graph.first_positions_by_id[value_id]
+            graph.repeats_of_objects_with_caches.append((graph.object_count, first_position))
 
         if value_id in graph.descriptions:  # it occurred earlier in this value
             return graph.descriptions[value_id]
         if value_id in self._earlier_references:  # it occurred in an earlier argument
             return self._earlier_references[value_id]
 
-        # We may be hashing a cached property's value, which refers back to the property's owner.
+        # The value of ``order.total`` is hashed apart from ``order``, but may refer back to it.
         for depth, enclosing in enumerate(self._enclosing_graphs):
             if value_id in enclosing.descriptions:
                 return ["enclosing", depth, enclosing.descriptions[value_id]]
@@ -554,14 +564,17 @@ class Hasher:
             if not self._tolerate_error(error, value):
                 raise
 
-            # A library's object that holds something unhashable, such as a socket, is probably a
-            # connection. Record it, so that all of its state is left out of the hash.
-            connection = self._context.possible_connection
-            if connection is not None:
-                self._connections.setdefault(id(connection), _Connection(connection, error))
+            return self._describe_skipped(value, error)
 
-            # The tag "unseen" marks the place of a value whose contents are not in the hash.
-            return ["unseen", self.describe_any_class(type(value))]
+    def _describe_skipped(self, value: Any, error: Exception) -> list[Any]:
+        """Describe a value that cannot be hashed, such as a socket, by its class alone."""
+        # A library's object that holds such a value is probably a connection, as to a database.
+        # Record that object, so that all of its state is left out of the hash.
+        connection = self._context.possible_connection
+        if connection is not None:
+            self._connections.setdefault(id(connection), _Connection(connection, error))
+
+        return ["unseen", self.describe_any_class(type(value))]
 
     def _tolerate_error(self, error: Exception, value: Any) -> bool:
         """Return whether to skip a value that cannot be hashed, instead of raising the error."""
@@ -642,10 +655,10 @@ class Hasher:
         if self._context is not _IN_USER_DATA:
             items = self._process_library_strings(items)
 
-        # A number or string is its own description, so `describe` need not be called for it. The
-        # exception is a long string whose hash `tiercluster.constant` has computed already.
-        includes_constant = DECLARED_CONSTANTS and has_constant(items)
-        plain_types = () if includes_constant else self._primitive_types
+        # Hot path: a number or string is its own description, so skip the call of `describe`.
+        plain_types: Collection[type] = self._primitive_types
+        if DECLARED_CONSTANTS and has_constant(items):
+            plain_types = ()  # a long string may have a precomputed hash, which `describe` uses
         descriptions = []
         for item in items:
             if type(item) in plain_types:
@@ -667,21 +680,26 @@ class Hasher:
         return items
 
     def _record_named_files_and_variables(self, texts: Sequence[str]) -> None:
-        """Record the environment variables (``"${RATE}"``) and data files that strings name."""
+        """Record the environment variables and data files that strings name, as inputs of the key.
+
+        For example, "${RATE}" names a variable, and "data/sales.csv" names a file if it exists.
+        """
         graph = self._graph
-        # Skip the strings that are known to name nothing. Hot path: that filter runs in C.
-        for text in filterfalse(graph.strings_naming_nothing.__contains__, texts):
+        known_to_name_nothing = graph.strings_naming_nothing
+
+        # Hot path: `filterfalse` skips the known strings in C.
+        for text in filterfalse(known_to_name_nothing.__contains__, texts):
             variables = variables_in(text) if "$" in text else None
             if variables:
                 graph.environment += [(name, val) for name, val in variables if val is not None]
-                self._require_rehashing()  # the variables may change while the string stays
+                self._require_rehashing()  # a variable may change although the string does not
                 continue
 
             path = data_path_in(text)
             if path:
                 self.paths.append(path)
             else:
-                graph.strings_naming_nothing.add(text)  # to avoid looking for such a file again
+                known_to_name_nothing.add(text)
 
         if texts and len(self.paths) > MAX_PATHS:
             raise TooLarge(f"it refers to more than {MAX_PATHS:,} files")
@@ -781,27 +799,27 @@ class Hasher:
     # --- many values at once --------------------------------------------------------------------
 
     def _hash_batch(self, rows: Column, max_depth: int) -> bytes:
-        """Hash one batch of the items of a long collection.
+        """Hash one batch of the items of a long collection, reusing an earlier hash if possible.
 
-        Describing JSON-like rows is much slower than serializing them. So their hash is memoized,
-        with their serialized bytes as the key.
+        For JSON-like rows, serializing is much quicker than hashing. So we serialize them, and look
+        those bytes up among the batches that were hashed before.
         """
-
-        def compute_digest(hasher: Hasher) -> bytes:
-            nesting = Nesting(max_length=columns.MAX_COLUMN_LENGTH_PER_ROW * len(rows))
-            return digest_of(hasher._describe_column(rows, max_depth, nesting))
-
         containers = self._containers_if_memoizable(rows, max_depth)
-        if containers is None or not self._accept_plain_rows(rows, containers):
-            return compute_digest(self)
+        may_reuse_hash = containers is not None and self._accept_plain_rows(rows, containers)
+        if not may_reuse_hash:
+            return self._compute_batch_hash(rows, max_depth)
 
         # Use a fresh hasher, so that the hash does not depend on the objects seen before the rows.
         fresh_hasher = self._create_child(hash_by={})
         fresh_hasher._graph = _Graph()
         return remembered(
             lambda: [b"rows", columns.serialize_quickly(rows)],
-            lambda: compute_digest(fresh_hasher),
+            lambda: fresh_hasher._compute_batch_hash(rows, max_depth),
         )
+
+    def _compute_batch_hash(self, rows: Column, max_depth: int) -> bytes:
+        nesting = Nesting(max_length=columns.MAX_COLUMN_LENGTH_PER_ROW * len(rows))
+        return digest_of(self._describe_column(rows, max_depth, nesting))
 
     def _containers_if_memoizable(self, rows: Column, max_depth: int) -> Column | None:
         """Return the lists and dicts in JSON-like rows, or None if their hash is not to be kept."""
@@ -827,8 +845,13 @@ class Hasher:
     def _describe_column(self, items: Column, max_depth: int, nesting: Nesting) -> list[Any]:
         """Describe a list of values for hashing, in bulk where possible, since that is quicker.
 
-        The first item of the result is a tag that says which method was used. ``nesting`` limits
-        the size of the lists that nested values may be flattened into.
+        Args:
+            items: The values, such as the rows of a table, or one field of all those rows.
+            max_depth: How many more levels of nested objects may be described.
+            nesting: The lists that ``items`` was split from, and a limit on further splitting.
+
+        Returns:
+            A tag that names the method used, followed by that method's result.
         """
         if len(items) < MIN_ROWS:  # too few to gain anything from the bulk methods
             return ["few", *self._describe_items(items, max_depth)]
@@ -869,30 +892,44 @@ class Hasher:
             return None
 
         cls: Any = type(group[0])
-        are_records = is_record(cls)  # plain data objects, such as instances of a dataclass
-        max_column_length = nesting.max_length_for(group)
-        if are_records:
-            group_columns = self._split_records(group, max_column_length)
-        else:
-            group_columns = columns.split_into_columns(group, max_column_length)
+        if is_record(cls):  # a plain data class, such as a dataclass
+            return self._describe_records(group, max_depth, nesting)
+
+        group_columns = columns.split_into_columns(group, nesting.max_length_for(group))
         if group_columns is None:
             return None
 
         self._record_bulk_values(group)  # to notice if a mutable object occurs twice
         self._record_module(package_of(cls))
 
-        outer_context = self._context
-        if are_records:
-            class_description: str | list[Any] = self._describe_class(cls)
-            # The records' class decides whether their attributes are the user's or a library's.
-            self._context = self._context_inside(group[0])
-        else:
-            class_description = library_name(cls) or cls.__name__
-
-        description = ["group", class_description]
+        description: list[Any] = ["group", library_name(cls) or cls.__name__]
         inner_nesting = nesting.enter(group)
+        for column in group_columns:
+            description.append(self._describe_column(column, max_depth - 1, inner_nesting))
+        return description
+
+    def _describe_records(
+        self, records: Column, max_depth: int, nesting: Nesting
+    ) -> list[Any] | None:
+        """Describe many instances of one data class at once, by lists of all their attributes.
+
+        Return None if the instances must be described one by one instead.
+        """
+        record_columns = self._split_records(records, nesting.max_length_for(records))
+        if record_columns is None:
+            return None
+
+        cls: type = type(records[0])
+        self._record_bulk_values(records)  # to notice if a mutable object occurs twice
+        self._record_module(package_of(cls))
+        description: list[Any] = ["group", self._describe_class(cls)]
+
+        # The attributes count as the user's data or as a library's, depending on the class.
+        outer_context = self._context
+        self._context = self._context_inside(records[0])
         try:
-            for column in group_columns:
+            inner_nesting = nesting.enter(records)
+            for column in record_columns:
                 description.append(self._describe_column(column, max_depth - 1, inner_nesting))
         finally:
             self._context = outer_context
@@ -922,15 +959,11 @@ class Hasher:
         the instances must be hashed one by one after all.
         """
         cls: type = type(records[0])
-        has_type_arguments = cls.__dictoffset__ and _any_has_key(map(vars, records), ALIAS)
-        if has_type_arguments:  # as instances of ``Box[int]`` have
-            return None
-        has_too_many_items = issubclass(cls, dict | tuple) and sum(map(len, records)) > max_length
-        if has_too_many_items:
+        if not _may_be_split(records, max_length):
             return None
 
         try:
-            self._describe_class(cls)  # called only to find out whether it raises
+            self._describe_class(cls)  # raises if the class cannot be identified
             attribute_dicts, other_contents = states_of_records(records)
         except Exception:  # noqa: BLE001 - one by one, the other records can still be hashed
             return None
@@ -938,18 +971,18 @@ class Hasher:
         attribute_columns = columns.split_into_columns(attribute_dicts, max_length)
         if attribute_columns is None:
             return None
-        _lengths, names, _values = attribute_columns
 
         # Caches, such as cached properties, must be hashed apart from the other attributes.
-        has_internal_caches = bool(cache_roles(cls, tuple(dict.fromkeys(names))))
-        if has_internal_caches:
+        _lengths, names, _values = attribute_columns
+        distinct_names = tuple(dict.fromkeys(names))
+        if cache_roles(cls, distinct_names):
             return None
 
         # Without ``__eq__``, code can tell an object from an equal copy. So each object gets a
         # serial number, by which it is recognized if it occurs again.
         if is_compared_by_identity(cls):
-            may_be_sentinel = not all(attribute_dicts)  # an object without any attributes
-            if may_be_sentinel or not self._are_all_new(records):
+            all_have_attributes = all(attribute_dicts)  # an empty object may be a sentinel
+            if not (all_have_attributes and self._are_all_new(records)):
                 return None
             self._assign_numbers(records)
         return [*attribute_columns, other_contents]
@@ -1013,20 +1046,12 @@ class Hasher:
         ``name`` and ``value`` are those of the attribute that holds the cache. A dict of earlier
         results is queued item by item, and any other cache as a whole.
         """
-        is_not_loaded = value is None and role is not AttributeRole.CACHED_PROPERTY
-        if is_not_loaded:
-            return  # only a cached property can have None as its real result
-
-        # A dict's key is wrapped in a tuple, so that no key can be mistaken for `_WHOLE_ATTRIBUTE`.
-        keys_and_values: list[tuple[tuple[Any, ...], Any]]
-        is_dict_of_results = role is AttributeRole.MEMO and type(value) in _DICT_TYPES
-        if is_dict_of_results:
-            keys_and_values = [((key,), item) for key, item in list(value.items())]
-        else:
-            keys_and_values = [(_WHOLE_ATTRIBUTE, value)]
+        # For a cached property, None is a result. For any other cache, it means "not loaded yet".
+        if value is None and role is not AttributeRole.CACHED_PROPERTY:
+            return
 
         graph = self._graph
-        for key, item in keys_and_values:
+        for key, item in _entries_of_cache(role, value):
             entry = _DeferredEntry(graph.object_count, name, key, role, item, self._context)
             graph.deferred_cache_entries.append(entry)
 
@@ -1055,11 +1080,11 @@ class Hasher:
     def _add_cache_entry(
         self, deferred: _DeferredEntry, digest_without_caches: bytes, caches: _HashedCaches
     ) -> None:
-        """Hash one value that an object has cached, such as a cached property, into ``caches``.
+        """Hash one value that an object has cached, and add it to ``caches``.
 
-        The value normally goes into the key, because the program may have assigned it. But it stays
-        out if a cached function has caused it to be computed. Otherwise, calling ``f(order)`` would
-        change the key of the next ``f(order)``.
+        Say that ``order.total`` is a cached property. If the program has filled or assigned it, the
+        total belongs in the key of ``f(order)``. If ``f`` itself has filled it, the total must stay
+        out, or else the second ``f(order)`` would get another key than the first.
         """
         # Use a fresh hasher, so that this entry's hash does not depend on the other entries.
         child = self._create_child(self._hash_by)
@@ -1075,14 +1100,16 @@ class Hasher:
         caches.all_entries.update(fingerprint.cache_entries)  # it may have caches of its own
 
         filled_by_function = find_fill(entry_id, entry)
-        if filled_by_function is None:  # the program may have assigned it, so it goes into the key
-            caches.entries_in_key.append([entry_id, fingerprint.digest])
-            caches.first_error = caches.first_error or fingerprint.hashing_error
-            self._merge_child(child)
-        elif filled_by_function.replaced_digest:
-            # The function has overwritten an initial value, such as ``_is_loaded = False``. Use the
-            # hash of that initial value, so that the key stays the same.
-            caches.entries_in_key.append([entry_id, filled_by_function.replaced_digest])
+        if filled_by_function is not None:
+            # Keep the key as it was. If the function has overwritten an initial value, such as
+            # ``_is_loaded = False``, that takes the hash of the initial value.
+            if filled_by_function.replaced_digest:
+                caches.entries_in_key.append([entry_id, filled_by_function.replaced_digest])
+            return
+
+        caches.entries_in_key.append([entry_id, fingerprint.digest])
+        caches.first_error = caches.first_error or fingerprint.hashing_error
+        self._merge_child(child)  # take over the code and files that the value refers to
 
     def _hash_with_volatile_state(
         self, digest_without_caches: bytes, cache_entries: list[list[bytes]]
@@ -1093,7 +1120,7 @@ class Hasher:
         key. It is not in ``digest_without_caches``, because that hash serves to detect mutations.
         """
         graph = self._graph
-        caches = [cache_entries, graph.repeated_cache_owners] if cache_entries else []
+        caches = [cache_entries, graph.repeats_of_objects_with_caches] if cache_entries else []
         stream_offsets = [position.offset for position in graph.stream_positions]
         volatile_state = [
             caches,
@@ -1160,11 +1187,9 @@ class Hasher:
         try:
             components = list(split(value))
         except TypeError:  # for example, a data frame with a custom attribute
-            # Fall back to the object's pickled state, but not for a tensor: its pickle would also
-            # leave out data that matters, such as the autograd graph.
             if is_from_torch:
-                raise
-            return self._describe_object(value, max_depth)
+                raise  # a tensor's pickle omits data that matters, such as the autograd graph
+            return self._describe_object(value, max_depth)  # hash its pickled state instead
 
         digest = self._hash_separately(components, hash_by={})
         if type_name.startswith("scipy."):
@@ -1241,12 +1266,7 @@ class Hasher:
             return ["imported", exported_name]
 
         if cls is FunctionType:
-            # Inside an object such as a web request, a library's closure may refer to the whole
-            # application, which is too much to hash.
-            is_inside_library_object = self._context.possible_connection is not None
-            if is_inside_library_object and callables.is_library_closure(value):
-                raise TypeError(f"it holds the callback {value.__qualname__}")
-            return ["function", self._add_definition(value, callables.function_symbol(value))]
+            return self._describe_function(value)
 
         if cls in (MethodType, partial):
             return None  # these are described as objects, by their function and arguments
@@ -1256,6 +1276,15 @@ class Hasher:
         if not wrapped:
             return None
         return self._describe_wrapper(value, wrapped, max_depth)
+
+    def _describe_function(self, function: FunctionType) -> list[Any]:
+        """Describe a Python function by its name, and record it so that its code is hashed."""
+        # Inside an object such as a web request, a library's closure may refer to the whole
+        # application, which is too much to hash.
+        is_inside_library_object = self._context.possible_connection is not None
+        if is_inside_library_object and callables.is_library_closure(function):
+            raise TypeError(f"it holds the callback {function.__qualname__}")
+        return ["function", self._add_definition(function, callables.function_symbol(function))]
 
     def _describe_wrapper(self, wrapper: Any, wrapped: Any, max_depth: int) -> list[Any]:
         """Describe the object that a library's decorator, such as `numpy.vectorize`, returns.
@@ -1332,7 +1361,11 @@ class Hasher:
     # --- other objects --------------------------------------------------------------------------
 
     def _describe_object(self, value: Any, max_depth: int) -> Any:
-        """Describe an object that is neither a built-in container, nor an array, nor code."""
+        """Describe an object that is neither a built-in container, nor an array, nor code.
+
+        A few kinds of objects have their own rules, which are tried in turn. The rest are described
+        by their class and their attributes.
+        """
         cls: Any = type(value)
         if module_of(cls) in _TYPE_HINT_MODULES:  # it may be a type hint, such as ``list[int]``
             structure = type_structure(value)
@@ -1389,37 +1422,41 @@ class Hasher:
         return ["path", class_description, text, self.describe(extra_attributes, max_depth)]
 
     def _describe_special_instance(self, value: Any, max_depth: int) -> list[Any] | None:
-        """Describe a logger, lock, singleton, API client, or object whose identity matters.
-
-        Return None for any other object, which is described by its class and attributes instead.
+        """Describe an object whose attributes are not to be hashed as usual; None for any other.
 
         Raises:
-            TypeError: The object is a connection, in which something unhashable was found earlier.
+            TypeError: The object is a connection that has already failed to hash.
         """
         cls: type = type(value)
         if id(value) in self._connections:
             raise self._connections[id(value)].error
 
-        # A logger or a lock does not affect results, so it is skipped. But a lock inside a
-        # library's object is not: the error from hashing it shows that the object is a connection.
-        may_be_skipped = self._context.possible_connection is None
-        if may_be_skipped and only_logs_or_schedules(cls) and not is_user_code(cls):
+        # A logger or a lock does not affect results.
+        if only_logs_or_schedules(cls) and self._may_ignore_logger_or_lock(cls):
             return ["inert"]
 
-        # Inside a library's object, a global of a library, such as ``polars.col``, is only named.
-        if self._context.owned_by is not OwnedBy.USER:
-            singleton_name = self._singleton_name(value)
-            if singleton_name:
-                return ["imported", singleton_name]
+        # A library's object may refer to a global such as ``polars.col``, whose name is enough.
+        is_inside_library_object = self._context.owned_by is not OwnedBy.USER
+        singleton_name = self._singleton_name(value) if is_inside_library_object else None
+        if singleton_name:
+            return ["imported", singleton_name]
 
         # Without ``__eq__``, code can tell an object from an equal copy. So the object gets a
-        # serial number now, and its state is described once it comes out of the queue.
-        if is_compared_by_identity(cls) and value is not self._graph.dequeued:
+        # serial number, and is queued. It comes back here on its turn, to have its state hashed.
+        is_back_from_queue = value is self._graph.taken_from_queue
+        if is_compared_by_identity(cls) and not is_back_from_queue:
             return self._graph.enqueue(value, self._context)
 
+        # An HTTP API client is hashed by its settings alone.
         if may_be_client(cls) and holds_headers(value):
             return self._describe_api_client(value, max_depth)
         return None
+
+    def _may_ignore_logger_or_lock(self, cls: type) -> bool:
+        """Return whether a logger, lock or the like may be left out of the hash at this place."""
+        # We recognize a connection by its unhashable parts, so a lock inside one has to fail.
+        is_inside_possible_connection = self._context.possible_connection is not None
+        return not is_inside_possible_connection and not is_user_code(cls)
 
     def _describe_class_and_state(self, value: Any, max_depth: int) -> list[Any]:
         """Describe an object by its class, its attributes, and its type arguments if it has any."""
@@ -1433,13 +1470,13 @@ class Hasher:
         if type_hint:
             type_hint = self.describe(type_structure(type_hint), max_depth)
 
-        if state.is_read_directly or is_user_code(cls):
-            # Attributes say nothing about the class, so refuse a class that we cannot identify.
-            class_description = self._describe_class(cls)
-        else:
-            # The state came from a library's ``__reduce__``, which also names the object's
-            # constructor. That identifies the object, so any class will do.
+        # A library's ``__reduce__`` names the object's constructor, so the state already identifies
+        # the class. Otherwise `_describe_class` must identify it, and raises if it cannot.
+        is_state_from_library_pickle = not state.is_read_directly and not is_user_code(cls)
+        if is_state_from_library_pickle:
             class_description = self.describe_any_class(cls)
+        else:
+            class_description = self._describe_class(cls)
         return ["object", class_description, contents, type_hint]
 
     def _singleton_name(self, value: Any) -> str | None:
@@ -1575,19 +1612,10 @@ class Hasher:
     def _select_attributes(self, value: Any, state: State) -> dict[str, Any]:
         """Return the attributes of an object that belong in its hash, with credentials masked."""
         attrs = state.attrs
-        if self._context.owned_by is OwnedBy.DECORATOR:
-            # The object wraps a function, as `numpy.vectorize` does, so only its options matter. An
-            # attribute that is neither pickled nor simple is probably compiled code, so drop it.
-            attrs = {
-                name: attribute
-                for name, attribute in attrs.items()
-                if name not in state.names_not_in_pickle or _is_primitive_or_function(attribute)
-            }
-
-        untracked = self.scope.untracked  # the user's option, with entries like "Model.calls"
-        if untracked:
-            class_name = type(value).__name__
-            attrs = {name: attrs[name] for name in attrs if f"{class_name}.{name}" not in untracked}
+        if self._context.owned_by is OwnedBy.DECORATOR:  # an object such as a `numpy.vectorize`
+            attrs = _without_compiled_code(state)
+        if self.scope.untracked:  # the attributes that the user has excluded, like "Model.calls"
+            attrs = _without_untracked(attrs, type(value), self.scope.untracked)
 
         attrs = self._remove_caches(value, attrs)
         if any(map(may_hold_secret, attrs)):
@@ -1614,6 +1642,14 @@ def _may_apply_to_any(hash_by: HashBy, classes: Iterable[type]) -> bool:
         return True
 
 
+def _entries_of_cache(role: AttributeRole, cache: Any) -> list[tuple[tuple[Any, ...], Any]]:
+    """Return the keys and values in an internal cache. Only a dict of results has several."""
+    if role is AttributeRole.MEMO and type(cache) in _DICT_TYPES:
+        # Wrap each key in a tuple, so that no key can be mistaken for `_WHOLE_ATTRIBUTE`.
+        return [((key,), item) for key, item in list(cache.items())]
+    return [(_WHOLE_ATTRIBUTE, cache)]
+
+
 def _decorator_options_of(wrapper: Any) -> State:
     """Return the state of the object that a library's decorator has wrapped a function in.
 
@@ -1629,6 +1665,24 @@ def _decorator_options_of(wrapper: Any) -> State:
         if not is_internal:
             options[name] = value
     return state._replace(attrs=options)
+
+
+def _without_compiled_code(state: State) -> dict[str, Any]:
+    """Return the attributes of a decorator's object that may be its options.
+
+    An attribute that is neither pickled nor simple is probably compiled code, so it is dropped.
+    """
+    return {
+        name: attribute
+        for name, attribute in state.attrs.items()
+        if name not in state.names_not_in_pickle or _is_primitive_or_function(attribute)
+    }
+
+
+def _without_untracked(
+    attrs: dict[str, Any], cls: type, untracked: frozenset[str]
+) -> dict[str, Any]:
+    return {name: attrs[name] for name in attrs if f"{cls.__name__}.{name}" not in untracked}
 
 
 def _is_generated_for_user(cls: type) -> bool:
@@ -1648,6 +1702,17 @@ def _may_be_connection(value: Any) -> bool:
         return False
     # Callables and ML models also lack ``__eq__``, but their state must be hashed.
     return not (callable(value) or is_model(cls))
+
+
+def _may_be_split(records: Column, max_length: int) -> bool:
+    """Return whether instances of one data class are simple enough to be hashed in bulk."""
+    cls: type = type(records[0])
+    has_dict = cls.__dictoffset__ != 0
+    if has_dict and _any_has_key(map(vars, records), ALIAS):
+        return False  # an instance of ``Box[int]`` also needs its type argument hashed
+
+    has_too_many_items = issubclass(cls, dict | tuple) and sum(map(len, records)) > max_length
+    return not has_too_many_items
 
 
 def _extra_path_attributes(path: PurePath) -> dict[str, Any]:

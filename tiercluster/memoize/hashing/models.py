@@ -451,14 +451,16 @@ def _image_file_state(image: Any) -> State:
     attrs["filename"] = os.fsencode(image.filename)
 
     are_pixels_loaded = image._im is not None
-    if not are_pixels_loaded:
+    if not are_pixels_loaded:  # hash the file
         file_digest = _remember_unloaded(image, attrs).file_digest
         return State(attrs | exif, extras=(file_digest,))
 
     before_loading = _unloaded_images.get(id(image))
     if before_loading is not None and _still_matches_file(image, before_loading):
+        # Loading is the only change, so keep the earlier hash.
         return State(before_loading.attrs | exif, extras=(before_loading.file_digest,))
-    return State(attrs | exif, extras=(image.copy(),))  # the copy is hashed by its pixels
+
+    return State(attrs | exif, extras=(image.copy(),))  # a copy is hashed by its pixels
 
 
 def _remember_unloaded(image: Any, attrs: dict[str, Any]) -> _UnloadedImage:

@@ -204,8 +204,10 @@ def is_record(cls: type) -> bool:
         return False  # such a class is not hashed by its attributes
 
     builtin_base = native_base(cls)  # the nearest base class that is implemented in C
-    if cls in (dict, tuple) or builtin_base not in _RECORD_NATIVE_BASES:
-        return False
+    if cls in (dict, tuple):
+        return False  # only their subclasses can have attributes
+    if builtin_base not in _RECORD_NATIVE_BASES:
+        return False  # it may keep data in C, which its attributes do not show
     if derives_from(cls, "pydantic.main:BaseModel"):
         return True
     if builtin_base is object and not is_user_code(cls):
@@ -348,10 +350,8 @@ def _state_from_pickle_protocol(value: Any) -> State:
         return _state_of_global(value, name=reduced)
     reduction = _Reduction(*reduced[: len(_Reduction._fields)])  # further items are not state
 
-    # Some objects put ready-made pickles into their state. Those bytes differ among processes, so
-    # use the object's attributes instead.
-    parts = [*(reduction.arguments or ()), reduction.state]
-    if _has_no_native_data(base) and any(_is_pickle_data(part) for part in parts):
+    if _has_no_native_data(base) and _holds_nested_pickle(reduction):
+        # The bytes of a pickle differ among processes, so use the object's attributes instead.
         return State(_attributes(value), is_read_directly=True)
 
     # An object that pickles only its constructor's arguments may hide an open file or socket.
@@ -360,6 +360,12 @@ def _state_from_pickle_protocol(value: Any) -> State:
     if has_only_arguments:
         _refuse_if_holds_os_resource(value)
     return _state_from_reduction(value, library_class, reduction)
+
+
+def _holds_nested_pickle(reduction: _Reduction) -> bool:
+    """Return whether an object's ``__reduce__`` has put a ready-made pickle into its result."""
+    parts = [*(reduction.arguments or ()), reduction.state]
+    return any(map(_is_pickle_data, parts))
 
 
 def _nearest_library_class(cls: type) -> type:
@@ -444,11 +450,11 @@ def _reduce(library_class: Any, value: Any) -> Any:
         return registered_reducer(value)
 
     defines_reduce = _overrides(library_class, "__reduce__")
-    if defines_reduce and type(value) is not library_class:
-        # Skip ``__reduce_ex__``, which often calls ``self.__reduce__()``: the subclass's version.
-        return library_class.__reduce__(value)
+    is_subclass_instance = type(value) is not library_class
 
-    if _overrides(library_class, "__reduce_ex__"):
+    # ``__reduce_ex__`` often calls ``self.__reduce__()``, which the subclass may have overridden.
+    may_run_subclass_method = defines_reduce and is_subclass_instance
+    if not may_run_subclass_method and _overrides(library_class, "__reduce_ex__"):
         return library_class.__reduce_ex__(value, _PICKLE_PROTOCOL)
     if defines_reduce:
         return library_class.__reduce__(value)
@@ -505,7 +511,15 @@ def _attributes_missing_from_pickle(value: Any, pickled: Mapping[str, Any]) -> d
 
 
 def _may_affect_results(owner: type, name: str, value: Any) -> bool:
-    """Return whether to hash an attribute that the library's class ``owner`` does not pickle."""
+    """Return whether to hash an attribute that a library leaves out of an object's pickle.
+
+    We hash a library's object by its pickled state, but that may omit something that matters.
+
+    Args:
+        owner: The class of the library's object.
+        name: The attribute's name.
+        value: The attribute's value.
+    """
     cls: type = type(value)
     if cls in _FUNCTION_TYPES:
         return True  # the pickle may have only the function's name
@@ -515,13 +529,12 @@ def _may_affect_results(owner: type, name: str, value: Any) -> bool:
     if is_helper:
         return False
 
-    # Arrays and data frames are hashed this way only if they have an unexpected attribute. So any
-    # of their attributes may matter.
-    is_array_or_frame = bool(library_name(owner))
-    if is_array_or_frame:
+    # We get here for an array or data frame only if it has an unknown attribute, maybe this one.
+    owner_is_array_or_frame = bool(library_name(owner))
+    if owner_is_array_or_frame:
         return True
 
-    # Private attributes are left to `_data_missing_from_pickle`.
+    # Hash a public attribute. `_data_missing_from_pickle` decides about the private ones.
     return not name.startswith("_")
 
 
@@ -543,22 +556,23 @@ def _data_missing_from_pickle(
         return {}
 
     attrs = attributes(value)
-    missing_names = [name for name in attrs if hashed.get(name) is None and attrs[name] is not None]
-    if not missing_names:
+    names_not_hashed = [
+        name for name in attrs if attrs[name] is not None and hashed.get(name) is None
+    ]
+    if not names_not_hashed:
         return {}
 
     pickled_ids = _ids_of_pickled_objects(reduction, hashed)
-    skipped_names = set(cache_roles(cls, tuple(attrs)))  # caches differ among equal objects
-    if type(hashed.get("__dict__")) is dict:  # pydantic pickles its fields under this key
-        skipped_names.update(hashed["__dict__"])
+    cache_names = cache_roles(cls, tuple(attrs))
+    # A pydantic model pickles its fields in a nested dict, under the key "__dict__".
+    pydantic_fields = hashed["__dict__"] if type(hashed.get("__dict__")) is dict else {}
 
     missing_data = {}
-    for name in missing_names:
-        is_pickled_elsewhere = id(attrs[name]) in pickled_ids  # as under another name
-        if name in skipped_names or is_pickled_elsewhere:
-            continue
-        if _PROCESS_SPECIFIC_NAME.search(name):  # such as ``_pid`` or ``_fd``
-            continue
+    for name in names_not_hashed:
+        if name in pydantic_fields or id(attrs[name]) in pickled_ids:
+            continue  # it is in the pickle after all, in another place
+        if name in cache_names or _PROCESS_SPECIFIC_NAME.search(name):
+            continue  # a cache, or an attribute like ``_pid``, differs among equal objects
         if _holds_only_data(attrs[name], MAX_DATA_DEPTH):
             missing_data[name] = attrs[name]
     return missing_data

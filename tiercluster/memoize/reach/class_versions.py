@@ -65,12 +65,14 @@ class ClassVersions:
         return checks.member_guards.all_pass()
 
     def _choose_checks(self, classes: list[_TaggedClass], earlier_member_guards: Guards) -> _Checks:
-        """Decide how to check each class for changes from now on.
+        """Decide for each class whether to check it by its version tag, or member by member.
 
-        CPython gives a class a new *version tag* after any assignment to the class. So while the
-        tag is unchanged, comparing it is enough. Once it has changed, we have to compare the
-        class's members one by one, which is slower. ``earlier_member_guards`` does that for the
-        classes whose tags changed earlier.
+        CPython gives a class a new *version tag* after any assignment to the class. While the tag
+        is the original one, the class is unchanged. After that, only its members can tell.
+
+        Args:
+            classes: The classes that were checked by their tags so far.
+            earlier_member_guards: The checks for the members of all other classes.
         """
         member_guards = Guards()
         member_guards.extend(earlier_member_guards)

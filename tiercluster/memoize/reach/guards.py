@@ -118,23 +118,25 @@ class WeakGuards:
         self._weak_guards: Callable[[], Guards | None] = lambda: None
 
     def all_pass(self) -> bool:
-        """Return whether the variable is unchanged.
+        """Return whether a variable that holds a large value is unchanged.
 
-        The variable's guards refer to its large value. We hold them only weakly, so that the
-        program can free that value. The price is that any garbage collection may discard the
-        guards, and we then have to create them again.
+        Ordinary guards would keep that value in memory, so we hold them by a weak reference. If a
+        garbage collection has discarded them, we hash the variable again and create new ones.
         """
         guards = self._weak_guards()
         if guards is not None:
             return guards.all_pass()
 
-        # The guards were discarded. Hash the variable again, and get new guards if it is unchanged.
-        renewed = self._renew()
-        if renewed is None:
-            return False  # the hash has changed
+        return self._renew_guards()
+
+    def _renew_guards(self) -> bool:
+        """Hash the variable again. If it is unchanged, keep its new guards and return True."""
+        guards = self._renew()
+        if guards is None:
+            return False
 
         # With only a weak reference, the new guards would be freed at once. So make them refer to
         # themselves, which keeps them alive until the next garbage collection.
-        renewed.expect(lambda: renewed, renewed)
-        self._weak_guards = ref(renewed)
+        guards.expect(lambda: guards, guards)
+        self._weak_guards = ref(guards)
         return True

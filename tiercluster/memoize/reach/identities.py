@@ -137,24 +137,33 @@ def find_shared_objects(
 
     ``uses`` tells how the call's code can test identity, and has the variables of that code.
     """
-    # Find the objects in the arguments whose identity the code can test.
     uses_is_or_id = any(use.uses_is_or_id for use in uses)
-    if uses_is_or_id:  # these work on any object, at any depth
+    if uses_is_or_id:
+        # These tests work on any object in the arguments, at any depth.
         positions = _Objects(arguments, hash_by).positions_by_id
-    else:  # ``==`` tests identity only for a class without ``__eq__``
-        classes = set[type]().union(*(use.classes_without_eq for use in uses))
-        positions = {id(arg): index for index, arg in enumerate(arguments) if type(arg) in classes}
+    else:
+        positions = _positions_of_arguments_without_eq(arguments, uses)
     if not positions:
         return []
 
     shared: list[Any] = _find_in_variables(positions, uses)
 
-    # Look for a call like ``f(a, a)``. The arguments' hashes show that only if ``a`` is mutable.
+    # Also tell ``f(a, a)`` from ``f(a, b)``, whose hashes may be equal if ``a`` is immutable.
     argument_positions = [positions[id(arg)] for arg in arguments if id(arg) in positions]
     has_repeated_argument = len(set(argument_positions)) < len(argument_positions)
     if uses_is_or_id and has_repeated_argument:
         shared.append(argument_positions)
     return shared
+
+
+def _positions_of_arguments_without_eq(
+    arguments: Sequence[Any], uses: Sequence[IdentityUse]
+) -> dict[int, int]:
+    """Return the position, by id, of each argument that even ``==`` compares by identity."""
+    classes_without_eq = {cls for use in uses for cls in use.classes_without_eq}
+    return {
+        id(arg): index for index, arg in enumerate(arguments) if type(arg) in classes_without_eq
+    }
 
 
 def _find_in_variables(
@@ -188,18 +197,23 @@ def _uses_is_or_id(function: FunctionType) -> bool:
     for dotted_name in _identity_operands(function.__code__):  # such as ("Color", "RED")
         if not dotted_name:
             return True  # a call of `id`, or an operand that is not a global, and may be anything
-
-        name, *attribute_path = dotted_name
-        global_value = function.__globals__.get(name, vars(builtins).get(name, MISSING))
-        is_library = type(global_value) is ModuleType and not is_user_code(global_value)
-        is_enum = issubclass(type(global_value), type) and issubclass(global_value, Enum)
-        if is_library or is_enum:
-            continue  # ``pandas.NA`` and ``Color.RED`` exist only once
-
-        operand = static_attribute(global_value, attribute_path)
-        if operand is MISSING or not _is_identified_by_hash(type(operand)):
+        if _may_have_copies(dotted_name, function.__globals__):
             return True
     return False
+
+
+def _may_have_copies(dotted_name: Sequence[str], namespace: dict[str, Any]) -> bool:
+    """Return whether another object may have the same hash as a global like ``config.DEFAULT``."""
+    name, *attribute_path = dotted_name
+    global_value = namespace.get(name, vars(builtins).get(name, MISSING))
+
+    is_library = type(global_value) is ModuleType and not is_user_code(global_value)
+    is_enum = issubclass(type(global_value), type) and issubclass(global_value, Enum)
+    if is_library or is_enum:
+        return False  # ``pandas.NA`` and ``Color.RED`` exist only once
+
+    value = static_attribute(global_value, attribute_path)
+    return value is MISSING or not _is_identified_by_hash(type(value))
 
 
 @lru_cache(MAX_CODES)

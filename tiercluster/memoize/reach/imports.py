@@ -289,13 +289,18 @@ class _EarlyImporter:
     def _resolve_import(
         self, statement: Import, namespace: dict[str, Any], *, always_happens: bool
     ) -> Any:
-        """Run an import statement if that is safe, and return the value that it would assign.
+        """Run an import statement ahead of a call if that is safe, and return what it would assign.
 
-        We import a module only if it is the user's own, the ``untracked`` option does not exclude
-        it, and the real call would certainly import it too. Otherwise we use the module only if it
-        is already loaded. Return None if the value is not available.
+        It is safe if the module is the user's own, is not excluded by ``untracked``, and would
+        certainly be imported by the call. Any other module is used only if it is already loaded.
 
-        ``namespace`` holds the globals of the code that has the statement.
+        Args:
+            statement: The import statement.
+            namespace: The globals of the code that has the statement.
+            always_happens: Whether every call of the cached function runs the statement.
+
+        Returns:
+            The imported module or value, or None if it is not available.
         """
         try:
             name = absolute_name(statement, namespace)  # the statement may be a relative import

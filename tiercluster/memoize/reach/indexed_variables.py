@@ -71,17 +71,11 @@ class IndexedVariables:
         self.reach = reach
         self._extended_reaches: Recent[Hashable, Reach] = Recent(MAX_REMEMBERED_PARTS)
 
-        # ``documents[n].title`` and ``documents[n].text`` select the same item, ``documents[n]``.
-        # So group the chains of lookups by that prefix, and give each group one cache.
-        self._item_caches: list[_ItemCache] = []
-        for symbol, variable in reach.indexed_variables.items():
-            chains_by_prefix = defaultdict[LookupChain, set[LookupChain]](set)
-            for lookup_chain in sorted(variable.argument_chains, key=format_chain):
-                chains_by_prefix[up_to_last_argument(lookup_chain)].add(lookup_chain)
-            for prefix, lookup_chains in chains_by_prefix.items():
-                self._item_caches.append(
-                    _ItemCache(reach, symbol, prefix, frozenset(lookup_chains))
-                )
+        self._item_caches = [
+            _ItemCache(reach, symbol, prefix, frozenset(lookup_chains))
+            for symbol, variable in reach.indexed_variables.items()
+            for prefix, lookup_chains in _group_by_item(variable.argument_chains).items()
+        ]
 
     def select(self, arguments: Mapping[str, Any]) -> SelectedInputs:
         """Hash the items of variables that a call's arguments select.
@@ -146,12 +140,12 @@ class IndexedVariables:
                     definitions[site] = SelectedDefinition(definition, variable.context)
 
         if not whole_variables and not definitions:
-            return self.reach, {}
+            return self.reach, {}  # the usual case: the items are only data
 
         # All additions together go into the key as one hash, under one name.
-        extended = self._get_extended_reach(definitions, frozenset(whole_variables))
-        symbol = _symbol_for_extension(definitions, whole_variables)
-        return extended, {symbol: self._hash_extension(extended, definitions)}
+        with_additions = self._get_extended_reach(definitions, frozenset(whole_variables))
+        name_in_key = _symbol_for_extension(definitions, whole_variables)
+        return with_additions, {name_in_key: self._hash_extension(with_additions, definitions)}
 
     def _get_extended_reach(
         self,
@@ -191,6 +185,14 @@ def _symbol_for_extension(
     code_symbols = {Symbol(SymbolKind.CODE, site.part) for site in sites}
     first, *others = sorted({*code_symbols, *whole_variables})
     return Symbol(first.kind, " and ".join([first.name, *others]))
+
+
+def _group_by_item(lookup_chains: Collection[LookupChain]) -> dict[LookupChain, set[LookupChain]]:
+    """Group lookups such as ``[n].title`` and ``[n].text`` by the item that they read, ``[n]``."""
+    chains_by_item = defaultdict[LookupChain, set[LookupChain]](set)
+    for lookup_chain in sorted(lookup_chains, key=format_chain):
+        chains_by_item[up_to_last_argument(lookup_chain)].add(lookup_chain)
+    return chains_by_item
 
 
 class _CachedItem(NamedTuple):
@@ -248,9 +250,8 @@ class _ItemCache:
         The hash from an earlier call is reused if the item is unchanged. Return None if the item
         cannot be hashed apart from the rest of its variable.
         """
-        # An expression such as ``tables[name][row]`` has several arguments as keys. The cache is
-        # tried after each of them: if ``tables[name]`` is an array, for example, then it was
-        # hashed whole, and cached without ``row``.
+        # For ``tables[name][row]``, look in the cache under ``(name,)``, and then ``(name, row)``.
+        # The shorter key is used if all of ``tables[name]`` had to be hashed, as an array has to.
         selecting_arguments = {}
         cache_key: tuple[Any, ...] = ()
         for name in self._parameters:
@@ -280,15 +281,12 @@ class _ItemCache:
             The hashed item. None if it cannot be hashed apart from the rest of its variable.
         """
         selection = self._select(arguments)
-        hashed_item = self._hash_if_separable(selection, arguments)
+        hashed_item = self._hash_item_alone(selection, arguments)
 
-        # If the program later deletes a large item, our cache must let go of it too. So note the
-        # ids of its values, which will show whether the item is still in its variable.
-        is_small = hashed_item is not None and selection.has_only_small_primitives
-        if is_small:
-            value_ids = None  # keeping the item costs nothing, so it is never checked
-        else:
-            value_ids = [id(value) for value in selection.values]
+        # The cache keeps the item alive, so it must drop a large item once the program has deleted
+        # it. Comparing these ids later shows whether the variable still has the item.
+        is_cheap_to_keep = hashed_item is not None and selection.has_only_small_primitives
+        value_ids = None if is_cheap_to_keep else [id(value) for value in selection.values]
 
         # For ``tables[name][row]``, we may have hashed all of ``tables[name]``. The same hash is
         # then right for every ``row``, so leave the unused arguments out of the cache key.
@@ -327,20 +325,24 @@ class _ItemCache:
             del items[oldest_key]
         self._cached_items = items
 
-    def _hash_if_separable(
-        self, selection: Selection, arguments: Mapping[str, Any]
-    ) -> Reach | None:
-        """Hash an item such as ``documents[3]`` without the rest of its variable, if that is safe.
+    def _hash_item_alone(self, item: Selection, arguments: Mapping[str, Any]) -> Reach | None:
+        """Hash an item such as ``documents[3]`` without the rest of its variable.
 
-        It is safe for plain data, such as numbers and lists. An item may also have been plain data
-        until the cached function changed it, for example by loading a model into it. Return None
-        for any other item, so that the whole variable is hashed instead.
+        Args:
+            item: The values that the code reads of the item.
+            arguments: The call's arguments that select the item.
+
+        Returns:
+            The item's hash, with the code and files that the item refers to. None if that is not
+            enough, and the caller must hash the whole variable.
         """
         hashed_item: Reach | None
-        if selection.has_only_small_primitives or self._is_separable_from_container(selection):
+        is_plain_data = item.has_only_small_primitives or self._is_independent_of_container(item)
+        if is_plain_data:
             hashed_item = self._function_reach.hash_selected_part(self._variable, arguments)
         else:
-            hashed_item = self._hash_if_changed_by_function(selection, arguments)
+            # If the function itself has loaded a model into the item, its key must not change.
+            hashed_item = self._hash_if_changed_by_function(item, arguments)
         if hashed_item is None:
             return None
 
@@ -367,7 +369,7 @@ class _ItemCache:
             return None  # it was some other code that made the change
         return hashed_item
 
-    def _is_separable_from_container(self, selection: Selection) -> bool:
+    def _is_independent_of_container(self, selection: Selection) -> bool:
         """Return whether selected values can be hashed apart from the rest of their container.
 
         They must hold nothing that is callable or compared by identity. They must also be small,

@@ -136,11 +136,12 @@ def find_lazy_loads(
     """
     lazy_loads = []
     for part in _changed_parts(before, after):  # the name of an attribute, or WHOLE_VARIABLE
-        was_filled = after[part].has_grown_since(before.get(part))
-        if part is WHOLE_VARIABLE and not was_filled:
-            # A dict that gains only numbers or strings may still be a table of earlier results.
-            was_filled = _is_growing_memo(variable, before[part], after[part], functions)
-        if not was_filled:
+        # Loading only adds something. A dict that has gained only numbers or strings counts too, if
+        # the code uses it as a table of earlier results.
+        has_grown = after[part].has_grown_since(before.get(part))
+        if not has_grown and part is WHOLE_VARIABLE:
+            has_grown = _is_growing_memo(variable, before[part], after[part], functions)
+        if not has_grown:
             return []  # the run has replaced or removed something
 
         name = part or variable
@@ -178,19 +179,19 @@ def _find_loaders(
 ) -> list[FunctionType]:
     """Return the functions that load the variable or attribute ``name`` on first use.
 
-    Such a loader is a `cached_property`, or it writes the value only after a check such as
-    ``if _model is None``. The value must not depend on the loader's arguments. If it does, the
-    first call decides what all later calls get, so the value is real state, and the list is empty.
+    Such a loader is a `cached_property`, or has code like ``if _model is None: _model = load()``.
+    The list is empty if the value depends on a function's arguments, as in ``_model = load(name)``.
     """
-    writers = [function for function in functions if _writes_to(name, function.__code__)]
-
     # If a `cached_property` has made the value, the snapshot has that property's function.
     loaders = [function for function in functions if function is snapshot.property_function]
+
+    writers = [function for function in functions if _writes_to(name, function.__code__)]
     for writer in writers:
-        if _stores_varying_argument(writer, name, functions):
-            if writer.__code__.co_name == "__init__":
-                continue  # a constructor only sets the initial value
-            return []  # the value is real state, so nothing counts as its loader
+        depends_on_arguments = _stores_varying_argument(writer, name, functions)
+        if depends_on_arguments and writer.__code__.co_name == "__init__":
+            continue  # a constructor only sets the initial value
+        if depends_on_arguments:
+            return []  # the first call decides what all later calls get, so this is real state
 
         if _is_written_after_check(writer, functions):
             loaders.append(writer)

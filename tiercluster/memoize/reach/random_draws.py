@@ -110,11 +110,12 @@ def generators_seeded_first(function: Any) -> set[str]:
 
 
 def _certain_library_calls(function: Any, remaining_depth: int) -> Iterator[str | None]:
-    """Yield the library functions that every run of a function calls, in order, by name.
+    """Yield the names of the library functions that a function calls, in order.
 
-    The caller wants to know whether ``random.seed`` comes before any random number is taken. So we
-    yield None wherever a number might be taken unnoticed, such as at a call under an ``if``. The
-    user's helper functions are searched too, down to ``remaining_depth`` levels.
+    For ``random.seed(0); x = random.random()``, yield "random.seed" and then "random.random".
+    Yield None for a call that we are unsure about, such as one under an ``if``.
+
+    The calls in the user's helper functions are included, down to ``remaining_depth`` levels.
     """
     if type(function) is not FunctionType or remaining_depth == 0:
         yield None

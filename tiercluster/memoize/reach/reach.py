@@ -269,11 +269,11 @@ class Reach(Findings):
         return accept_harmless_changes(before=self, after=after_run)
 
     def adds_only_constants(self, earlier: Sequence[Reach], old_modules: Collection[int]) -> bool:
-        """Return whether the modules that a call has just imported add only constants to its key.
+        """Return whether the inputs that a run has added, by importing modules, were constant.
 
-        If a cached function imports a module while it runs, we can hash that module only after the
-        run. That is safe only if the hashes show what the run has seen. So none of the inputs that
-        are new in this object may have changed during the run.
+        If a cached function imports a module while it runs, we can hash that module only
+        afterwards. This object has those later hashes. They are right for the result only if the
+        module's variables still have the values that the run saw.
 
         Args:
             earlier: The call's code and variables, as they were found before the run.
@@ -437,16 +437,23 @@ def _run_walk(origin: Origin, variables_to_revert: frozenset[VariableId], labels
         retry = origin._replace(large_packages=error.large_packages, earlier_work=walk.work)
         return _build_reach(retry, variables_to_revert)
 
-    digests = {str(symbol): digest for symbol, digest in result.digests_by_symbol.items()}
+    result.digests_by_label = _digests_by_label(result, walk, variables_to_revert)
+    result.digest = digest_of(sorted(result.digests_by_label.items()))
+    result.work = walk.work
+    return result
+
+
+def _digests_by_label(
+    result: Reach, walk: Walk, variables_to_revert: frozenset[VariableId]
+) -> dict[str, bytes]:
+    """Return the hashes that a finished walk has found, by their names in the key."""
     if walk.has_found_script_copies:
         # cloudpickle has made copies of some of the script's functions. The key must be the same as
         # without them, so count equal copies only once, if that is possible.
-        digests = _merge_copies(origin, variables_to_revert) or digests
-
-    result.digests_by_label = digests
-    result.digest = digest_of(sorted(digests.items()))
-    result.work = walk.work
-    return result
+        merged_digests = _merge_copies(result.origin, variables_to_revert)
+        if merged_digests:
+            return merged_digests
+    return {str(symbol): digest for symbol, digest in result.digests_by_symbol.items()}
 
 
 def _hash_primitive_item(origin: Origin, item: ArgumentLookup) -> Reach | None:
@@ -456,10 +463,10 @@ def _hash_primitive_item(origin: Origin, item: ArgumentLookup) -> Reach | None:
     item needs that search after all.
     """
     variable = item.variable.ref
-    options = variable.context.tracking
-    writers = item.function_reach.writes.functions_changing.get(variable.name)
-    if writers or options.decorator_hash_rules:
-        return None  # the function changes the variable, or the user has rules for hashing
+    is_changed_by_function = bool(item.function_reach.writes.functions_changing.get(variable.name))
+    has_custom_hash_rules = bool(variable.context.tracking.decorator_hash_rules)
+    if is_changed_by_function or has_custom_hash_rules:
+        return None
 
     selection = variable.select(item.variable.lookup_chains, item.arguments)
     if not selection.has_only_small_primitives:

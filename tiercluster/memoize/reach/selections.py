@@ -15,14 +15,14 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import is_user_code
-from tiercluster.memoize.code.variable_uses import Lookup, LookupChain
+from tiercluster.memoize.code.variable_uses import Lookup, LookupChain, Selector
 from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS, SLICE_CHARS
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.hashing.states import is_compared_by_identity
 from tiercluster.values.classes import derives_from
 
 from .guards import Guards
-from .lookups import Accessor, find_plain_lookup, is_library_object, user_defines_any
+from .lookups import Accessor, PlainLookup, find_plain_lookup, is_library_object, user_defines_any
 from .variables import MISSING
 
 WHOLE: Final[frozenset[LookupChain]] = frozenset([()])  # the empty chain selects all of it
@@ -95,9 +95,9 @@ class Selection:
         self.arguments_used = 0  # how many arguments have served as keys
         self.guards = Guards()
 
-        # How each chain has ended, such as after how many lookups. That is hashed with the values.
+        # How far each chain got. A missing key or an early stop must change the hash too.
         self._chain_endings: list[int | list[str] | None] = []
-        self._item_identity: tuple[Any, ...] = ()  # tells which item the arguments have selected
+        self._item_identity: tuple[Any, ...] = ()  # the keys used, or the id of the item found
 
         # The order of the chains affects the hash, so it must be the same in every process.
         ordered_chains = (
@@ -133,19 +133,18 @@ class Selection:
 
         for selector in lookup_chain:
             # 1. Find a way to make this lookup without running any code.
-            lookup = find_plain_lookup(value, selector)
-            if lookup is None or self._has_hash_by_rule(value):
+            lookup = self._find_lookup(value, selector)
+            if lookup is None:
                 break
 
-            # 2. Find the key.
-            if not selector.key_is_variable:  # a literal key, as in ``rates["EU"]``
-                key = selector.key
-            elif self._arguments is not None:  # a parameter as the key, as in ``rates[country]``
+            # 2. Find the key, which is a literal (``rates["EU"]``) or an argument.
+            key = selector.key
+            if selector.key_is_variable:
+                if self._arguments is None:  # there is no call yet to supply the argument
+                    self._stop_at_argument(lookup_chain, steps, value)
+                    return
                 key = self._arguments[selector.key]
                 self._record_argument_lookup(value)
-            else:  # a parameter as the key, but there is no call yet to supply its value
-                self._stop_at_argument(lookup_chain, steps, value)
-                return
 
             # 3. Get the item or attribute.
             is_invalid_index = type(value) in (list, tuple) and not hasattr(key, "__index__")
@@ -165,8 +164,16 @@ class Selection:
 
         self._stop_at_value(lookup_chain, steps, value)
 
-    def _has_hash_by_rule(self, value: Any) -> bool:
-        return type(value) not in (dict, list, tuple) and isinstance(value, self._hash_by_classes)
+    def _find_lookup(self, container: Any, selector: Selector) -> PlainLookup | None:
+        """Return a way to make a lookup without running any code, or None if there is none."""
+        lookup = find_plain_lookup(container, selector)
+        if lookup is None:
+            return None
+
+        # An object with a ``hash_by`` rule has to be hashed whole, by that rule.
+        is_builtin = type(container) in (dict, list, tuple)
+        has_hash_by_rule = not is_builtin and isinstance(container, self._hash_by_classes)
+        return None if has_hash_by_rule else lookup
 
     def _record_argument_lookup(self, container: Any) -> None:
         if self.arguments_used == 0:
@@ -217,14 +224,14 @@ class Selection:
             self.needs_whole_variable = True
             return
 
-        # If the last step was an attribute such as ``.name``, remember that name too.
-        last_selector = lookup_chain[len(steps) - 1]
-        is_attribute = last_selector.lookup is Lookup.ATTRIBUTE
-        self.attribute_names.append(steps[-1].key if is_attribute else None)
+        # The name of an attribute such as ``.path`` is a hint that its value may be a file name.
+        last_lookup = lookup_chain[len(steps) - 1].lookup
+        attribute_name = steps[-1].key if last_lookup is Lookup.ATTRIBUTE else None
+        self.attribute_names.append(attribute_name)
 
         # The item alone is not enough if code may test its identity: ``models["a"] is default``.
-        made_all_steps = len(steps) == len(lookup_chain)
-        if made_all_steps and _identity_matters(value, steps):
+        made_all_lookups = len(steps) == len(lookup_chain)
+        if made_all_lookups and _identity_matters(value, steps):
             self.needs_whole_variable = True
 
 

@@ -261,16 +261,13 @@ class _Summarizer:
 
         is_definition = issubclass(cls, (FunctionType, type, ModuleType))
         package = user_package_of(value if is_definition else cls)  # None for a library
-        is_in_package = package == self._package
-
-        # A rough summary is not enough for the user's other code, a cached function or a path.
-        is_other_user_code = package is not None and not is_in_package
-        if is_other_user_code or issubclass(cls, (StandsFor, PurePath)):
+        if self._needs_full_hash(cls, package):
             return self._hash_in_full_later(value)
 
         if package is None:  # record which library the value comes from
             self._summary.module_names.add(_defining_module_of(value))
 
+        is_in_package = package == self._package
         if issubclass(cls, ModuleType):
             return self._describe_module(value, is_in_package=is_in_package)
         if is_in_package and _rewrites_itself(value):
@@ -280,6 +277,11 @@ class _Summarizer:
         if is_definition:
             return self._describe_definition(name, value, max_depth, is_in_package=is_in_package)
         return self._describe_instance(name, value, max_depth)
+
+    def _needs_full_hash(self, cls: type, user_package: str | None) -> bool:
+        """Return whether a value is the user's other code, a cached function or a path."""
+        is_other_user_code = user_package is not None and user_package != self._package
+        return is_other_user_code or issubclass(cls, (StandsFor, PurePath))
 
     def _link_if_other_global(self, value: Any) -> str | None:
         """Return the name of a definition that is another global of the package, and link to it.
@@ -344,9 +346,13 @@ class _Summarizer:
         if cls in SCALARS or cls is range or issubclass(cls, (Number, str)):
             return repr(value)
 
-        # The user's own objects. The attributes of an immutable one are only caches, so skip them.
+        return self._describe_other_object(name, value, max_depth)
+
+    def _describe_other_object(self, name: str, value: Any, max_depth: int) -> Any:
+        """Describe the contents of an object that is not a collection, wrapper or simple value."""
+        cls: type = type(value)
         is_user_object = user_package_of(cls) is not None
-        if is_user_object and _is_immutable(cls):
+        if is_user_object and _is_immutable(cls):  # its attributes are only caches, so skip them
             return self._describe_by_name(name, value, max_depth)
         if is_user_object or cls.__name__ in _RECORD_CLASSES:
             return self._describe_attributes(value, max_depth)
@@ -361,7 +367,8 @@ class _Summarizer:
         base: Any = next(builtin for builtin in _COLLECTIONS if issubclass(cls, builtin))
         entries = self._watch_entries(value, base)  # each is ``(key, value)`` or ``(item,)``
 
-        # We take a dict nested in a private global for a lookup table that the package has built.
+        # A dict inside a private global, as in ``_registry["units"]``, is usually a lookup table
+        # that the package has built for itself.
         is_lookup_table = base is dict and self._is_inside_private_global(name)
         if is_lookup_table and cls is defaultdict:
             # Merely reading a defaultdict adds empty values, which must not change the hash.
@@ -823,16 +830,19 @@ def _readable_globals(
 ) -> Iterator[tuple[str, Any]]:
     """Yield the name and value of each global in one module that a function may read.
 
-    Usually these are the globals among ``names``, the names that occur in the function's code. Code
-    that calls ``globals()`` or the like may read all of them. ``guards`` then receives a check that
-    fails when the module gains a global.
+    Args:
+        module: The module's globals, and whether the function may read even those that it does not
+            name, as through ``globals()``.
+        names: The names that occur in the function's code.
+        guards: Receives a check that fails if the function could read a newly added global.
     """
     namespace = module.namespace
-    resolve_lazy_imports(namespace, list(namespace) if module.may_read_all else names)
     if module.may_read_all:
+        resolve_lazy_imports(namespace, list(namespace))
         guards.watch_contents(namespace)
         candidates: Collection[str] = list(namespace)
     else:
+        resolve_lazy_imports(namespace, names)
         candidates = namespace.keys() & names
 
     is_package = "__path__" in namespace
@@ -881,13 +891,16 @@ def _is_bookkeeping(cls: type, name: str, member: Any) -> bool:
         return is_generated_member(cls, name, member)
 
     is_plain_data = type(member) in PRIMITIVES or type(member) in _COLLECTIONS
-    if not is_plain_data:
-        is_special_dict = issubclass(type(member), dict)  # such as an LRU cache
-        return is_special_dict and _is_immutable(cls)
+    if is_plain_data:
+        is_private = name.startswith("_")  # public data is a setting
+        return is_private and _is_private_data_bookkeeping(cls, name)
 
-    if not name.startswith("_"):
-        return False  # public data is a setting
+    is_special_dict = issubclass(type(member), dict)  # such as an LRU cache of instances
+    return is_special_dict and _is_immutable(cls)
 
+
+def _is_private_data_bookkeeping(cls: type, name: str) -> bool:
+    """Guess whether a class's private number or collection is a counter or a cache."""
     has_immutable_instances = _is_immutable(cls) or issubclass(cls, Enum)
     is_named_like_counter = bool(_COUNTER_NAME.fullmatch(name))  # such as "_count"
     return has_immutable_instances or is_named_like_counter

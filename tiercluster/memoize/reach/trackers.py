@@ -134,18 +134,19 @@ def _uses_of_self(method: Any) -> list[Use] | None:
 
 
 def _is_harmless(use: Use, method: FunctionType) -> bool:
-    """Return whether a method's use of a variable other than ``self`` cannot leak any state."""
+    """Return whether a method's use of a variable other than ``self`` has no outside effect."""
     if use.access is Access.WRITE:
         # Assigning a local variable is harmless, unlike assigning a global, attribute or item.
         return not use.is_global and not use.assigned_part
     if use.is_global:
         return _is_harmless_global(method.__globals__.get(use.name, MISSING), use)
 
-    # Reading an argument is harmless, but calling one of its methods may change it.
-    read_only_members = {SUBSCRIPT, "get"}  # ``x[key]`` and ``x.get(key)``
-    accessed_members = set(use.attribute_path) - read_only_members
+    # This is an argument or another local variable. Reading it is harmless, but calling one of its
+    # methods may change it, unless that is only ``x[key]`` or ``x.get(key)``.
+    members_used = set(use.attribute_path) - {SUBSCRIPT, "get"}
     called_methods = _called_methods(method.__code__)
-    return not any(member in called_methods for member in accessed_members)
+    calls_method = any(member in called_methods for member in members_used)
+    return not calls_method
 
 
 def _is_harmless_global(value: Any, use: Use) -> bool:

@@ -139,8 +139,13 @@ class VariableHasher(Hasher):
             # The value as a whole is unhashable, so hash only its class.
             return self._fingerprint_class_only(value)
 
-        # Objects may have internal caches, such as cached properties. If one of those cannot be
-        # hashed, the base class returns the error instead of raising it. Treat it like any other.
+        if fingerprint.hashing_error or fingerprint.cache_entries:  # as for a cached property
+            self._check_internal_caches(value, fingerprint)
+        return fingerprint._replace(hashing_error="")
+
+    def _check_internal_caches(self, value: Any, fingerprint: Fingerprint) -> None:
+        """Handle the caches that were found inside a value, such as its cached properties."""
+        # If a cache cannot be hashed, the base class returns the error instead of raising it.
         cache_error = fingerprint.hashing_error
         if cache_error and not self._tolerate_error(TypeError(cache_error), value):
             raise TypeError(cache_error)
@@ -148,7 +153,6 @@ class VariableHasher(Hasher):
         if fingerprint.cache_entries:
             # Our quick checks for changes cannot see into those caches, so hash at each call.
             self.needs_rehashing = True
-        return fingerprint._replace(hashing_error="")
 
     def _fingerprint_class_only(self, value: Any) -> Fingerprint:
         self.definitions.clear()
@@ -290,10 +294,10 @@ class VariableHasher(Hasher):
         is_watched = self._try_to_watch_object(value)
         description = super()._describe_object(value, max_depth)
 
-        # The base class may queue an object for later, and describe it as ["number", n] for now.
-        is_postponed = description[0] == "number"
-        if is_postponed:
-            return description  # this method will run again for the object
+        # The base class may only queue the object, and return its serial number: ["number", n].
+        is_only_queued = description[0] == "number"
+        if is_only_queued:
+            return description  # this method runs again when the object's turn comes
 
         if not is_watched or is_proxy(cls):  # a proxy's real state is in some other object
             self._handle_unwatchable_part()

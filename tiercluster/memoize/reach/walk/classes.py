@@ -127,7 +127,7 @@ class ClassAnalyzer:
         base_libraries: Collection[str],
         field_libraries: Collection[str],
     ) -> None:
-        """Add one member of a class to the cache key, unless it is only bookkeeping.
+        """Add one method or attribute of a class to the cache key, unless it is only bookkeeping.
 
         Args:
             variable: The member's name and content.
@@ -135,20 +135,24 @@ class ClassAnalyzer:
             base_libraries: The libraries that the class inherits from.
             field_libraries: Those that have put fields into the class, such as an ORM's columns.
         """
-        name = variable.name
         package = package_of_member(member)
 
-        # A library's base class may keep private data in the class, such as an ORM's ``_meta``. The
-        # database that this data connects to can affect results, so always hash that much.
-        is_library_metadata = name.startswith("_") and package in base_libraries
+        # An ORM's base class keeps private data, such as ``_meta``, in the user's class. That data
+        # may hold a database connection, which always affects results.
+        is_library_metadata = variable.name.startswith("_") and package in base_libraries
         if is_library_metadata:
             self._add_connections_in(member, variable)
 
         if package is not None and package in field_libraries:  # a field, like ``Column(String)``
             self._report_unhashable_field(variable, library=package)
-            return
+        else:
+            self._add_now_or_if_read(variable, member, is_library_metadata=is_library_metadata)
 
-        # Some members matter only if the user's code reads them, which we will know only later.
+    def _add_now_or_if_read(
+        self, variable: VariableRef, member: Any, *, is_library_metadata: bool
+    ) -> None:
+        """Add a class member to the key. If it may be bookkeeping, wait until code reads it."""
+        name = variable.name
         add_to_key = partial(self._variables.add, variable)
         if type(member) in (int, float):  # it may be a counter that the code only increments
             self._state.defer_until_read(name, add_to_key, is_number=True)

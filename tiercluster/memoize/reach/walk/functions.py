@@ -107,15 +107,7 @@ class FunctionAnalyzer:
         # For ``rates[country]``, all of ``rates`` is needed unless we will know ``country``.
         analysis = self._drop_lookups_with_unknown_keys(function, analysis)
 
-        # Record what the function reads and writes. That decides later, for example, whether a
-        # class attribute belongs in the key, or is only a counter.
-        global_names = [use.name for use in analysis.uses if use.is_global]
-        resolve_lazy_imports(function.__globals__, global_names)
-        names = analysis.possible_attribute_names.union(global_names)
-        self._record_names(analysis, names)
-        self._record_assignments(label, analysis)
-        self._record_mutations(label, analysis)
-        strings = self.queries.collect(function, names, context)
+        strings = self._record_reads_and_writes(label, function, analysis, context)
 
         # Add the values that the function object itself holds.
         self._add_defaults(label, function, context)
@@ -138,6 +130,23 @@ class FunctionAnalyzer:
             global_labels,
             import_labels,
         ]
+
+    def _record_reads_and_writes(
+        self, label: str, function: FunctionType, analysis: CodeAnalysis, context: Context
+    ) -> set[str]:
+        """Record the names that a function reads and writes, and return the strings that it uses.
+
+        These records decide later what else goes into the key. For example, a class attribute that
+        is only incremented is a counter, and stays out.
+        """
+        global_names = [use.name for use in analysis.uses if use.is_global]
+        resolve_lazy_imports(function.__globals__, global_names)
+
+        names = analysis.possible_attribute_names.union(global_names)
+        self._record_names(analysis, names)
+        self._record_assignments(label, analysis)
+        self._record_mutations(label, analysis)
+        return self.queries.collect(function, names, context)
 
     def _add_globals(
         self, function: FunctionType, analysis: CodeAnalysis, context: Context
@@ -213,12 +222,7 @@ class FunctionAnalyzer:
             writes.functions_assigning[name].add(label)
         self.state.incremented_attributes |= analysis.incremented  # ``calls`` in ``x.calls += 1``
 
-        # Also record which globals it alters. That includes ``calls`` in ``stats.calls += 1``, but
-        # not a closure variable, nor an attribute that is simply set, as in ``self.rate = 2``.
-        assigned_attributes = {use.assigned_part for use in analysis.uses}
-        simply_set_attributes = assigned_attributes - analysis.incremented
-        not_globals = analysis.assigned_closure_variables | simply_set_attributes
-        writes.altered_globals |= analysis.assigned - not_globals
+        writes.altered_globals |= _globals_altered_by_assignment(analysis)
 
     def _record_mutations(self, label: str, analysis: CodeAnalysis) -> None:
         """Record what a function changes in place, as in ``memo[key] = 1`` or ``seen.add(key)``."""
@@ -372,17 +376,8 @@ class FunctionAnalyzer:
         """
         self.state.guards.watch_attribute(function, "__wrapped__")  # notices a later replacement
         self.state.findings.definitions.cached_functions.append(function)
-        callee_options = function._tracking()
+        context = _context_for_callee(function, caller_context)
         function_and_options = function._stands_for()  # the value to hash in place of the wrapper
-
-        # The options of both functions apply. Where they conflict, the caller's win.
-        caller_options = caller_context.tracking
-        combined_options = callee_options._replace(
-            untracked=callee_options.untracked | caller_options.untracked,
-            hash_by={**callee_options.hash_by, **caller_options.hash_by},
-            has_version=callee_options.has_version or caller_options.has_version,
-        )
-        context = Context(caller_context.if_unhashable, combined_options)
 
         self.add_code_in_options(label, context, owner=function)
         self._add_attributes_if_read(label, function, context)
@@ -545,6 +540,32 @@ def _reads_module_name(code: CodeType) -> bool:
     if not readers:
         return True  # a nested function reads it, and we do not look at its statements
     return any("getLogger" not in statement.names_read for statement in readers)
+
+
+def _context_for_callee(callee: Tracked, caller_context: Context) -> Context:
+    """Combine the options of two cached functions, one of which calls the other.
+
+    The options of both apply. Where they conflict, the caller's win.
+    """
+    callee_options = callee._tracking()
+    caller_options = caller_context.tracking
+    combined_options = callee_options._replace(
+        untracked=callee_options.untracked | caller_options.untracked,
+        hash_by={**callee_options.hash_by, **caller_options.hash_by},
+        has_version=callee_options.has_version or caller_options.has_version,
+    )
+    return Context(caller_context.if_unhashable, combined_options)
+
+
+def _globals_altered_by_assignment(analysis: CodeAnalysis) -> frozenset[str]:
+    """Return the globals that code assigns, and the attributes that it increments.
+
+    The result has "total" for ``global total; total = 0``, and "calls" for ``stats.calls += 1``. It
+    has neither closure variables, nor attributes that are simply set, as in ``self.rate = 2``.
+    """
+    assigned_attributes = {use.assigned_part for use in analysis.uses}
+    simply_set_attributes = assigned_attributes - analysis.incremented
+    return analysis.assigned - analysis.assigned_closure_variables - simply_set_attributes
 
 
 def _attributes_set_by_itself(function: Any) -> set[str]:

@@ -7,7 +7,7 @@ code can get to.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -77,13 +77,14 @@ class LargePackages:
         # Each entry has the name of some code, and the globals that this code mentions.
         queue = deque([(self._state.current_symbol, variables)])
         while queue:
-            code_name, mentioned_globals = queue.popleft()
+            code_symbol, mentioned_globals = queue.popleft()
             for qualified_name, variable in sorted(mentioned_globals.items()):
                 # We do not analyze that code, so assume that it may change any global it mentions.
-                self._findings.writes.functions_changing[variable.name].add(code_name)
+                self._findings.writes.functions_changing[variable.name].add(code_symbol)
 
-                name_in_key = Symbol(SymbolKind.VARIABLE, qualified_name)
-                symbol = self._state.unique_symbol(variable.namespace, name_in_key, context)
+                # Add the global, and go on with the globals that it mentions in turn.
+                plain_symbol = Symbol(SymbolKind.VARIABLE, qualified_name)
+                symbol = self._state.unique_symbol(variable.namespace, plain_symbol, context)
                 further_globals = self._add_global(symbol, qualified_name, variable, context)
                 queue.append((symbol, further_globals))
 
@@ -172,20 +173,31 @@ class LargePackages:
         # Other code may hash the same global in full, so the summary needs an id of its own.
         variable_id = VariableId(id(variable.namespace), variable.name).for_part("summary")
 
-        # Usually the summary covers everything, and its hash is the variable's.
         values_to_hash_in_full = _values_missing_from(summary, sources)
-        if not values_to_hash_in_full:
-            fingerprint = Fingerprint(summary.digest, summary.digest)
-            return HashedVariable(
-                variable_id, value_id=None, fingerprint=fingerprint, summary=summary
+        if values_to_hash_in_full:
+            return self._hash_with_values(
+                variable_id, symbol, summary, values_to_hash_in_full, context
             )
 
+        # Usually the summary covers everything, and its hash is the variable's.
+        fingerprint = Fingerprint(summary.digest, summary.digest)
+        return HashedVariable(variable_id, value_id=None, fingerprint=fingerprint, summary=summary)
+
+    def _hash_with_values(
+        self,
+        variable_id: VariableId,
+        symbol: Symbol,
+        summary: Summary,
+        values: Iterable[Any],
+        context: Context,
+    ) -> HashedVariable:
+        """Combine a global's rough hash (``summary``) with the full hashes of some values in it."""
         # Report an unhashable value. If we skipped a connection, two databases would share results.
         context = context.reporting_if_unhashable()
-        combined = (summary.digest, *values_to_hash_in_full)
+        combined = (summary.digest, *values)
         hashed = self._variables.hash_value(variable_id, symbol, lambda: combined, context)
 
-        # We have hashed our own tuple, whose id and immutability say nothing about the global.
+        # ``hashed`` has the id and immutability of our tuple, which say nothing about the global.
         return hashed._replace(value_id=None, is_mutable=True, summary=summary)
 
     def _add_source_files(self, package: str) -> PackageSources:

@@ -76,8 +76,8 @@ class PartialReads:
         the caller repeats this step, and we hash a variable again if more of it is read.
         """
         state = self._state
-        state.current_package = None  # so that no package is charged for this work
-        state.findings.indexed_variables.clear()  # `_hash_read` fills this in again
+        state.current_package = None  # this work does not count towards any package's time limit
+        state.findings.indexed_variables.clear()  # `_hash_read` lists them again below
         known_parameters = state.known_parameters
 
         # Several places may read one variable. For each variable, collect all their lookups once.

@@ -133,12 +133,7 @@ class ReferenceResolver:
             variable = VariableRef(symbol, lambda: module, context, owner=module, name=use.name)
             return self._variables.add(variable)
 
-        attribute = use.attribute_path[0]
-        is_computed = attribute not in namespace and "__getattr__" in namespace
-        if is_computed:  # by the module's ``__getattr__``, so hash that function too
-            self.add_whole_global(namespace, "__getattr__", context)
-            if is_user_code(module):
-                self._record_lazy_attribute(namespace, attribute)
+        self._add_getattr_if_needed(module, use.attribute_path[0], context)
 
         is_module_analyzed = is_user_code(module) and not self._state.is_in_large_package(module)
         if not is_module_analyzed:
@@ -148,6 +143,16 @@ class ReferenceResolver:
 
         # Treat ``config.RATE`` as a use of the global ``RATE`` inside that module.
         return self.add_global(namespace, use.inside_module(), context)
+
+    def _add_getattr_if_needed(self, module: ModuleType, attribute: str, context: Context) -> None:
+        """If a module's ``__getattr__`` computes an attribute, add that function to the key."""
+        namespace = globals_in(module)
+        if attribute in namespace or "__getattr__" not in namespace:
+            return
+
+        self.add_whole_global(namespace, "__getattr__", context)
+        if is_user_code(module):
+            self._record_lazy_attribute(namespace, attribute)
 
     def _record_lazy_attribute(self, namespace: dict[str, Any], attribute: str) -> None:
         """Record that reading an attribute may import it, as an import statement would."""
@@ -241,10 +246,7 @@ class ReferenceResolver:
             self._add_joined_path(value, use)
 
         self._partial_reads.record_use(variable.symbol, use)
-        reads_only_a_part = (
-            use.lookup_chain and find_plain_lookup(value, use.lookup_chain[0]) is not None
-        )
-        if reads_only_a_part:
+        if _reads_only_a_part(value, use):
             # For ``config.rate``, wait until it is known what else the code reads of ``config``.
             return self._partial_reads.defer(variable, use.lookup_chain)
         return self._variables.add(variable)
@@ -327,9 +329,9 @@ class ReferenceResolver:
             self._guards.watch_contents(value)  # the user may fill it later
             return
 
-        variable_name = _secret_variable_behind(namespace, name, value)  # such as OPENAI_API_KEY
-        if variable_name is not None:
-            self._findings.secrets[variable_name] = value  # recorded, but not hashed
+        environment_variable = _secret_variable_behind(namespace, name, value)
+        if environment_variable is not None:  # such as OPENAI_API_KEY
+            self._findings.secrets[environment_variable] = value  # recorded, but not hashed
             return
 
         is_code_or_module = callable(value) or bool(globals_in(value))
@@ -375,6 +377,14 @@ def _secret_variable_behind(namespace: dict[str, Any], name: str, value: Any) ->
 def _may_have_hash_rule(value: Any, options: Tracking) -> bool:
     """Return whether the ``hash_by`` option may apply to a value, or to something inside it."""
     return bool(options.decorator_hash_rules) or issubclass(type(value), tuple(options.hash_by))
+
+
+def _reads_only_a_part(value: Any, use: Use) -> bool:
+    """Return whether a use only fetches a stored attribute or item, as ``config.rate`` does."""
+    if not use.lookup_chain:
+        return False
+    first_lookup = use.lookup_chain[0]
+    return find_plain_lookup(value, first_lookup) is not None
 
 
 def _read_attribute(get_owner: Callable[[], Any], name: str) -> Any:

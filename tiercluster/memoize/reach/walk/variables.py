@@ -130,8 +130,8 @@ class VariableCollector:
         variable = hash_variable()
         findings.guard_ranges[symbol] = GuardRange(guards_start, findings.guards.position())
 
-        # Unhashable values are ignored only inside a library's objects, so we must be in one.
-        if context.if_unhashable is IfUnhashable.IGNORE:
+        is_inside_library_object = context.if_unhashable is IfUnhashable.IGNORE  # set only there
+        if is_inside_library_object:
             variable = variable._replace(is_library_state=True)
 
         # If the cached function itself has loaded the value on first use, take the earlier hash.
@@ -188,9 +188,9 @@ class VariableCollector:
         if lookup_chains == WHOLE:
             return self.hash_value(variable.id, symbol, variable.getter, variable.context)
 
-        # When we hash ``rates[country]`` for one call, that call supplies ``country``.
-        item = self._state.origin.single_item
-        arguments = item.arguments if item else None
+        # For ``rates[country]``, the value of ``country`` comes from the call that we are hashing.
+        item_of_call = self._state.origin.single_item
+        arguments = item_of_call.arguments if item_of_call else None
         parts = variable.select(lookup_chains, arguments)
 
         # Later checks look the parts up afresh. Keeping ``parts`` would keep old values in memory.
@@ -203,7 +203,8 @@ class VariableCollector:
             selection=parts,
         )
 
-        # The id of the whole value will show whether a run has assigned the variable.
+        # Record the id of the whole value, and not that of the parts. After a run, it shows whether
+        # the function has assigned another object to the variable.
         return hashed_parts._replace(value_id=id(variable.getter()), is_mutable=True)
 
     def hash_value(

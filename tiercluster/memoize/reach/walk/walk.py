@@ -129,18 +129,18 @@ class Walk:
             self._finish_with_extension(origin.extension)
 
     def _finish_with_extension(self, extension: Extension) -> None:
-        """Add the code that one call's arguments select, after the function's own code is hashed.
+        """Add further code to the key, which only some calls of the function need.
 
-        For example, if the call reads ``documents[3]``, then ``extension`` has the class of that
-        object. Later calls that select the same class reuse this result. They only run the
-        ``extension_guards``, which are quick checks that the added code and variables are
-        unchanged.
+        If a call reads ``documents[3]``, then ``extension`` has the class of that object. Later
+        calls that need the same class reuse this result. So we also set aside the *guards* for the
+        added code, which are quick checks that it is unchanged.
         """
         findings = self._findings
 
-        # Each call already runs the checks for the function's own code and variables. Leave those
-        # out, unless this search has found other hashes for them than the first search did.
-        if findings.digests_by_symbol == extension.base_digests:
+        # The guards so far cover the function's own code and variables. Each call runs such guards
+        # anyway, so leave them out, unless the function's hashes have changed in the meantime.
+        is_function_unchanged = findings.digests_by_symbol == extension.base_digests
+        if is_function_unchanged:
             first_guard = findings.guards.position()  # the next one that will be added
         else:
             first_guard = GuardPosition()  # the very first one
