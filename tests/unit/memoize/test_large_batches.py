@@ -349,7 +349,7 @@ def test_an_array_comes_back_unchanged(dtype: str, shape: tuple[int, ...], order
 
     numpy.testing.assert_array_equal(rows.part_of(stored_rows[-1]), array[-1:], strict=True)
     joined = rows.join(stored_rows)
-    numpy.testing.assert_array_equal(joined, numpy.concatenate([array]), strict=True)
+    numpy.testing.assert_array_equal(joined, array, strict=True)
     assert joined.flags.writeable
     assert joined.flags.owndata
 

@@ -407,7 +407,13 @@ def _column_names(table: Any) -> tuple[Any, ...]:
 
 
 def _join_arrays(parts: list[Any]) -> Any:
-    return import_module(library_of(parts[0])).concatenate(parts)
+    library_name = library_of(parts[0])
+    concatenate = import_module(library_name).concatenate
+
+    dtype = parts[0].dtype
+    if library_name == "numpy" and all(part.dtype == dtype for part in parts):
+        return concatenate(parts, dtype=dtype)  # NumPy would choose the machine's byte order.
+    return concatenate(parts)
 
 
 def _join_and_renumber_pandas(parts: list[Any]) -> Any:
