@@ -653,9 +653,10 @@ class Recording:
         for value in self._strings.variable_values:
             if type(value) is BuiltinFunctionType and value in NATIVE_TESTS:
                 name = NATIVE_TESTS[value]
+                watched_call = f"os.path.{name}(...)"
                 yield HiddenInput(
                     f"it calls {name}, and tiercluster cannot see which files that looks for",
-                    f"Write os.path.{name}(...) instead, or list those files in depends_on=",
+                    f"Write {watched_call} instead, or list those files in depends_on=",
                     name=f"reader:{name}",
                 )
 
