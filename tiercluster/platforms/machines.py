@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import platform
 import sys
-import sysconfig
 from contextlib import suppress
 from pathlib import Path
 
@@ -61,5 +60,5 @@ def host_name() -> str:
 def system_and_processor() -> str:
     """Return the kind of operating system and of processor, such as "darwin arm64"."""
     if sys.platform == "win32":
-        return sysconfig.get_platform()  # `platform.machine` would query WMI.
+        return f"win32 {sys.winver}"  # such as "3.13-arm64"; `platform.machine` would query WMI
     return f"{sys.platform} {platform.machine()}"
