@@ -109,6 +109,8 @@ def test_a_part_is_on_its_way_before_the_end_of_the_value_is_compressed(
         send_written(channel, data)
 
     monkeypatch.setattr(round_trip, "LAN_S", WAIT_TIMEOUT_S)  # a busy node is not a distant one
+    # While a helper is slow with an early frame, the sender rightly works ahead, even to the end.
+    monkeypatch.setattr(compression, "helper_count", lambda _: 0)
     monkeypatch.setattr(compression, "pack_frame", pack_the_end_last)
     monkeypatch.setattr(Channel, "send_written", note_and_send)
     value = VALUES["parts"][: 9 * MIB + 1]
