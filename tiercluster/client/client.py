@@ -977,8 +977,7 @@ class Client(BaseClient[Connection]):
                 items, and nothing is cached.
 
         Raises:
-            TypeError: An option is unknown. A call raises it if the items or the result have an
-                unsupported type.
+            TypeError: An option is unknown. A call raises it if the items have an unsupported type.
             ValueError: A call raises it if the length of the result, or of a ``split`` argument,
                 differs from the number of items.
         """

@@ -95,6 +95,55 @@ def test_the_result_has_the_functions_type_whichever_items_hit(
         assert repr(Batched(memory, function)(items)) == repr(function(items))
 
 
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda items: numpy.ma.masked_equal(numpy.array(items, "int8"), 1),
+        lambda items: numpy.ma.array([[item, 0.5] for item in items]),
+        lambda items: numpy.ma.array(items, mask=[item == 1 for item in items], hard_mask=True),
+    ],
+)
+def test_masked_arrays_are_cached(
+    memory: Memory, caplog: pytest.LogCaptureFixture, function: Any
+) -> None:
+    def shown(result: Any) -> Any:
+        return repr(result), numpy.asarray(result).tolist(), result.hardmask
+
+    f = Batched(memory, function)
+    for items in ([1], [2, 1, 3, 4, 5, 1], [5, 1]):
+        assert shown(f(items)) == shown(function(items))
+    assert (f.batches, caplog.messages) == ([], [])
+
+
+class Metres(numpy.ndarray):
+    """An array whose class is the user's own."""
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda items: numpy.array(items).view(Metres),
+        lambda items: sparse.csr_matrix([[item, 1] for item in items]).todense(),
+        lambda items: numpy.rec.fromarrays([items, items], names="a,b"),
+        lambda items: {"label": items},
+        lambda items: (items, [-item for item in items]),
+        lambda items: pandas.Index(items),
+        lambda items: sparse.coo_array(numpy.array(items)),
+        lambda items: numpy.array(items).squeeze(),
+        lambda items: numpy.array([[item, 0] for item in items]).squeeze(),
+        lambda items: numpy.array(items, "datetime64[D]" if 1 in items else float),
+        lambda items: None,
+    ],
+)
+def test_a_result_that_cannot_be_split_or_joined_is_returned_with_a_warning(
+    memory: Memory, caplog: pytest.LogCaptureFixture, function: Any
+) -> None:
+    f = Batched(memory, function)
+    for items in ([1, 2, 3], [1, 2, 3, 4]):
+        assert repr(f(items)) == repr(function(items))
+    assert "neither split nor cached" in caplog.text
+
+
 def test_repeated_items_do_not_share_a_result(memory: Memory) -> None:
     for _ in range(2):
         first, second = Batched(memory, lambda items: [[item] for item in items])([1, 1])
@@ -259,7 +308,6 @@ def test_progress_is_shown_only_while_computing(
         ({"split": ["more"], "depends_on": [lambda more: 1]}, [1], "hash_by"),
         ({"function": lambda: None}, [1], "first argument"),
         ({"function": lambda items: []}, [1], "0 results for 1 items"),
-        ({"function": lambda items: {1: 1}}, [1], "returned a dict"),
     ],
 )
 def test_mistakes_are_named(memory: Memory, options: Any, items: Any, said: str) -> None:

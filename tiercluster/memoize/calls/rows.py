@@ -33,7 +33,7 @@ _DIFFERENT_DTYPES = "returns different dtypes for different batches"
 
 
 class Unsplittable(Exception):
-    """An item's result may depend on its batch, so the call cannot be cached item by item.
+    """The call cannot be cached item by item: its result has no rows, or they depend on the batch.
 
     The message is worded to follow the function's name.
 
@@ -85,24 +85,23 @@ def split(
         function_name: The function's name, for messages.
 
     Raises:
-        TypeError: The result's type has no rows.
         ValueError: The numbers of rows and items differ.
-        Unsplittable: It is unclear which row belongs to which item.
+        Unsplittable: The result has no rows, or it is unclear which row belongs to which item.
     """
     library = library_of(result)
     type_name = f"{library}.{type(result).__name__}"
-    if type_name not in _RESULT_TYPES or _is_scalar_array(result):
-        raise TypeError(
-            f"{function_name} returned a {type(result).__name__}; a batched function must return a "
-            "list, a tuple, an array, a tensor, a table or a sparse matrix, with one element or "
-            "row for each item"
-        )
+    if type_name not in _RESULT_TYPES or not _has_rows(result):
+        raise Unsplittable(f"returns a {type(result).__name__} that cannot be split into rows")
+    if _may_be_tuple_of_columns(result, len(items)):
+        columns = result if len(result) == len(items) else None
+        raise Unsplittable("returns a tuple that may hold columns instead of rows", columns)
 
     row_count = count_rows(result)
+    if len(items) == 1 and row_count > 1:
+        # Such a function, which may call `squeeze`, can be right for the caller's longer list.
+        raise Unsplittable("returns several rows for a single item")
     if row_count != len(items):
         raise ValueError(f"{function_name} returned {row_count} results for {len(items)} items")
-    if _may_be_tuple_of_columns(result):
-        raise Unsplittable("returns a tuple that may hold columns instead of rows", result)
 
     # A pandas index may identify the items, or merely count the rows of this batch. Mark the first
     # kind, so that `join` keeps that index instead of numbering the rows again.
@@ -140,15 +139,25 @@ def count_rows(result: Any) -> int:
     return len(result) if isinstance(result, list | tuple) else int(result.shape[0])
 
 
-def _is_scalar_array(result: Any) -> bool:
-    return getattr(result, "ndim", None) == 0
+def _has_rows(result: Any) -> bool:
+    """Return whether a result of a supported type can be sliced along its first axis."""
+    match library_of(result):
+        case "numpy":
+            return bool(result.ndim > 0)
+        case "torch":
+            is_dense = str(result.layout) == "torch.strided" and not result.is_nested
+            return is_dense and result.ndim > 0
+        case "scipy":
+            return bool(result.ndim == 2)
+        case _:
+            return True
 
 
-def _may_be_tuple_of_columns(result: Any) -> bool:
-    """Return whether a tuple is square, like ``(labels, scores)`` for a batch of two items."""
+def _may_be_tuple_of_columns(result: Any, item_count: int) -> bool:
+    """Return whether each member of a tuple has a row for each item, like ``(labels, scores)``."""
     if type(result) is not tuple or len(result) < 2:
         return False
-    return all(_has_length(member, len(result)) for member in result)
+    return all(_has_length(member, item_count) for member in result)
 
 
 def _has_length(value: Any, length: int) -> bool:
@@ -413,7 +422,26 @@ def _join_arrays(parts: list[Any]) -> Any:
     dtype = parts[0].dtype
     if library_name == "numpy" and all(part.dtype == dtype for part in parts):
         return concatenate(parts, dtype=dtype)  # NumPy would choose the machine's byte order.
-    return concatenate(parts)
+    try:
+        return concatenate(parts)
+    except TypeError as error:  # The dtypes have no common type, like dates and floats.
+        raise Unsplittable(_DIFFERENT_DTYPES) from error
+
+
+def _join_masked_arrays(parts: list[Any]) -> Any:
+    """Join masked arrays. NumPy's own function would reset the fill value and soften the mask."""
+    ma = import_module("numpy.ma")
+    mask = ma.nomask
+    if any(part.mask is not ma.nomask for part in parts):
+        mask = _join_arrays([ma.getmaskarray(part) for part in parts])
+
+    first = parts[0]
+    return ma.MaskedArray(
+        _join_arrays([part.data for part in parts]),
+        mask,
+        fill_value=first._fill_value,  # The public default may not fit the dtype.
+        hard_mask=first.hardmask,
+    )
 
 
 def _join_and_renumber_pandas(parts: list[Any]) -> Any:
@@ -481,6 +509,10 @@ def _join_arrow_tables(parts: list[Any]) -> Any:
 # --- the supported types --------------------------------------------------------------------------
 
 
+def _take_array_row(result: Any, index: int) -> Any:
+    return result[index : index + 1].copy()
+
+
 def _take_pandas_row(result: Any, index: int) -> Any:
     return result.iloc[[index]]
 
@@ -506,7 +538,8 @@ _SPARSE_CLASS_NAMES = [
 _RESULT_TYPES: Final = {
     "builtins.list": _ResultType(list.__getitem__, list),
     "builtins.tuple": _ResultType(tuple.__getitem__, tuple),
-    _ARRAY: _ResultType(lambda array, i: array[i : i + 1].copy(), _join_arrays),
+    _ARRAY: _ResultType(_take_array_row, _join_arrays),
+    "numpy.MaskedArray": _ResultType(_take_array_row, _join_masked_arrays),
     "torch.Tensor": _ResultType(lambda tensor, i: tensor[i : i + 1].clone(), _join_arrays),
     "pandas.DataFrame": _ResultType(_take_pandas_row, _join_and_renumber_pandas),
     "pandas.Series": _ResultType(_take_pandas_row, _join_and_renumber_pandas),
