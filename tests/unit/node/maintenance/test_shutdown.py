@@ -10,7 +10,7 @@ import pytest
 
 from tests.unit.node.engine_maps import apply_to_tiers
 from tests.unit.node.shard_world import ShardUnderTest, fill, key, noise, only, settings
-from tiercluster.cluster.protocol.messages import DeletePrefix, MovePart, Touch, Via
+from tiercluster.cluster.protocol.messages import DeletePrefix, DropValues, MovePart, Touch, Via
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.cold_messages import ColdOpen, ColdProbe
 from tiercluster.node.common.failures import Failure, FailureKind
@@ -22,6 +22,7 @@ from tiercluster.node.store.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.operations import parts
 from tiercluster.tiermap import AdminState, Health, MapState, Tier
+from tiercluster.values.encodings import PERSISTENT
 
 from .restarts import WALL, restarted, stop
 
@@ -282,6 +283,38 @@ def test_entries_that_a_full_disk_evicts_during_a_stop_count_as_unsaved() -> Non
     lost = unsaved(world)
     restarted(world)
     assert lost == held - sum(world.get(number) is not None for number in range(100)) > 0
+
+
+def test_a_stop_evicts_no_persistent_value_for_the_entries_in_memory() -> None:
+    world = ShardUnderTest(settings(hot=4 * MiB), is_alone=True)
+    world.join()
+    for number in range(150):
+        world.store(f"row{number}", noise(number), flags=PERSISTENT)
+        world.tick(0.01, 3)
+    world.tick(0.1, 20)
+    row_count = world.shard.store.ledger_index.row_count
+    assert 100 < row_count < 150, "the disk is full"
+
+    fill(world, 60)
+    stop(world)
+    assert world.shard.store.ledger_index.row_count == row_count
+    assert 0 < unsaved(world) <= 60
+
+
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_a_stop_gives_the_entries_in_memory_the_space_of_dead_files_only(is_dead: bool) -> None:
+    world = ShardUnderTest(is_alone=True)
+    world.join()
+    stored = [parts.Part(number.to_bytes(16), 0, 0, 100, key("k")) for number in range(31)]
+    for part in stored:
+        world.store_part(part)
+    fill(world, 20)
+    if is_dead:
+        world.ask(DropValues(tuple(part.id for part in stored)))
+
+    stop(world)
+    assert len(world.shard.store.parts) == (0 if is_dead else len(stored))
+    assert (unsaved(world) == 0) is is_dead
 
 
 def test_a_large_index_gets_the_time_to_be_written(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -771,11 +771,13 @@ class EntryStore(Job):
         This process then owns no slot, so a write that was waiting for a tier is not applied.
         """
         self.is_frozen_for_shutdown = True
+        self.budget.note_stop(is_stopping=True)
         self.owned = bytes(SLOTS)
 
     def unfreeze(self) -> None:
         """Accept changes again, because the cluster resumes while this process still runs."""
         self.is_frozen_for_shutdown = False
+        self.budget.note_stop(is_stopping=False)
 
     def raise_version(self, version: int) -> None:
         """Make all later versions higher than this one."""

@@ -192,6 +192,9 @@ class Room:
         if now >= self._reserved_until:  # no writer is waiting for space any more
             budget.request_space(0, 0)
 
+        if budget.is_stopping:  # The entries in memory need all the space that they can get.
+            self._remove_dead_values(max_bytes=0)
+
         max_file_bytes = budget.max_kept_bytes() - budget.ledger_bytes
 
         # 1. Remove garbage. Unless the space is urgent, give the collector time to find more.

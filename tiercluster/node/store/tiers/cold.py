@@ -91,6 +91,7 @@ class DiskBudget:
         part_bytes: The size of all parts, from their reservation on.
         largest_value_bytes: The size of the largest value's parts.
         requested_bytes: The size of a part that waits for room; see `request_space`.
+        is_stopping: The node is saving its memory to the log, in order to stop.
     """
 
     def __init__(self, capacity_bytes: int) -> None:
@@ -99,6 +100,7 @@ class DiskBudget:
         self.largest = capacity_bytes // LARGEST_SHARE  # the size limit for one entry
         self.headroom_bytes = MAX_HEADROOM_BYTES  # to be left free in the file system
         self.ranking = Ranking()  # the order in which rows and parts are evicted
+        self.is_stopping = False
 
         # The sizes of the block log, and of its writes and files.
         self.log_bytes = 0
@@ -151,6 +153,9 @@ class DiskBudget:
         """
         self.headroom_bytes = min(size_bytes // HEADROOM_DIVISOR, MAX_HEADROOM_BYTES)
         self._space_bytes = size_bytes - self.headroom_bytes
+
+    def note_stop(self, *, is_stopping: bool) -> None:
+        self.is_stopping = is_stopping
 
     # --- the sizes that the stores report ---------------------------------------------------------
 
@@ -264,6 +269,11 @@ class DiskBudget:
         ``value_bytes`` is the size of a large value that is being written. A single large value may
         take most of the log's share.
         """
+        if self.is_stopping:
+            # The log gets only the free space. Otherwise the entries from memory would evict rows
+            # and parts, which even a crash keeps.
+            return 0
+
         limit = self.limit
         needed_bytes = self._log_needed_bytes
 
