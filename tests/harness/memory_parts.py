@@ -62,12 +62,10 @@ class Nodes:
         replicas: int = 2,
         nodes: int = 3,
         cold_bytes: int = 64 * MiB,
-        first_weight: float = 1.0,
         **settings: Any,
     ) -> None:
         self.now = 100.0
         joins = [replace(joined(f"n{n + 1}"), replicas=replicas) for n in range(nodes)]
-        joins[0] = replace(joins[0], weight=first_weight)
         cold = TierSettings(cold_bytes, 15)
         self.cluster = MemoryCluster(joins, lambda: self.now, cold=cold, **settings)
         self.api = calls()

@@ -152,14 +152,6 @@ class SecondCopies:
         """
         return self._slots_kept_by_larger_disk.get(node, set())
 
-    def has_larger_holder(self, slot: int) -> bool:
-        """Return whether a disk that is larger than this node's keeps the slot's values longer."""
-        me = self._view.me
-        return me is not None and any(
-            slot in slots and self._view.members[node].weight >= me.weight
-            for node, slots in self._slots_kept_by_larger_disk.items()
-        )
-
     def is_repair(self, evicts: int) -> bool:
         """Return whether an incoming copy is due to a rebalance or a fault, given its `Evicts`.
 

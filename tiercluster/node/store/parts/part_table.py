@@ -28,6 +28,7 @@ from operator import attrgetter
 from xxhash import xxh32_intdigest
 
 from tiercluster.cluster.protocol.messages import TRUSTED
+from tiercluster.common.recent import Recent
 from tiercluster.node.store.ledger.batches import PartPages, PartRow, in_pages, rows_in
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.operations.part_files import file_bytes
@@ -75,7 +76,7 @@ class LargeValue:
         previous: The id of the large value that this one replaces under the same key, if any.
         sampled: How many of all its parts the collector has looked for.
         writer: The application that last wrote to it here.
-        was_evicted: Another node has evicted its parts, so their absence is no loss.
+        was_evicted: A node has evicted its parts, so their absence is no loss.
     """
 
     id: bytes
@@ -134,9 +135,6 @@ class LargeValue:
         """Record which application writes the value, unless it is a node that copies it."""
         if application != TRUSTED:
             self.writer = application
-
-    def note_evicted_elsewhere(self) -> None:
-        self.was_evicted = True
 
     def next_sample(self, count: int) -> range:
         """Return the positions of the next parts that the collector is to look for."""
@@ -387,6 +385,7 @@ class PartTable:
         self.are_reads_failing = False
         self.counts = Counter[str]()
         self._dead_ids = OrderedDict[bytes, None]()
+        self._evicted_ids = Recent[bytes, bool](MAX_TOMBSTONES)
         self._on_removal: Callable[[HeldPart], None] = lambda held_part: None
         self.held_parts: dict[Part, HeldPart] = {}
         self.clear()
@@ -495,6 +494,7 @@ class PartTable:
             hits=hits,
             lease_s=lease_s,
             previous=self._newest_id_by_key.get(part.key),
+            was_evicted=bool(self._evicted_ids.get(part.id)),
         )
         self._update_priority(value)
         return value
@@ -616,6 +616,11 @@ class PartTable:
                 value.under_replicated_bytes += disk_bytes_of(held_part.part)
             else:
                 value.under_replicated_bytes -= disk_bytes_of(held_part.part)
+
+    def note_evicted(self, value: LargeValue) -> None:
+        """Record that a node has evicted the value, also for a part that comes back here later."""
+        value.was_evicted = True
+        self._evicted_ids.put(value.id, value=True)
 
     def mark_dead(self, id: bytes) -> None:
         """Mark a value as dead, so that its parts are refused from now on."""

@@ -9,7 +9,7 @@ The space comes from these sources, in this order:
 2. The log's dead bytes, and what the log has beyond its share (`DiskBudget.log_share`).
 3. Extra copies, unless values of lower worth can go (`extra_copies.py`).
 4. Live values and ledger rows, by their ranks. The other nodes are told of the evicted values, and
-   drop them too, unless they have cheaper ones to give up (`DiskBudget.should_also_evict`).
+   drop their own parts, unless they have room to spare (`DiskBudget.should_also_evict`).
 
 A value that is being written is spared, unless there is no other way and its writer has reserved
 more space than the one that asks (`node/access/shares.py`).
@@ -428,14 +428,15 @@ class Room:
 
         # This node stored the extra values only in place of an absent node. The peers must keep
         # those, and are asked to send them again later. They may evict the others too.
-        own_ids = [victim.id for victim in victims if not self._is_extra(victim)]
+        own_victims = [victim for victim in victims if not self._is_extra(victim)]
         extra_ids = [victim.id for victim in victims if self._is_extra(victim)]
         self.request_new_copies(extra_ids)
         self._evict(victims)
-        self._announce_evictions(own_ids)
+        self._announce_evictions(own_victims)
 
-    def _announce_evictions(self, value_ids: list[bytes]) -> None:
+    def _announce_evictions(self, victims: list[LargeValue]) -> None:
         """Tell the other nodes that this node has evicted these large values."""
+        value_ids = [victim.id for victim in victims]
         if self.view.map.copies == 1:
             # Without replicas, the values' parts on other nodes are useless now.
             self._drop_everywhere(value_ids)
@@ -443,6 +444,8 @@ class Room:
             # The peers must not repeat a joining node's evictions, so ask for the values again.
             self._announce_drop(value_ids, RESEND_VALUE, is_final=False)
         else:
+            for victim in victims:
+                self._table.note_evicted(victim)
             # Each peer compares our disk's limit with its own, to decide whether to evict too.
             self._announce_drop(value_ids, self._budget.reported_limit, is_final=False)
 

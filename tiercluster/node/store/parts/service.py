@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from tiercluster.cluster.large.placement import slot_of_part
 from tiercluster.cluster.large.tickets import NUMBER_BYTES, ChannelTicket
 from tiercluster.cluster.protocol.messages import (
     DropValues,
@@ -37,6 +36,7 @@ from tiercluster.cluster.protocol.messages import (
     Use,
     Via,
 )
+from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.shares import may_take
@@ -56,7 +56,7 @@ from tiercluster.operations.parts import PART_PIECES, RELAYED_PIECES, Part, byte
 from .collector import Collector
 from .files import PartFiles
 from .inliner import Inliner
-from .part_table import HeldPart, LargeValue, disk_bytes_of
+from .part_table import MAX_TOMBSTONES, HeldPart, LargeValue, disk_bytes_of
 from .replicator import WRITER_HEAD_START_S, Replicator, UsualHolders, estimate_part_work_s
 from .room import Room
 
@@ -130,6 +130,7 @@ class PartService(Job):
         self._files = files
         self._outbox = outbox
         self._copy_rules = copy_rules
+        self._also_evicted = Recent[bytes, bool](MAX_TOMBSTONES)  # by id, after a peer's eviction
         self._background = background
 
         self.replicator = Replicator(
@@ -284,8 +285,9 @@ class PartService(Job):
     def _handle_peer_eviction(self, value_id: bytes, drop: DropValues) -> None:
         """Handle a peer's notice that it has dropped a large value.
 
-        This node drops the value too if the notice is final, or if its own disk would soon evict
-        the value anyway. Otherwise it checks whether the value needs another copy.
+        A final notice ends the value. Otherwise this node evicts its own parts if its disk would
+        soon do so anyway, or else checks whether the value needs another copy. It must not mark the
+        value as dead, since that spreads to the nodes that have room for their copies.
         """
         value = self._table.values.get(value_id)
         if value is None:
@@ -297,32 +299,17 @@ class PartService(Job):
         # says that the peer has only lost its copy, or is still joining, and wants the value again.
         wants_new_copy = (drop.limit_bytes, drop.is_short) == RESEND_VALUE
         if not wants_new_copy:
-            value.note_evicted_elsewhere()
+            self._table.note_evicted(value)
 
-        if drop.is_final or self._should_also_evict(value, drop):
+        if drop.is_final:
             self._table.mark_dead(value_id)
+        elif self._store.budget.should_also_evict(value.band, drop.limit_bytes, drop.is_short):
+            self._table.remove_value(value)
+            self._also_evicted.put(value_id, value=True)
         elif wants_new_copy:
             self._table.mark_unverified(value.parts)
         else:
             self.replicator.recheck(value)
-
-    def _should_also_evict(self, value: LargeValue, drop: DropValues) -> bool:
-        """Return whether a peer's eviction should end the value, which all nodes then remove.
-
-        A larger disk that has the value must make that decision. Otherwise:
-
-        1. While a slot moves between two small disks, both have the value, and so has a large one.
-        2. One small disk evicts it. The large disk keeps it, but the other small one ends it.
-        3. The large disk learns that the value has ended, and removes the last copy.
-        """
-        budget = self._store.budget
-        is_peer_larger = budget.is_clearly_larger(drop.limit_bytes, than=budget.limit)
-        slots = {slot_of_part(held_part.part) for held_part in value.parts}
-        if not is_peer_larger and any(map(self._copy_rules.has_larger_holder, slots)):
-            return False
-        return budget.should_also_evict(
-            value.band, their_limit=drop.limit_bytes, is_short=drop.is_short
-        )
 
     def _handle_find(
         self, args: FindParts, parts: list[Part], origin: Origin, now: float
@@ -507,6 +494,9 @@ class PartService(Job):
         The write may go ahead only if that is ABSENT or ARRIVING. NO_DISK sends the writer to
         another node, and BUSY makes it ask again.
         """
+        if not args.is_copy and self._also_evicted.get(part.id):
+            return PartState.ENDED  # The upload's earlier parts may be gone, so it must fail.
+
         state = self._files.state_of(part)
         is_absent = state is PartState.ABSENT
         if state is PartState.OUT or (is_absent and not self._files.takes_parts):  # no working disk

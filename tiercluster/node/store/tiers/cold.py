@@ -485,7 +485,7 @@ class DiskBudget:
         the value in these cases:
 
         - Values of much lower priority take at least 1 / SPARE_DIVISOR of it. Its free space counts
-          toward that if it is the larger disk.
+          toward that if it is the larger disk, or the value is valuable.
         - It is the larger disk, the value is valuable, and there is still room for such
           values.
         - It is the larger disk, and the other has less space than configured. A faulty disk must
@@ -501,7 +501,7 @@ class DiskBudget:
         if is_larger_disk and (is_short or is_worth_keeping):
             return False
 
-        free_bytes = max(self._free_bytes, 0) if is_larger_disk else 0
+        free_bytes = max(self._free_bytes, 0) if is_larger_disk or is_valuable(band) else 0
         low_priority_bytes = self._bytes_up_to(band - MUCH_LESS)
         return free_bytes + low_priority_bytes < self.limit // SPARE_DIVISOR
 

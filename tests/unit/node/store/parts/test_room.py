@@ -8,7 +8,7 @@ from math import inf, nan
 
 import pytest
 
-from tests.harness.memory_parts import PIECE, SOON_S, Make, Nodes, value
+from tests.harness.memory_parts import PIECE, SOON_S, Make, Nodes, is_write, value
 from tiercluster.cluster.protocol.messages import DropValues
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import NO_REQUEST_ID, ColdFailed, ColdSpace
@@ -359,16 +359,64 @@ def test_an_eviction_waits_some_time_for_the_manifests_to_be_read_back(
 # --- the evictions of other nodes -----------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("first_weight", "is_kept"), [(1.0, False), (8.0, True)])
-def test_a_disk_repeats_the_eviction_of_a_similar_one_unless_a_larger_disk_has_the_value(
-    make: Make, first_weight: float, is_kept: bool
-) -> None:
-    nodes = make(first_weight=first_weight)
-    key = nodes.cluster.key_of("n3")
-    assert nodes.set(key, value(0, SIZE), cost=3600)
-    value_id = nodes.sent_parts()[0].id
-    assert value_id in nodes.table("n3").values
+def report_eviction(nodes: Nodes, to: str, value_id: bytes, limit_bytes: int) -> None:
+    nodes.cluster[to].ask(DropValues((value_id,), is_final=False, limit_bytes=limit_bytes))
 
-    nodes.cluster["n3"].ask(DropValues((value_id,), is_final=False, limit_bytes=64 * MiB))
+
+@pytest.mark.parametrize("limit_bytes", [MiB, 64 * MiB], ids=["similar", "larger"])
+def test_a_full_disk_that_repeats_an_eviction_removes_only_its_own_copy(
+    make: Make, limit_bytes: int
+) -> None:
+    nodes = make(replicas=3, cold_bytes=MiB)
+    key, *_ = fill(nodes, "k", 8, cost=3600)
+    part = nodes.sent_parts()[0]
+
+    report_eviction(nodes, "n3", part.id, limit_bytes)
+    assert nodes.having(part) == ["n1", "n2"]
     nodes.wait(5.0)
-    assert (nodes.get(key) is not None) is is_kept
+    assert nodes.get(key) == value(0, SIZE)
+
+
+def test_a_disk_with_free_space_does_not_repeat_the_eviction_of_a_similar_one(make: Make) -> None:
+    nodes = make(replicas=3)
+    (key,) = fill(nodes, "k", 1, cost=3600)
+    for part in nodes.sent_parts():
+        nodes.lose(part, "n1", "n3")
+
+    report_eviction(nodes, "n2", part.id, 64 * MiB)
+    nodes.wait(5.0)
+    assert nodes.get(key) == value(0, SIZE)
+
+
+def test_a_write_fails_if_its_first_parts_are_evicted_everywhere(make: Make) -> None:
+    nodes = make(replicas=3, cold_bytes=MiB)
+    fill(nodes, "k", 8, cost=3600)
+
+    def evict_everywhere() -> None:
+        for node in "n1", "n2", "n3":
+            report_eviction(nodes, node, nodes.sent_parts()[-1].id, MiB)
+
+    nodes.once_before(
+        lambda step: is_write(step) and nodes.sent_parts()[-1].number == 2, evict_everywhere
+    )
+    assert not nodes.set("late", value(0, SIZE), cost=3600)
+
+
+def test_an_evicted_value_is_not_reported_lost_by_a_node_that_gets_a_part_back(make: Make) -> None:
+    nodes = make(replicas=3, cold_bytes=MiB)
+    key, *_ = fill(nodes, "k", 8, cost=3600)
+    part = nodes.sent_parts()[0]
+    report_eviction(nodes, "n1", part.id, 0)  # n1 and n3 are larger, so they keep the value
+    report_eviction(nodes, "n3", part.id, 0)
+    report_eviction(nodes, "n2", part.id, MiB)
+    nodes.wait(3.0)
+    assert "n2" in nodes.having(part)
+
+    lost_part = nodes.sent_parts()[1]
+    nodes.lose(lost_part)
+    nodes.lose(part, "n1", "n3")
+    nodes.lose(nodes.sent_parts()[2], "n1", "n3")
+    nodes.wait(5.0)
+    assert nodes.count("large_values_lost") > 0
+    assert not any(node.core.engine.store.missing.lost for node in nodes.running)
+    assert nodes.get(key) is None
