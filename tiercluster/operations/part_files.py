@@ -78,6 +78,12 @@ class PartFile:
         self._seed = xxh3_64_intdigest(part.pack())
         self._piece_offsets = pieces(0, part.size_bytes)
 
+    @property
+    def portion_bytes(self) -> int:
+        """How many bytes of a piece are best passed to one call of `write_portion`."""
+        is_small = self._part.size_bytes <= MAX_SMALL_FILE_BYTES
+        return SMALL_FILE_WRITE_BYTES if is_small else self._piece_offsets.step
+
     def allocate(self) -> None:
         """Reserve the disk space for a new, empty file, and write its trailer.
 
@@ -119,12 +125,21 @@ class PartFile:
         for number, portion in enumerate(regroup_buffers(views, SMALL_FILE_WRITE_BYTES)):
             _write_views(self.descriptor, portion, start + number * SMALL_FILE_WRITE_BYTES)
 
+    def write_portion(self, offset: int, portion: memoryview) -> None:
+        """Write some bytes of a piece. The piece is unreadable until `complete_piece`."""
+        self._write_content([portion], offset)
+
+    def complete_piece(self, start: int, piece: memoryview) -> None:
+        """Store the checksum of a piece, all of whose portions have been written."""
+        checksum = self._compute_checksum(start, [piece])
+        write_all(self.descriptor, checksum, self._checksum_offset(start))
+
     def end_early(self, start: int, last_piece: memoryview) -> Part:
-        """Turn a file that is written up to ``start`` into the complete file of a shorter part.
+        """Turn a partly written file into the complete file of a shorter part.
 
         Args:
             start: The offset of the piece in which the part ends.
-            last_piece: The bytes from there on, which may be none.
+            last_piece: The portions that have been written from there on, which may be none.
 
         Returns:
             The description of the shorter part.
@@ -138,9 +153,10 @@ class PartFile:
         for offset in pieces(0, start):
             self.read(offset, piece)
             checksums.append(shorter._compute_checksum(offset, [piece]))
+        if last_piece:
+            checksums.append(shorter._compute_checksum(start, [last_piece]))
 
         write_all(self.descriptor, b"".join(checksums), part.size_bytes)
-        shorter.write(start, (last_piece,))
         shorter._write_trailer()
         os.ftruncate(self.descriptor, file_bytes(part))
         return part

@@ -595,7 +595,9 @@ class _Transfer:
             piece_bytes = min(command.end - start, bytes_of(piece_count=1))
             piece = buffer[buffer_offset : buffer_offset + piece_bytes]
             if command.is_write:
-                self._write(file, start, piece)
+                with self._disk_io():
+                    file.write_portion(start, piece)
+                self._complete_piece(file, start, piece)
             else:
                 self._read(file, start, piece)
 
@@ -613,16 +615,36 @@ class _Transfer:
         shorter_file_description = b""
         for file_offset in pieces(command.start, command.end):
             piece = buffer[: min(command.end - file_offset, bytes_of(piece_count=1))]
-            received_bytes = channel.receive_written(piece)
+            received_bytes = self._receive_piece(channel, file, file_offset, piece)
             if received_bytes < len(piece):  # The sender has stopped early.
                 shorter_part = self._end_early(file, file_offset, piece[:received_bytes])
                 shorter_file_description = shorter_part.pack()
                 break
-            self._write(file, file_offset, piece)
+            self._complete_piece(file, file_offset, piece)
 
         # The node must know about the file before the sender hears that it is stored.
         self._answer(ColdPartDone(command.request_id, shorter_file_description))
         channel.send(MAGIC)  # the confirmation
+
+    def _receive_piece(
+        self, channel: Channel, file: PartFile, start: int, piece: memoryview
+    ) -> int:
+        """Receive the piece at offset ``start``, write its bytes, and return their number.
+
+        Each portion is written while the next is on its way. Otherwise the sender would wait, after
+        its last byte, until a whole piece has been written.
+        """
+        received_bytes = 0
+        while received_bytes < len(piece):
+            portion = piece[received_bytes : received_bytes + file.portion_bytes]
+            size_bytes = channel.receive_written(portion)
+            with self._disk_io():
+                file.write_portion(start + received_bytes, portion[:size_bytes])
+
+            received_bytes += size_bytes
+            if size_bytes < len(portion):
+                break
+        return received_bytes
 
     def _send_from_file(self, channel: Channel, file: PartFile) -> None:
         """Send the file's bytes on a channel, to a reading client or to another node."""
@@ -671,13 +693,13 @@ class _Transfer:
             if self._workers.faults.after_read(piece) is not piece:
                 raise DamagedFile(f"{self._part.name} is corrupt (injected)")
 
-    def _write(self, file: PartFile, start: int, piece: memoryview) -> None:
-        """Write the piece at offset ``start``, and queue a flush after every FLUSHED_PIECES."""
+    def _complete_piece(self, file: PartFile, start: int, piece: memoryview) -> None:
+        """Make a written piece readable, and queue a flush after every FLUSHED_PIECES."""
         flusher = self._workers.flusher
         with self._disk_io():
             self._workers.faults.before_io(writes=True)
             flusher.check()
-            file.write(start, (piece,))
+            file.complete_piece(start, piece)
 
         end = start + len(piece)
         is_last = end == self._part.size_bytes
