@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any, Final
@@ -64,26 +65,26 @@ def contains_path(prefixes: frozenset[str], value: Any, buffers: Sequence[Piece]
                 return True
 
     # The path may also be inside an object that `strings_in` cannot open, such as a table.
-    encoded_prefixes = _encode_prefixes(prefixes)
-    return any(prefix in sample for sample in _samples_of(buffers) for prefix in encoded_prefixes)
+    pattern = _encoded_pattern(prefixes)
+    return any(pattern.search(sample) for sample in _samples_of(buffers))
 
 
 @lru_cache(MAX_CACHED_TRACES)
-def _encode_prefixes(prefixes: frozenset[str]) -> tuple[bytes, ...]:
-    """Encode each prefix both as a file name and as a string in a NumPy array."""
+def _encoded_pattern(prefixes: frozenset[str]) -> re.Pattern[bytes]:
+    """Return a pattern for the prefixes, both as file names and as strings in a NumPy array."""
     as_file_names = [os.fsencode(prefix) for prefix in prefixes]
     as_numpy_strings = [prefix.encode("utf-32-le", "replace") for prefix in prefixes]
-    return (*as_file_names, *as_numpy_strings)
+    return re.compile(b"|".join(map(re.escape, [*as_file_names, *as_numpy_strings])))
 
 
-def _samples_of(buffers: Sequence[Piece]) -> Iterator[bytes]:
+def _samples_of(buffers: Sequence[Piece]) -> Iterator[memoryview]:
     """Yield about `SAMPLE_COUNT` evenly spaced sections of the buffers, or all of small ones."""
     total_bytes = sum(map(len, buffers))
     spacing = max(total_bytes // SAMPLE_COUNT, SAMPLE_BYTES)
     for buffer in views_for_sampling(buffers, spacing):
         if not _holds_numbers(buffer):
             for start in range(0, len(buffer), spacing):
-                yield buffer[start : start + SAMPLE_BYTES].tobytes()
+                yield buffer[start : start + SAMPLE_BYTES]
 
 
 def _holds_numbers(buffer: memoryview) -> bool:
