@@ -144,6 +144,11 @@ def test_a_result_that_cannot_be_split_or_joined_is_returned_with_a_warning(
     assert "neither split nor cached" in caplog.text
 
 
+def test_a_run_of_all_items_is_not_repeated_if_its_result_has_no_rows(memory: Memory) -> None:
+    f = Batched(memory, lambda items: {"label": items})
+    assert (f([1, 2]), f.batches) == ({"label": [1, 2]}, [[1, 2]])
+
+
 def test_repeated_items_do_not_share_a_result(memory: Memory) -> None:
     for _ in range(2):
         first, second = Batched(memory, lambda items: [[item] for item in items])([1, 1])

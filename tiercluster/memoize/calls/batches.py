@@ -587,7 +587,7 @@ class BatchedCalls(CachedCalls):
                 self.caveats.add(Caveat(f"{error}, {_NOT_SPLIT}", remedy=remedy))
 
                 # If the run that showed the problem covered all items, it need not be repeated.
-                if error.result is not None and rows.count_rows(error.result) == len(batch.items):
+                if error.item_count == len(batch.items):
                     return error.result
 
         return (yield from self._run_whole_batch(batch))
@@ -1147,6 +1147,13 @@ class BatchedCalls(CachedCalls):
 
     def _split_result(self, result: Any, batch: Batch) -> list[Row]:
         """Split the function's result into a row for each item, or raise `Unsplittable`."""
+        try:
+            return self._split_and_check(result, batch)
+        except Unsplittable as error:
+            error.note_batch(result, len(batch.items))
+            raise
+
+    def _split_and_check(self, result: Any, batch: Batch) -> list[Row]:
         split_values = [argument.value for argument in batch.split_arguments]
         result_rows = rows.split(result, batch.items, split_values, self._keys.name)
 
@@ -1155,7 +1162,7 @@ class BatchedCalls(CachedCalls):
         if len(result_rows) > 1:
             uses_enumerate = "enumerate" in _global_names(innermost(self._function))
             if uses_enumerate and rows.contain_batch_positions(result_rows, batch.items):
-                raise Unsplittable("returns the position of each item in its batch", result)
+                raise Unsplittable("returns the position of each item in its batch")
         return result_rows
 
     def _results_to_store(

@@ -39,11 +39,15 @@ class Unsplittable(Exception):
 
     Attributes:
         result: The result of the batch, if a single batch has shown the problem.
+        item_count: The number of items in that batch, or else None.
     """
 
-    def __init__(self, why: str, result: Any = None) -> None:
-        super().__init__(why)
+    result: Any = None
+    item_count: int | None = None
+
+    def note_batch(self, result: Any, item_count: int) -> None:
         self.result = result
+        self.item_count = item_count
 
 
 class _ResultType(NamedTuple):
@@ -93,10 +97,9 @@ def split(
     if type_name not in _RESULT_TYPES or not _has_rows(result):
         raise Unsplittable(f"returns a {type(result).__name__} that cannot be split into rows")
     if _may_be_tuple_of_columns(result, len(items)):
-        columns = result if len(result) == len(items) else None
-        raise Unsplittable("returns a tuple that may hold columns instead of rows", columns)
+        raise Unsplittable("returns a tuple that may hold columns instead of rows")
 
-    row_count = count_rows(result)
+    row_count = _count_rows(result)
     if len(items) == 1 and row_count > 1:
         # Such a function, which may call `squeeze`, can be right for the caller's longer list.
         raise Unsplittable("returns several rows for a single item")
@@ -134,7 +137,7 @@ def _pack_rows(array: Any) -> list[Row] | None:
     return [header + numbers[start : start + part_bytes] for start in starts]
 
 
-def count_rows(result: Any) -> int:
+def _count_rows(result: Any) -> int:
     """Return the number of rows in a result, even in a sparse matrix, which has no `len`."""
     return len(result) if isinstance(result, list | tuple) else int(result.shape[0])
 
@@ -191,7 +194,7 @@ def _index_identifies_items(
             return True
         is_reordered = len(labels) == len(input_labels) and set(labels) == set(input_labels)
         if is_reordered:
-            raise Unsplittable("returns its rows in a different order than its items", result)
+            raise Unsplittable("returns its rows in a different order than its items")
 
     # Only integers can be mistaken for row numbers.
     has_integer_labels = result.index.dtype.kind in "iu"  # signed or unsigned
@@ -222,7 +225,7 @@ def _integer_index_identifies_items(result: Any, items: Sequence[Any]) -> bool:
     # A named index may count from zero by coincidence, if the items' own ids do so too.
     if is_named and (not counts_from_zero or _are_numbered(items)):
         return True
-    raise Unsplittable("returns a pandas index of numbers that may depend on the batch", result)
+    raise Unsplittable("returns a pandas index of numbers that may depend on the batch")
 
 
 def contain_batch_positions(rows: Sequence[Row], items: Sequence[Any]) -> bool:
