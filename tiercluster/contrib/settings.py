@@ -13,7 +13,7 @@ from tiercluster.client.setup import api_of, with_codec
 from tiercluster.common.credentials import credentials_or_default, hmac_key_in
 from tiercluster.embedded.embedded_store import EmbeddedStore
 from tiercluster.errors import SerializationError
-from tiercluster.operations.local_directory import LocalDirectory, default_parent
+from tiercluster.operations.local_directory import LocalDirectory
 from tiercluster.operations.options import arguments_of_url
 from tiercluster.values.signed import find_secret
 
@@ -59,9 +59,9 @@ def client_arguments(
     Options override the URL, which overrides the adapter's defaults. If there is a secret, all
     values are signed.
 
-    A cluster, or a local cache that was restored from elsewhere, may hold anybody's pickles. So if
-    the framework or the serializer may unpickle, there is always a secret: by default
-    ``framework_keys``, or else the user's own secret.
+    A local cache that was restored from elsewhere may hold anybody's pickles. So if the framework
+    or the serializer may unpickle, a directory always gets a secret: by default ``framework_keys``,
+    or else the user's own secret.
 
     Args:
         options: Arguments of `Client`, and ``url``. Both ``nodes`` and ``url`` may be a URL or a
@@ -113,10 +113,10 @@ def client_arguments(
     if secret is None:
         secret = find_secret(None, os.environ, secret_in_credentials)
 
-    # Values that may be unpickled always need a secret.
+    # A local cache whose values may be unpickled always needs a secret.
     has_safe_serializer = arguments["serializer"] in SAFE_SERIALIZERS
     may_unpickle = unpickles or not has_safe_serializer
-    if secret is None and may_unpickle:
+    if secret is None and directory is not None and may_unpickle:
         secret = framework_keys or _usable_secret(directory)
 
     if secret is not None:
@@ -124,14 +124,9 @@ def client_arguments(
     return arguments
 
 
-def _own_secret(directory: LocalDirectory | None) -> LocalSecret:
-    """Return the user's secret for the local cache in ``directory``, or for a cluster if None."""
-    return LocalSecret(directory or LocalDirectory(default_parent()))
-
-
-def _usable_secret(directory: LocalDirectory | None) -> LocalSecret:
+def _usable_secret(directory: LocalDirectory) -> LocalSecret:
     """Read the user's secret now, so that the set-up fails, rather than every later request."""
-    secret = _own_secret(directory)
+    secret = LocalSecret(directory)
     try:
         secret.keys()
     except SerializationError as error:
@@ -150,7 +145,7 @@ def client_for_bytes(
 ) -> Client:
     """Return a client for an adapter that serializes its values itself.
 
-    It signs all values if the client has a secret, or if a value may be unpickled.
+    If the client has a secret, it signs all values.
 
     Args:
         nodes: An existing client, or the location for a new client.
@@ -175,11 +170,11 @@ def client_for_bytes(
         client = nodes
 
     client_options = api_of(client).options
-    if client_options.values.signs:
+    secret = client_options.secret
+    if secret is None or client_options.values.signs:  # It cannot sign, or does so already.
         return client
 
     # The user's local secret only guards against foreign pickles.
-    secret = client_options.secret or _own_secret(directory=None)
     never_unpickles = not unpickles and client_options.serializer in SAFE_SERIALIZERS
     if never_unpickles and isinstance(secret, LocalSecret):
         return client

@@ -49,10 +49,7 @@ ALGORITHM = "sha256"
 
 # The result of `signed.sign` begins with this header of its first section. No HMAC looks like it.
 _SECTIONS_START = sections.join([[bytes(SIGNATURE_BYTES)]])[0]
-_NOT_SIGNED = (
-    "the value was not signed for this key with any hmac_key of this client, so it was not loaded; "
-    f"all processes that share values need the same hmac_key or {VARIABLE}"
-)
+_NOT_SIGNED = "the value was not signed for this key with any hmac_key of this client"
 
 
 class SignedCodec(ValueCodec):

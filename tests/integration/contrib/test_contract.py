@@ -7,7 +7,6 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -199,9 +198,8 @@ def homeless(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("homeless")
 def test_the_set_up_fails_if_pickles_cannot_be_signed(adapter: Adapter, tmp_path: Path) -> None:
-    for location in (tmp_path, f"tier://{NOBODY}"):
-        with pytest.raises(ValueError, match="Pass hmac_key, or set XDG_STATE_HOME"):
-            adapter.at(location)
+    with pytest.raises(ValueError, match="Pass hmac_key, or set XDG_STATE_HOME"):
+        adapter.at(tmp_path)
     adapter.at(tmp_path, hmac_key=KEY).write("k")
 
 
@@ -215,12 +213,10 @@ def test_no_secret_is_needed_without_pickles(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("homeless")
 @pytest.mark.parametrize("adapter", [_django], indirect=True)
-@pytest.mark.parametrize("is_local", [True, False])
-def test_django_signs_with_its_secret_key(adapter: Adapter, tmp_path: Path, is_local: bool) -> None:
-    make = partial(adapter.at, tmp_path) if is_local else adapter
-    make(secrets=("old",)).write("k")
-    assert make(secrets=("new", "old")).read("k")
-    assert _is_refused(make(secrets=("new",)), "k")
+def test_django_signs_a_directory_with_its_secret_key(adapter: Adapter, tmp_path: Path) -> None:
+    adapter.at(tmp_path, secrets=("old",)).write("k")
+    assert adapter.at(tmp_path, secrets=("new", "old")).read("k")
+    assert _is_refused(adapter.at(tmp_path, secrets=("new",)), "k")
 
 
 def test_a_size_is_refused_for_a_cluster() -> None:
@@ -249,16 +245,10 @@ class Touches:
         return Path.touch, (self._path,)
 
 
-@pytest.mark.parametrize("secret", [KEY, None], ids=["given", "default"])
 def test_nothing_unsigned_is_read_whatever_its_encoding(
-    adapter: Adapter,
-    stranger: Client,
-    nodes: str,
-    namespace: str,
-    tmp_path: Path,
-    secret: str | None,
+    adapter: Adapter, stranger: Client, nodes: str, namespace: str, tmp_path: Path
 ) -> None:
-    cache, attack = adapter(hmac_key=secret), pickle.dumps(Touches(tmp_path / "ran"))
+    cache, attack = adapter(hmac_key=KEY), pickle.dumps(Touches(tmp_path / "ran"))
     cache.write("k")
     (name,) = stranger.scan()
     forgeries = [

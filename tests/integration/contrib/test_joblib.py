@@ -24,7 +24,6 @@ joblib = pytest.importorskip("joblib")
 
 from tiercluster.contrib import joblib as adapter  # noqa: E402
 from tiercluster.contrib.joblib import TierclusterMemory  # noqa: E402
-from tiercluster.contrib.settings import client_for_bytes  # noqa: E402
 
 SECRET = "sixteen bytes or more"
 
@@ -140,18 +139,12 @@ def test_arrays_come_back_equal_writable_and_as_copies(
             assert all(map(numpy.array_equal, shelved.get(), tables(count)))
 
 
-def test_an_earlier_releases_output_is_read_once_it_is_signed(client: Client, memory: Any) -> None:
+def test_an_output_in_the_format_of_joblib_is_read(client: Client, memory: Any) -> None:
     count = counted(memory)
     count()
     pickled = io.BytesIO()
     joblib.dump("from an earlier release", pickled)
     client.set(entry(client, "output"), pickled.getvalue())
-    client.set(entry(client, "metadata"), b'{"time": 0.0}')
-
-    # The upgrade step in the changelog.
-    signing = client_for_bytes(client, {}, "joblib", unpickles=True)
-    for key in list(client.scan()):
-        signing.set(key, client.get(key), ttl=client.ttl(key), persist=True)
     assert count() == "from an earlier release"
 
 
@@ -218,18 +211,6 @@ def test_with_a_secret_a_strangers_pickle_is_not_loaded(nodes: str, client: Clie
     assert count() == 2
     with pytest.raises(SerializationError, match="cannot be pickled"):
         pickle.dumps(memory)
-
-
-def test_without_a_secret_a_strangers_pickle_is_not_loaded_either(
-    nodes: str, client: Client
-) -> None:
-    for location, options in (client, {}), (nodes, {"namespace": client.namespace}):
-        memory = TierclusterMemory(location, verbose=0, **options)
-        count = counted(memory)
-        assert count() == count() == 1
-        client.set(entry(client, "output"), pickle.dumps("planted"))
-        assert count() == 2
-        memory.clear(warn=False)
 
 
 def test_the_secret_of_a_given_client_counts(nodes: str, client: Client) -> None:
