@@ -30,11 +30,10 @@ def slots_of(keys: Sequence[bytes]) -> list[int]:
     """Return the slot of each key, faster than by calling `slot_of` for each."""
     if len(keys) == 1:
         return [slot_of(keys[0])]
-    if _BRACE in b"".join(keys):
-        return [slot_of(key) for key in keys]
 
-    # Hot path: no key has a hash tag, so `map` can compute all CRCs without running Python code.
-    crcs = map(crc_hqx, keys, repeat(0))
+    # Hot path: if no key has a hash tag, `map` computes all CRCs without running Python code.
+    hashed_parts = map(_tag_of, keys) if _BRACE in b"".join(keys) else keys
+    crcs = map(crc_hqx, hashed_parts, repeat(0))
     return [crc >> _DROPPED_BITS & SLOT_MASK for crc in crcs]
 
 
