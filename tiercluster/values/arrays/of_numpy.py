@@ -48,7 +48,8 @@ HASH_BATCH_BYTES: Final = 2**20  # how much of a non-contiguous array is copied 
 MIN_CODED_CELLS: Final = 2048  # A shorter array of objects is quicker to store as a list.
 CODED_BLOCK_CELLS: Final = 2**19  # The search needs several times the memory of the cells.
 MAX_EXPECTED_OBJECTS: Final = 2**15  # The table of distinct objects grows beyond this if it must.
-SAMPLED_CELLS: Final = 4096  # So many neighbours and so many distant cells are checked for repeats.
+# By the birthday paradox, a few times the square root of the cells is enough to find a repeat.
+SAMPLE_FACTOR: Final = 4
 MAX_REPEATED_CHARS: Final = 1024  # for each cell, on average
 
 _CODED = "coded"  # the first component of an array of objects that is stored with codes
@@ -642,11 +643,13 @@ def _encode_repeated_objects(cells: Any) -> list[Any] | None:
     if factorize is None or len(cells) < MIN_CODED_CELLS:
         return None
 
-    if len(cells) > 4 * SAMPLED_CELLS:  # Looking in vain takes as long as encoding the cells.
-        step = len(cells) // SAMPLED_CELLS
-        sample = numpy.concatenate([cells[:SAMPLED_CELLS], cells[SAMPLED_CELLS::step]])
-        if len(factorize(_addresses_of(sample))[1]) == len(sample):
-            return None
+    # Looking in vain takes as long as encoding the cells, so try some neighbours and distant cells.
+    sampled_count = SAMPLE_FACTOR * math.isqrt(len(cells))
+    step = len(cells) // sampled_count
+    addresses = numpy.frombuffer(cells, numpy.intp)
+    sample = numpy.concatenate([addresses[:sampled_count], addresses[sampled_count::step]])
+    if len(set(sample.tolist())) == len(sample):
+        return None
 
     components = []
     block_count = math.ceil(len(cells) / CODED_BLOCK_CELLS)
