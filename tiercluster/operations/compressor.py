@@ -15,7 +15,7 @@ from .compression import LENGTH, Header
 from .part_files import regroup_buffers
 from .steps import CpuWork, Procedure
 
-MIN_FOLLOWED_BYTES = 2**17  # Each send has a fixed cost at both ends, so small frames are joined.
+MIN_FOLLOWED_BYTES = 2**15  # Each send has a fixed cost at both ends, so small frames are joined.
 
 
 def compress_if_worthwhile(value: Large) -> Procedure[Large]:
