@@ -86,20 +86,21 @@ def is_first(variable: str, credential: str) -> bool:
 
 def credential_variables() -> Mapping[str, str]:
     """Return the name of each environment variable that holds a credential, by its value."""
-    return _variable_names_by_credential(_raw_environment())
+    return _variable_names_by_credential(tuple(raw_environment().items()))
 
 
 def reveals_secret(text: str) -> bool:
     """Return whether a text contains the value of a secret environment variable."""
-    for secret in _secret_variables(_raw_environment()).values():
+    for secret in _secret_variables(tuple(raw_environment().items())).values():
         if secret == text or (len(secret) >= MIN_EMBEDDED_CHARS and secret in text):
             return True
     return False
 
 
-def _raw_environment() -> _RawEnvironment:
-    # Decoding all variables for each key would take longer than a cache hit.
-    return tuple(getattr(os.environ, "_data", os.environ).items())
+def raw_environment() -> Mapping[Any, Any]:
+    """Return a live view of the environment, whose names and values may be undecoded bytes."""
+    # Hot path: decoding all variables for each key would take longer than a cache hit.
+    return getattr(os.environ, "_data", os.environ)
 
 
 @lru_cache(1)

@@ -17,7 +17,7 @@ from typing import Any
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.libraries import is_library, library_version, required_versions
 from tiercluster.memoize.code.origins import MAX_MODULES
-from tiercluster.memoize.hashing.secrets import is_secret
+from tiercluster.memoize.hashing.secrets import is_secret, raw_environment
 
 from . import environment
 
@@ -110,12 +110,12 @@ class KeyVariables:
     def read(self) -> dict[str, bytes]:
         """Return the hash of each library variable that belongs in the key and is set, by name."""
         # Hot path: comparing the undecoded environment with a copy takes about a microsecond.
-        raw_environment = getattr(os.environ, "_data", os.environ)
+        current_environment = raw_environment()
         last_environment, digests = self._last_read
-        if raw_environment == last_environment:
+        if current_environment == last_environment:
             return digests
 
-        copied_environment = dict(raw_environment)
+        copied_environment = dict(current_environment)
         digests = {}
         for raw_name, raw_value in copied_environment.items():
             name = os.fsdecode(raw_name)
