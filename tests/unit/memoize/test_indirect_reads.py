@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -86,3 +87,46 @@ def test_a_network_path_in_a_string_is_not_cached(
     app = project.load(TABLE_READER)
     app.total(["//host/share/notes"])
     assert "network:cells" in caplog.text
+
+
+CONFIGURED = """
+    import ctypes, json, os, duckdb, pandas, polars, pyarrow
+    from pathlib import Path
+    from caches import cache
+
+    def read_in_c(name):
+        libc, buffer = ctypes.CDLL(None), ctypes.create_string_buffer(9)
+        descriptor = libc.open(name.encode(), os.O_RDONLY)
+        libc.read(descriptor, buffer, 9)
+        libc.close(descriptor)
+        return buffer.value
+
+    @cache.cached
+    def load(given=None):
+        source = $source
+        return $read
+"""
+SETTING = "json.loads(Path('settings.json').read_text())['source']"
+IN_DUCKDB = "duckdb.read_csv(source).fetchall()"
+
+
+def check_edit_is_noticed(app: Any, *arguments: object, edited: str = "in.csv") -> None:
+    before = app.load(*arguments)
+    assert app.load.explain(*arguments).reason == "hit"
+    Path(edited).write_text("a\n22\n")
+    assert app.load(*arguments) != before
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        "pyarrow.OSFile(source).read()",  # PyArrow first asks Python whether it is a directory.
+        "pyarrow.memory_map(source).read()",
+        f"os.path.exists(source) and {IN_DUCKDB}",
+    ],
+)
+def test_a_test_for_a_file_does_not_replace_the_check_of_its_contents(
+    project: Project, read: str
+) -> None:
+    Path("settings.json").write_text('{"source": "in.csv"}')
+    check_edit_is_noticed(project.load(CONFIGURED, source=SETTING, read=read))

@@ -144,8 +144,15 @@ class FileRules:
         self._add_listed_files()
         self._add_written_files(result)
         self._add_new_downloads()
-        # This comes last, since a file's existence needs no check if its contents are checked.
-        self._add_probed_files()
+        self._add_examined_files()
+
+    def add_existence_checks(self) -> None:
+        """Add the paths that the run tested or looked for, without opening them.
+
+        Call this last. A path has only one check, and that of its contents must take precedence.
+        """
+        self._require_found_paths_to_exist()
+        self._require_missing_paths_to_stay_missing()
 
     def listed_names(self) -> Iterator[str]:
         """Yield each name in the ``listings``, joined to its directory."""
@@ -315,12 +322,6 @@ class FileRules:
         if self._is_requested_by_user(read.name, read.caller) or not self._is_software(path):
             return True
         return _is_download(path) or self._is_settings_file(read.name)
-
-    def _add_probed_files(self) -> None:
-        """Add the paths that the run tested or looked for, without opening them."""
-        self._add_examined_files()
-        self._require_found_paths_to_exist()
-        self._require_missing_paths_to_stay_missing()
 
     def _add_examined_files(self) -> None:
         """Add the data files that were passed to `os.stat`, as is usual before a native read."""

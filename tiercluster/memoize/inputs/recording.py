@@ -122,6 +122,7 @@ class Recording:
             self._add_files_named_in_files()
             if "duckdb" in self._strings.libraries:
                 self._rules.add_indirectly_named(databases.names_in_views(self._database_names()))
+            self._rules.add_existence_checks()
 
             if self._files:
                 self._read_file_states()
