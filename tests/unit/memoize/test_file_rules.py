@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import polars
 import pytest
 
 from tests.harness.projects import Project
@@ -385,23 +386,25 @@ def test_the_others_in_a_table_do_not_count_once_one_is_opened(project: Project)
     assert app.f.explain(0).changed == ("file many/0/0.xyz",)
 
 
-@pytest.mark.parametrize(
-    ("value", "count"),
-    [
-        (["text"] * 10**4, value_strings.SAMPLES),
-        ([["text"] * 60 for _ in range(60)], 97),
-        (["name"] * 60, 50),
-    ],
-    ids=["a sample", "no names", "too many names"],
-)
-def test_a_search_for_names_is_limited(monkeypatch: Patch, value: object, count: int) -> None:
-    monkeypatch.setattr(value_strings, "MAX_FRUITLESS", 100)
-    monkeypatch.setattr(value_strings, "MAX_FILES", 50)
-    tried: list[str] = []
-    value_strings.FileSearch(lambda text: tried.append(text) or {text} - {"text"}, bool).search(
-        [value]
-    )
-    assert len(tried) == count
+def test_no_result_is_stored_if_a_table_names_too_many_files(
+    project: Project, monkeypatch: Patch, caplog: pytest.LogCaptureFixture
+) -> None:
+    names = [f"many/{n}.xyz" for n in range(60)]
+    create(*names)
+    monkeypatch.setattr(files, "MAX_FILES", 50)
+    app = defined(project, "unseen(n)", above=UNSEEN)
+    app.f(polars.Series(names))
+    assert "too many to check" in caplog.text
+
+
+def test_a_constant_is_searched_for_names_only_once(project: Project, monkeypatch: Patch) -> None:
+    table = "import tiercluster; TABLE = tiercluster.constant(polars.Series(['data/a1.csv'] * 99))"
+    app = defined(project, "unseen(TABLE)", above=[UNSEEN, table])
+    app.f(1)
+    monkeypatch.setitem(vars(value_strings)["_TEXT_COLUMN_GETTERS"], "polars.Series", None)
+    app.f(2)
+    write(2)
+    assert app.f.explain(2).changed == ("file data/a1.csv",)
 
 
 @pytest.mark.slow

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import time
 from pathlib import Path
 from typing import Any
 
+import numpy
+import pandas
+import polars
+import pyarrow
 import pytest
 
 from tests.harness.projects import Project
@@ -130,3 +135,75 @@ def test_a_test_for_a_file_does_not_replace_the_check_of_its_contents(
 ) -> None:
     Path("settings.json").write_text('{"source": "in.csv"}')
     check_edit_is_noticed(project.load(CONFIGURED, source=SETTING, read=read))
+
+
+@pytest.mark.linux
+def test_any_native_library_may_read_what_a_settings_file_names(project: Project) -> None:
+    Path("settings.json").write_text('{"source": "in.csv"}')
+    check_edit_is_noticed(project.load(CONFIGURED, source=SETTING, read="read_in_c(source)"))
+
+
+@pytest.mark.parametrize("name", ["my data/sales 2024.csv", "in(1).csv", "müller.csv", "rows"])
+@pytest.mark.parametrize("suffix", ["json", "yaml"])
+def test_a_name_in_a_settings_file_may_have_any_form(
+    project: Project, name: str, suffix: str
+) -> None:
+    Path("my data").mkdir()
+    Path(name).write_text("a\n1\n")
+    Path("settings.json").write_text(json.dumps({"source": name}))
+    Path("settings.yaml").write_text(f"source: {name}  # the input", encoding="utf-8")
+    source = SETTING if suffix == "json" else "Path('settings.yaml').read_text('utf-8')[8:-13]"
+    check_edit_is_noticed(project.load(CONFIGURED, source=source, read=IN_DUCKDB), edited=name)
+
+
+@pytest.mark.parametrize(
+    "text", ["Müller\n".encode("latin-1"), b"nothing\n" * 20_000], ids=["Latin-1", "long"]
+)
+def test_a_text_file_is_searched_to_its_end(project: Project, text: bytes) -> None:
+    Path("index.txt").write_bytes(text + b"in.csv")
+    source = "Path('index.txt').read_text('latin-1').split()[-1]"
+    read = "duckdb.sql(f'from {source!r}').fetchall()"
+    check_edit_is_noticed(project.load(CONFIGURED, source=source, read=read))
+
+
+def test_a_table_that_native_code_reads_may_name_files(project: Project) -> None:
+    Path("index.csv").write_text("name\nin.csv\n")
+    source = "polars.read_csv('index.csv').item()"
+    check_edit_is_noticed(project.load(CONFIGURED, source=source, read=IN_DUCKDB))
+
+
+def test_a_file_that_the_run_tests_for_may_be_read_natively(project: Project) -> None:
+    pandas.DataFrame({"name": ["in.csv"]}).to_parquet("index.parquet")
+    source = "pandas.read_parquet('index.parquet').name[0]"
+    read = f"os.path.exists(source) and {IN_DUCKDB}"
+    check_edit_is_noticed(project.load(CONFIGURED, source=source, read=read))
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        numpy.array,
+        pandas.Series,
+        pandas.Categorical,
+        polars.Series,
+        pyarrow.array,
+        lambda cells: [{"name": cell} for cell in cells],
+    ],
+)
+def test_every_cell_of_a_table_is_searched(project: Project, make: Any) -> None:
+    cells = ["none"] * 3000
+    cells[2001] = "in.csv"
+    source = "str(given[2001]).split(': ')[-1].strip('}').strip(chr(39))"
+    read = "duckdb.sql(f'from {source!r}').fetchall()"
+    check_edit_is_noticed(project.load(CONFIGURED, source=source, read=read), make(cells))
+
+
+def test_prose_and_vocabularies_name_no_folders(project: Project) -> None:
+    Path("logs/old").mkdir(parents=True)
+    Path(".state").write_text("1")
+    Path("words.txt").write_text("look into logs/old for that\n.state\n")
+    app = project.load(CONFIGURED, source="Path('words.txt').read_text()", read="duckdb.__name__")
+    app.load()
+    Path("logs/old/a.log").write_text("2")
+    Path(".state").write_text("2")
+    assert app.load.explain().reason == "hit"

@@ -12,6 +12,7 @@ MAX_NAME_CHARS: Final = 1024
 
 _SUFFIX = lazy_pattern(r"\.[A-Za-z\d][\w-]{0,11}$")
 _SEPARATOR = lazy_pattern(r"/(?<!\s/)(?!\s)")  # "a / b" is prose
+_FRAGMENT = lazy_pattern(r"[/.][^/.]*/?")
 
 
 def may_name_file(text: str) -> bool:
@@ -31,6 +32,14 @@ def may_name_file(text: str) -> bool:
         return False
 
     return bool(_SUFFIX().search(path) or _SEPARATOR().search(path))
+
+
+def is_fragment(text: str) -> bool:
+    """Return whether a string is like "/data" or ".git", which in bulk data is rarely a path.
+
+    A tokenizer's vocabulary and a web server's log have thousands of them.
+    """
+    return bool(_FRAGMENT().fullmatch(text))
 
 
 def file_names_in(texts: Iterable[str]) -> list[str]:

@@ -22,6 +22,7 @@ While the function runs:
 
 After the run:
 
+    native_readers tells whether the run may have read files unseen
     value_strings  finds the strings in its arguments and variables
     named_files    finds the files that those strings name, which native code may read unseen
     names_in_files finds the files that other files name

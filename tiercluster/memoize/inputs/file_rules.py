@@ -37,12 +37,12 @@ from .file_choices import SOURCE_TYPES, FileChoices
 from .files import ABSENT, EMPTY, Listing, is_specific_path, path_and_parents
 from .folders import NO_SUFFIX, FileShape, Folder, file_type_of
 from .named_files import CallStrings
-from .names_in_files import REFERRING_SUFFIXES
+from .names_in_files import REFERRING_SUFFIXES, TABLE_SUFFIXES
+from .native_readers import may_read_unseen
 from .passed_paths import MAX_MISSING_PATHS, PassedPaths
 from .private_names import SecretFilter, has_common_suffix, is_clearly_path
-from .reader_calls import NATIVE_READERS, may_read_computed_name
 from .traces import Kind
-from .value_strings import FileSearch, FoundFile, strings_in
+from .value_strings import possible_file_names_in, strings_in
 from .watching import Caller, FileRead, ListingResult, Watch
 
 # If the files of one group are larger in total, only their stamps are checked.
@@ -111,6 +111,7 @@ class FileRules:
 
     Attributes:
         changes: The files that the run read and wrote.
+        may_read_unseen: Whether native code or another process may have read further files.
         files: The files and folders that the result depends on, by path.
         listings: The listings that the result depends on, with the names in them.
         named: The names of the existing files that the call gives in full.
@@ -125,6 +126,7 @@ class FileRules:
         self._strings = strings  # the strings in the code and arguments, which may name files
         self._project = project
         self.changes = FileChanges(watch, strings)
+        self.may_read_unseen = may_read_unseen(watch, strings)
         self._path_of = self.changes.path_of  # makes a name absolute, and resolves links
         self._files_in_key = {self._path_of(name): name for name in files_in_key}
         # This is a copy, since a thread of the run may still be adding to the original.
@@ -184,17 +186,23 @@ class FileRules:
             is_input = path in self.files or path in self._files_in_key
             # Opening and closing a file would release the process's POSIX locks on it.
             may_be_locked = read.is_database or path in self._watch.rewritten
-            if is_input and not may_be_locked and not files.is_code(path):
+            is_librarys_own = read.caller is Caller.LIBRARY and self._is_software(path)
+            is_download = is_librarys_own and _is_download(path)  # such as a vocabulary
+            if is_input and not (may_be_locked or is_download or files.is_code(path)):
                 names[path] = read.name
         return names
 
     def _text_files_read_natively(self) -> dict[str, str]:
         """Return the names of the other inputs whose format can refer to further files, by path."""
         inputs = {path: file.name for path, file in self.files.items() if file.kind in _CONTENTS}
+        named_in_full = {*self._files_in_key, *map(self._path_of, self.named)}
+
         names = {}
         for path, name in (self._files_in_key | inputs).items():
-            is_read_natively = path not in self.changes.read and os_path.isfile(path)
-            if path.endswith(REFERRING_SUFFIXES) and is_read_natively:
+            # A table that lists other files is named by itself, unlike the parts of a data set.
+            may_list_files = path.endswith(TABLE_SUFFIXES) and path in named_in_full
+            may_refer = path.endswith(REFERRING_SUFFIXES) or may_list_files
+            if may_refer and path not in self.changes.read and os_path.isfile(path):
                 names[path] = name
         return names
 
@@ -327,6 +335,11 @@ class FileRules:
         """Add the data files that were passed to `os.stat`, as is usual before a native read."""
         examined = sorted(self._watch.examined)
         data_files = [name for name in examined if self._is_user_data(name) or is_remote(name)]
+
+        # As in ``if exists(name): imread(name)``, wherever the name has come from.
+        if self.may_read_unseen:
+            tested_files = filter(os_path.isfile, sorted(self._watch.tested))
+            data_files += filter(self._may_be_data, tested_files)
         self._add_possibly_read_files(data_files)
 
     def _require_found_paths_to_exist(self) -> None:
@@ -479,9 +492,10 @@ class FileRules:
         self._add_passed_paths()
 
         # A larger value, such as a table, may have a whole column of file names.
-        for value in (*self._strings.argument_values, *self._strings.variable_values):
-            if type(value) not in _NAMELESS_TYPES:
-                self._add_files_in_value(value)
+        if self.may_read_unseen:
+            for value in (*self._strings.argument_values, *self._strings.variable_values):
+                if type(value) not in _NAMELESS_TYPES:
+                    self._add_files_in_value(value)
 
     def _add_files_named_in_full(self, command_words: Sequence[str]) -> None:
         """Add the files whose complete names, like ``data/sales.csv``, occur in the call."""
@@ -581,15 +595,16 @@ class FileRules:
 
         For example, a table may have a column of image paths, which native code may have read.
         """
-        found = self._search_for_files(value)
-        if not found:
-            return
-        if len(found) >= files.MAX_FILES:  # The search stopped early.
-            self._watch.is_incomplete = True
+        texts = possible_file_names_in(value, partial(self._is_column_passed_over, value))
 
         # Skip the strings that other rules have handled, which include the first few of each value.
         handled = self._strings.all_strings
-        new_names = {file.name for file in found if slashed(file.text) not in handled}
+        new_texts = [text for text in texts if slashed(text) not in handled]
+        new_names = {file.name for file in self._strings.locate(new_texts)}
+        if len(new_names) >= files.MAX_FILES:
+            self._watch.is_incomplete = True
+            return
+
         data_names = [
             name for name in sorted(new_names) if not self._is_software(self._watch.absolute(name))
         ]
@@ -599,35 +614,14 @@ class FileRules:
             if os_path.isdir(name) and is_specific_path(name):
                 self._add_folder(name)
 
-    def _search_for_files(self, value: Any) -> list[FoundFile]:
-        """Return the existing files and folders that the strings in a large value name."""
-        # Trying every string in every directory is slow. It is needed only if native code may open
-        # a file that is named in any single cell of a table.
-        is_exhaustive = self.may_read_cells_natively
-        locate_anywhere = partial(self._strings.locate, max_directories=None)
-        search = FileSearch(
-            locate=locate_anywhere if is_exhaustive else self._strings.locate,
-            is_exhaustive=is_exhaustive,
-            is_worth_searching=lambda sample: self._may_read_all_of(value, sample),
-        )
-        search.search([value])
-        return search.found
-
-    @lazy_property
-    def may_read_cells_natively(self) -> bool:
-        """Whether native code or a worker may open a file that any single cell of a table names."""
-        strings = self._strings
-        if NATIVE_READERS.isdisjoint(strings.packages) and not self._watch.has_workers:
-            return False
-        return may_read_computed_name(strings.code_objects, strings.arguments)
-
-    def _may_read_all_of(self, collection: Any, sample: Sequence[str]) -> bool:
-        """Judge from a sample whether the run may have read all files in a collection."""
+    def _is_column_passed_over(self, table: Any, sample: Iterable[str]) -> bool:
+        """Judge from a sample whether the run has opened in Python what it needs of a column."""
         # A function can select some of the files only if another argument tells it which.
-        has_other_argument = any(value is not collection for value in self._strings.argument_values)
+        has_other_argument = any(value is not table for value in self._strings.argument_values)
         if not has_other_argument:
-            return True
-        return self._choices.may_read_unopened(sample)
+            return False
+        names = [file.name for file in self._strings.locate(sample)]
+        return bool(names) and not self._choices.may_read_unopened(names)
 
     def _add_glob(self, listings: Iterable[Listing]) -> None:
         """Make the result depend on the files that match a glob, and on which files match."""

@@ -43,6 +43,7 @@ from .folders import NO_SUFFIX, file_type_of, names_that_may_exist
 from .reader_calls import Mention, find_mentions_passed_to_readers, is_only_read_in_query
 from .value_strings import (
     MAX_SEARCHED,
+    FoundFile,
     VariableString,
     is_plain_record,
     plain_strings_in,
@@ -50,7 +51,7 @@ from .value_strings import (
     variable_strings_in,
 )
 
-MAX_DIRECTORIES: Final = 100  # in which a missing file, or each cell of a table, is looked up
+MAX_DIRECTORIES: Final = 100  # in which a missing file is looked up
 MAX_LEVELS: Final = 4  # of directories above and below a path in which a name is looked up
 # If a helper's f-string matches more files, the call's arguments are filled in to narrow it.
 MAX_GUESSED: Final = 100
@@ -226,18 +227,9 @@ class CallStrings:
                     chained = chained.replace(old, new)[:MAX_NAME_CHARS]
                     yield chained
 
-    def locate(self, text: str, *, max_directories: int | None = MAX_DIRECTORIES) -> list[str]:
-        """Return the existing files and folders that a string names, if it looks like a path."""
-        if not may_name_file(text):
-            return []
-        name = _url_to_path(text)
-        if is_remote(name):
-            return []
-
-        if "/" in name and os_path.exists(name):
-            return [os_path.normpath(name)]
-        paths = [_join(directory, name) for directory in self._search_directories[:max_directories]]
-        return list(filter(os_path.exists, paths))
+    def locate(self, texts: Iterable[str]) -> list[FoundFile]:
+        """Return the existing files and folders that some possible file names refer to."""
+        return list(find_existing(texts, self._search_directories))
 
     def find_missing(self, is_wanted: Callable[[str], bool]) -> list[str]:
         """Return the paths at which a file might appear, for each wanted name that has none."""
@@ -813,6 +805,30 @@ class CallStrings:
         combinations = product(format_strings, sorted(self.argument_strings))
         for format_string, argument in islice(combinations, MAX_SEARCHED):
             yield _blank_out_fields(format_string).replace("{}", argument)
+
+
+def find_existing(texts: Iterable[str], directories: Iterable[str]) -> Iterator[FoundFile]:
+    """Yield the files and folders that paths or file URLs name, starting from each directory.
+
+    A table may have millions of strings that merely look like paths, such as email addresses and
+    dates. So they are grouped by their first segment, and a group is ruled out as a whole.
+    """
+    texts_by_start = defaultdict[str, list[str]](list)
+    for text in texts:
+        name = _url_to_path(text)
+        if not is_remote(name):
+            first_slash = name.find("/", 1)
+            start = name if first_slash < 0 else name[: first_slash + 1]
+            texts_by_start[start].append(text)
+
+    for directory in directories:
+        for start in names_that_may_exist(directory, texts_by_start):
+            if not os_path.exists(_join(directory, start)):
+                continue
+            for text in texts_by_start[start]:
+                path = _join(directory, _url_to_path(text))
+                if os_path.exists(path):
+                    yield FoundFile(text, path)
 
 
 def _is_plausible_data_glob(listing: Listing) -> bool:

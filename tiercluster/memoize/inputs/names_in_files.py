@@ -6,19 +6,32 @@ GDAL a ``.vrt`` file, which lists the images to read. Those paths are in none of
 
 from __future__ import annotations
 
+import json
 import re
+from codecs import BOM_UTF8
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import filterfalse
 from typing import Final
 
-from tiercluster.memoize.code.file_names import MAX_NAME_CHARS, file_names_in
+from tiercluster.common.file_stamps import Stamp, stamp_of
+from tiercluster.common.patterns import lazy_pattern
+from tiercluster.common.recent import Recent
+from tiercluster.memoize.code.file_names import (
+    MAX_NAME_CHARS,
+    file_names_in,
+    is_fragment,
+    may_name_file,
+)
 from tiercluster.platforms.paths import is_remote, os_path
 
-from .files import MAX_FILES
-from .folders import names_that_may_exist
+from .file_hashes import has_reliable_stamp
+from .files import MAX_FILES, status_of
+from .folders import NO_SUFFIX, file_type_of
+from .named_files import find_existing
 
-MAX_FRUITLESS_FILES: Final = 32  # that name no file, after which an ordinary search ends
-CHUNK_CHARS: Final = 2**16  # An ordinary search leaves a file after so much text without a name.
+CHUNK_BYTES: Final = 2**16
+MAX_REMEMBERED: Final = 64  # files whose possible names are kept for later runs
 
 SETTINGS_SUFFIXES: Final = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg")
 # Text formats that may refer to other files. No program locks such a file, so we may open it.
@@ -27,63 +40,129 @@ REFERRING_SUFFIXES: Final = (
     *(".vrt", ".xml", ".xsl", ".xslt", ".xsd", ".dtd", ".kml", ".sql"),
     *(".m3u", ".m3u8", ".ffconcat", ".mhd", ".nhdr", ".xdmf"),
 )
+TABLE_SUFFIXES: Final = (".csv", ".tsv", ".txt", ".jsonl", ".json")
 
+# A *field* is a line, a cell, a quoted string or the text of an XML element.
+_FIELD_ENDS_TO_NEWLINES = bytes.maketrans(b"\"'\r\t,;<>|", b"\n" * 9)
+_DOT_OR_SLASH_BY_LETTER = re.compile(rb"[./](?:\d?[A-Za-z]|(?<=[A-Za-z].))")  # unlike in 1.5 or 1/2
 # A word that begins with ``/*`` or ``**`` is a comment or Markdown, not a glob.
-_WORD = re.compile(r"(?<![\w./*-])(?!/\*|\*\*)[\w./*-]+")
-_LETTER = re.compile(r"[^\W\d]")
+_WORD = lazy_pattern(r"(?<![\w./*-])(?!/\*|\*\*)[\w./*-]+")
+_UNQUOTED_VALUE = lazy_pattern(r"(?:- +)?(?:[\w.-]+ *[:=] *)?(?P<value>.*?)(?: +#.*)?")
+
+_remembered_names = Recent[tuple[Stamp, bool], set[str]](MAX_REMEMBERED)
 
 
 def find_paths_named_in(
-    path: str, directory: str, *, with_bare_folders: bool, is_exhaustive: bool
+    path: str, directory: str, *, is_settings: bool, is_read_natively: bool
 ) -> list[str]:
-    """Return the globs, and the existing files and folders, that the words of a text file name.
+    """Return the globs, and the existing files and folders, that a text file names.
 
     Args:
-        path: The file. If it cannot be read as text, it names nothing.
+        path: The file. If it is binary or cannot be read, it names nothing.
         directory: Its directory. A name may start from there, or from the working directory.
-        with_bare_folders: Also return each plain word, such as "data", that names a folder. Code
-            may join that with other settings into a path.
-        is_exhaustive: Whether to search the whole file. Otherwise the search ends at the first
-            chunk of text that names nothing, since the rest probably names nothing either.
+        is_settings: Whether it holds the user's settings. Then even a plain word such as "data" is
+            tried, since code may join that with other settings into a path.
+        is_read_natively: Whether only native code has read it.
     """
+    # Native code reads a table many times faster than we can search it. So go on only as long as
+    # its rows name files.
+    may_stop_early = is_read_natively and path.endswith(TABLE_SUFFIXES) and not is_settings
+    directories = dict.fromkeys(["", directory])
+
     found = set[str]()
-    for chunk in _read_in_chunks(path):
-        names = _possible_names_in(chunk, with_bare_folders=with_bare_folders)
-        existing = [*_find_existing(names, ""), *_find_existing(names, directory)]
+    for names in _read_possible_names(path, is_settings=is_settings):
+        existing = [file.name for file in find_existing(names, directories)]
         found.update(existing)
 
-        for glob in (name for name in names if "*" in name):
-            found.add(glob)
-            found.add(os_path.join(directory, glob))
+        for glob in filter(_is_glob, names):
+            found.update(os_path.join(start, glob) for start in directories)
 
-        if len(found) > MAX_FILES:
-            break
-        if not existing and not is_exhaustive:
+        if len(found) > MAX_FILES or (may_stop_early and not existing):
             break
     return sorted(found)
 
 
-def _possible_names_in(text: str, *, with_bare_folders: bool) -> list[str]:
-    """Return the words of a text that look like the names of local files, or of folders."""
-    distinct_words = set(_WORD.findall(text))
-    words = set(filter(_LETTER.search, distinct_words))  # without mere numbers
-    names = [name for name in file_names_in(words) if not is_remote(name)]
-
-    if with_bare_folders:
-        plain_words = [word for word in words if word.replace("-", "_").isidentifier()]
-        names += filter(os_path.isdir, plain_words)
-    return names
+def _is_glob(name: str) -> bool:
+    is_pattern = "*" in name and _WORD().fullmatch(name)
+    return bool(is_pattern) and may_name_file(name) and not is_remote(name)
 
 
-def _find_existing(names: list[str], directory: str) -> Iterator[str]:
-    paths = (os_path.join(directory, name) for name in names_that_may_exist(directory, names))
-    return filter(os_path.exists, paths)
+def _read_possible_names(path: str, *, is_settings: bool) -> Iterator[set[str]]:
+    """Yield the possible names in each chunk of a file, or all at once if they are remembered."""
+    status = status_of(path)
+    if status is None:
+        return
+    cache_key = (stamp_of(status), is_settings)
+    remembered = _remembered_names.get(cache_key)
+    if remembered is not None:
+        yield remembered
+        return
+
+    may_remember = has_reliable_stamp(path, status)
+    may_name_folders = path.endswith(REFERRING_SUFFIXES)
+    all_names = set[str]()
+    for chunk in _read_in_chunks(path):
+        if is_settings:
+            names = _names_in_settings(chunk)
+        else:
+            names = _names_in_text(chunk, may_name_folders=may_name_folders)
+        yield names
+
+        may_remember = may_remember and len(all_names) <= MAX_FILES
+        if may_remember:
+            all_names |= names
+
+    if may_remember:
+        _remembered_names.put(cache_key, all_names)
 
 
-def _read_in_chunks(path: str) -> Iterator[str]:
-    """Yield the text of a file in overlapping pieces, so that each name is whole in one of them."""
-    with suppress(OSError, ValueError), open(path, encoding="utf-8") as file:
-        overlap = ""
-        while chunk := file.read(CHUNK_CHARS):
+def _names_in_settings(chunk: bytes) -> set[str]:
+    """Return the values and the words in a part of a settings file, apart from numbers."""
+    names = set[str]()
+    for field in map(_decode, _fields_of(chunk)):
+        names.add(field)
+        names.update(_WORD().findall(field))
+        if unquoted := _UNQUOTED_VALUE().fullmatch(field):  # as in ``source: sales 2024.csv``
+            names.add(unquoted["value"])
+    return {name for name in names if any(map(str.isalpha, name))}
+
+
+def _names_in_text(chunk: bytes, *, may_name_folders: bool) -> set[str]:
+    """Return the fields and the words that look like paths, in a part of any other text file.
+
+    A sentence that mentions ``/var/log`` is no reason to depend on that folder. So a mere word must
+    have a suffix, unless the file's format ``may_name_folders``.
+    """
+    if not _DOT_OR_SLASH_BY_LETTER.search(chunk):
+        return set()
+    fields = set(map(_decode, filter(_DOT_OR_SLASH_BY_LETTER.search, _fields_of(chunk))))
+
+    tokens = {token for token in " ".join(fields).split() if "." in token or "/" in token}
+    words = set(_WORD().findall(" ".join(tokens)))
+    if not may_name_folders:
+        words = {word for word in words if file_type_of(word) != NO_SUFFIX}
+    return set(filterfalse(is_fragment, file_names_in(fields | words)))
+
+
+def _fields_of(chunk: bytes) -> set[bytes]:
+    return set(chunk.translate(_FIELD_ENDS_TO_NEWLINES).split(b"\n"))
+
+
+def _decode(field: bytes) -> str:
+    """Return the text of a field, with the escapes of JSON resolved."""
+    text = field.removeprefix(BOM_UTF8).strip().decode(errors="replace")
+    if "\\" in text:
+        with suppress(ValueError):
+            return str(json.loads(f'"{text}"'))
+    return text
+
+
+def _read_in_chunks(path: str) -> Iterator[bytes]:
+    """Yield a text file in overlapping pieces, so that each name is whole in one of them."""
+    with suppress(OSError), open(path, "rb") as file:
+        overlap = b""
+        while chunk := file.read(CHUNK_BYTES):
+            if b"\0" in chunk:  # It is not a text file.
+                return
             yield overlap + chunk
             overlap = chunk[-MAX_NAME_CHARS:]

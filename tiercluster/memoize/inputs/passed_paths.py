@@ -18,7 +18,6 @@ Passed paths also reveal folders that the call does not name, such as one from a
 
 from __future__ import annotations
 
-import sys
 from typing import Any, Final
 
 from tiercluster.common.lazy import lazy_property
@@ -26,20 +25,13 @@ from tiercluster.platforms.paths import os_path
 
 from .files import is_specific_path
 from .named_files import CallStrings
+from .native_readers import may_read_unseen
 from .value_strings import strings_in
 from .watching import Caller, Watch
 from .workers import REMOTE_EXECUTORS
 
 MAX_MISSING_PATHS: Final = 32  # passed paths that do not exist, each of which takes a listing
 
-# These open their files through Python, or first expand the path. Any other library may not.
-_LIBRARIES_THAT_READ_IN_PYTHON = frozenset(
-    ("tiercluster", "numpy", "pandas", "pydantic", "pydantic_settings", "yaml", "PIL", "tqdm")
-)
-# These parts of the standard library read natively, or pass work to threads that we do not watch.
-_STANDARD_MODULES_THAT_READ_UNSEEN = frozenset(
-    ("ctypes", "dbm", "shelve", "sqlite3", "_sqlite3", "multiprocessing", "queue", "importlib")
-)
 # With these, code gets the text of a folder from a longer path, without a conversion that we see.
 _SHORTENERS = frozenset(("dirname", "parts", "rpartition", "rsplit"))
 
@@ -161,15 +153,7 @@ class PassedPaths:
 
     @lazy_property
     def _may_read_natively(self) -> bool:
-        """Whether the call has a library or an object that may read files in native code."""
-        if self._strings.has_unknown_objects:
-            return True
-
-        packages = {*self._strings.packages, *self._watch.libraries}
-        packages.update(module.partition(".")[0] for module, _name in self._watch.unpickled)
-        if not _STANDARD_MODULES_THAT_READ_UNSEEN.isdisjoint(packages):
-            return True
-        return not _LIBRARIES_THAT_READ_IN_PYTHON.issuperset(packages - sys.stdlib_module_names)
+        return may_read_unseen(self._watch, self._strings)
 
     @lazy_property
     def _spelling_by_passed_path(self) -> dict[str, str]:

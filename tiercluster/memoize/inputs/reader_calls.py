@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from types import CodeType
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.instructions import (
@@ -25,18 +25,7 @@ from tiercluster.memoize.code.instructions import (
     instructions_of,
 )
 
-# These libraries read files in native code.
-NATIVE_READERS: Final = frozenset(
-    (
-        *("polars", "duckdb", "pyarrow", "h5py", "netCDF4", "xarray", "rasterio", "geopandas"),
-        *("cv2", "lxml", "fitz", "pymupdf", "soundfile", "onnxruntime", "safetensors", "xgboost"),
-        *("faiss", "lightgbm", "catboost", "tables", "pyogrio", "fiona", "pysam", "av", "librosa"),
-        *("torchaudio", "tensorflow", "sentencepiece", "tokenizers", "fasttext", "datasets"),
-    )
-)
 READER = lazy_pattern(r"(read|scan)_\w+|imread")
-# Also the less telling names under which native libraries open files, as in ``h5py.File``.
-_POSSIBLE_READER = lazy_pattern(r"(read|scan|load|open)(_\w+)?|imread|parse|File|Dataset")
 _READ_IN_SQL = r"(?i)(?:\b(?:from|join)\s+|\b(?:read_\w+|\w+_scan)\(\s*)'[^']*{name}'"
 
 
@@ -67,7 +56,7 @@ def find_mentions_passed_to_readers(codes: Iterable[CodeType]) -> dict[Mention, 
     """
     occurrences = defaultdict[Mention, list[_Occurrence]](list)
     for code in codes:
-        for occurrence in _occurrences_in(code, READER()):
+        for occurrence in _occurrences_in(code):
             occurrences[occurrence.mention].append(occurrence)
 
     def is_only_read(occurrence: _Occurrence) -> bool:
@@ -81,50 +70,17 @@ def find_mentions_passed_to_readers(codes: Iterable[CodeType]) -> dict[Mention, 
     return {mention: all(map(is_only_read, uses)) for mention, uses in occurrences.items()}
 
 
-def may_read_computed_name(codes: Iterable[CodeType], parameters: Collection[str]) -> bool:
-    """Return whether code may read a file whose name is in a local variable.
-
-    An example is ``for path in table["path"]: imread(path)``.
-
-    Args:
-        codes: The code that a call may run.
-        parameters: The cached function's parameters. They do not count, as their values are known.
-    """
-    for code in codes:
-        local_variables = set(code.co_varnames).difference(parameters)
-        for occurrence in _occurrences_in(code, _POSSIBLE_READER()):
-            mention = occurrence.mention
-            is_local_variable = not mention.is_literal and mention.text in local_variables
-            if is_local_variable and occurrence.is_passed_to_reader:
-                return True
-
-        nested_code = [constant for constant in code.co_consts if type(constant) is CodeType]
-        if may_read_computed_name(nested_code, parameters):
-            return True
-    return False
-
-
-def has_native_reader(library_members: Iterable[str]) -> bool:
-    """Return whether any of the names, such as ``cv2.imread``, reads files in native code."""
-    return any(
-        name.partition(".")[0] in NATIVE_READERS
-        and _POSSIBLE_READER().fullmatch(name.rpartition(".")[2])
-        for name in library_members
-    )
-
-
 def is_only_read_in_query(query: str, name: str) -> bool:
     """Return whether a string has a file's name only in SQL such as ``FROM 'in.csv'``."""
     reads = re.findall(_READ_IN_SQL.format(name=re.escape(name)), query)
     return len(reads) == query.count(name)
 
 
-def _occurrences_in(code: CodeType, reader: re.Pattern[str]) -> Iterator[_Occurrence]:
+def _occurrences_in(code: CodeType) -> Iterator[_Occurrence]:
     """Yield each use of a string literal or variable, and whether it is passed to a file reader.
 
-    ``reader`` matches the names of functions such as ``read_csv``. Whatever the bytecode loads
-    after such a name, and before the next call or statement, counts as an argument of that
-    function.
+    Whatever the bytecode loads after a name such as ``read_csv``, and before the next call or
+    statement, counts as an argument of that function.
     """
     is_in_reader_call = False
     for instruction, following in pairwise(instructions_of(code)):
@@ -133,8 +89,8 @@ def _occurrences_in(code: CodeType, reader: re.Pattern[str]) -> Iterator[_Occurr
         is_literal = instruction.name == "LOAD_CONST" and type(argument) is str
 
         if type(argument) is CodeType:  # a nested function
-            yield from _occurrences_in(argument, reader)
-        elif is_name and reader.fullmatch(argument):  # such as ``read_csv``; its arguments follow
+            yield from _occurrences_in(argument)
+        elif is_name and READER().fullmatch(argument):  # such as ``read_csv``; its arguments follow
             is_in_reader_call = True
         elif is_name or is_literal:
             mention = Mention(argument, is_literal)

@@ -19,6 +19,7 @@ from tiercluster.common.lazy import lazy_property
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.digests import digest_of
+from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.libraries import is_installed_module
 from tiercluster.memoize.code.projects import user_home_prefixes
 from tiercluster.memoize.code.variable_uses import Use
@@ -33,8 +34,8 @@ from .file_rules import FileInput, FileRules
 from .files import ABSENT, is_specific_path, path_and_parents
 from .input_checks import InputChecker
 from .named_files import CallStrings
-from .names_in_files import MAX_FRUITLESS_FILES, SETTINGS_SUFFIXES, find_paths_named_in
-from .reader_calls import NATIVE_READERS, has_native_reader
+from .names_in_files import SETTINGS_SUFFIXES, find_paths_named_in
+from .native_readers import native_readers_among
 from .relocation import Relocator
 from .traces import HASHED, STATE_BYTES, Input, InputId, Kind, Root, secret_input
 from .value_strings import plain_strings_in, strings_in
@@ -608,7 +609,7 @@ class Recording:
         cannot follow. A change of that file would go unnoticed.
         """
         code = self._strings.function_code
-        native_libraries = NATIVE_READERS.intersection(self._strings.packages)  # such as cv2
+        native_libraries = native_readers_among(self._strings.packages)  # such as cv2
         if code is None or not native_libraries:
             return
         if self._has_possible_source():  # It may be reading a known file, a URL or a buffer.
@@ -632,13 +633,13 @@ class Recording:
         We never access a path such as ``//server/share/a.csv`` in a string argument, since a
         website's visitor may have chosen the host. So a change of that file would go unnoticed.
         """
-        if NATIVE_READERS.isdisjoint(self._strings.packages):
+        if not native_readers_among(self._strings.packages):
             return
 
         # A path that Python itself has opened is an ordinary input.
         opened = {slashed(read.name) for read in list(self._watch.read.values())}
         for parameter, value in self._strings.arguments.items():
-            network_paths = filter(is_remote, plain_strings_in(value))
+            network_paths = filter(is_remote, file_names_in(plain_strings_in(value)))
             if any(slashed(path) not in opened for path in network_paths):
                 yield HiddenInput(
                     f"its argument {parameter} has a network path, which cannot be checked",
@@ -694,49 +695,34 @@ class Recording:
         This matters only if native code or another process may read files without Python reporting
         it.
         """
-        libraries = {name.partition(".")[0] for name in self._strings.libraries}
-        uses_native_reader = not NATIVE_READERS.isdisjoint(libraries)
-        uses_other_processes = self._watch.has_workers or self._watch.command_words
-        if not (uses_native_reader or uses_other_processes):
+        if not self._rules.may_read_unseen:
             return
-
-        # The search is slow, so it normally gives up after several files that name nothing. But it
-        # must go on if the code passes names from its data to native code, as in
-        # ``imread(row.path)``.
-        rules = self._rules
-        is_exhaustive = rules.may_read_cells_natively and has_native_reader(self._strings.libraries)
 
         # A file that is found may name further files, so repeat this until no new one turns up.
         searched = set[str]()
-        files_without_names = 0
-        while unsearched := rules.text_files(without=searched):
+        while unsearched := self._rules.text_files(without=searched):
+            searched.update(unsearched)
             for path, name in unsearched.items():
-                searched.add(path)
-                has_names = self._add_files_named_in(path, name, is_exhaustive=is_exhaustive)
-                if not has_names:
-                    files_without_names += 1
-                if files_without_names >= MAX_FRUITLESS_FILES and not is_exhaustive:
-                    return
+                self._add_files_named_in(path, name)
 
-    def _add_files_named_in(self, path: str, name: str, *, is_exhaustive: bool) -> bool:
-        """Make the result depend on the files that a text file names. Return whether it names any.
+    def _add_files_named_in(self, path: str, name: str) -> None:
+        """Make the result depend on the files that a text file names.
 
         ``path`` is the text file's absolute path, and ``name`` is how the function has spelled
         that.
         """
+        is_read_natively = path not in self._watch.read
         names = find_paths_named_in(
             path,
             os_path.dirname(name),
-            with_bare_folders=self._is_users_settings_file(path),
-            is_exhaustive=is_exhaustive,
+            is_settings=self._is_users_settings_file(path),
+            is_read_natively=is_read_natively,
         )
         if len(names) > files.MAX_FILES:
             self._watch.is_incomplete = True
 
         # If native code has read the text file, assume that it has followed all the names in it.
-        is_read_natively = path not in self._watch.read
         self._rules.add_indirectly_named(names, are_all_read=is_read_natively)
-        return bool(names)
 
     def _is_users_settings_file(self, path: str) -> bool:
         """Return whether a file holds settings, and the user's code has opened or mentioned it."""

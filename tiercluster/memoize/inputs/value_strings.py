@@ -1,7 +1,8 @@
 """Finds the strings in a cached function's arguments and variables, which may be file names.
 
 Any of the first strings of a container or record may be a part of a name: see `strings_in`. Tables
-and long lists hold data, so only whole names of existing files matter there: see `FileSearch`.
+and long lists hold data, so only whole names of existing files matter there: see
+`possible_file_names_in`.
 
 A *record* is an object whose attributes hold what the user has put there, such as a dataclass or an
 `argparse.Namespace`.
@@ -13,26 +14,28 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableSequence, Sequence
 from functools import lru_cache, partial
-from itertools import chain, islice
+from itertools import chain, filterfalse, islice
 from pathlib import PurePath
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
-from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
+from tiercluster.common.patterns import lazy_pattern
+from tiercluster.common.recent import Recent
+from tiercluster.memoize.code.file_names import MAX_NAME_CHARS, is_fragment, may_name_file
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.hashing.bookkeeping import class_and_base_names
+from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS
 from tiercluster.memoize.hashing.states import spoofs_class
-from tiercluster.values.classes import attributes
+from tiercluster.values.classes import MAX_CLASSES, attributes
 
 from . import databases
-from .files import MAX_FILES
 
 MAX_SEARCHED: Final = 1000  # items of a value that may be names, and paths that may be directories
-MAX_FRUITLESS: Final = 10_000  # items in a row that name no file, after which a `FileSearch` ends
-SAMPLES: Final = 32  # items that are tried to see whether a longer collection holds file names
+SAMPLES: Final = 32  # items of a long column that show whether Python has opened its files
+SLICE_ROWS: Final = 2**16  # of a table's column, which are turned into Python objects at a time
 
-_NON_TEXT_SCALARS = (float, int, bool, bytes, type(None))
-_SCALARS = (str, *_NON_TEXT_SCALARS)
+_SCALARS = (str, float, int, bool, bytes, type(None))
+_TEXT_TYPE = lazy_pattern(r"(?i)(large_)?str(ing)?(\[.*)?|categor.*")  # in pandas, Polars or Arrow
 _LOCATION_WORDS = frozenset(("root", "path", "dir", "directory", "folder", "location", "source"))
 _OUTPUT_WORDS = frozenset(("cache", "out", "output", "save", "log", "logging", "tmp", "temp"))
 _NAMESPACE_CLASSES = ("Namespace", "SimpleNamespace")
@@ -229,113 +232,129 @@ class FoundFile(NamedTuple):
     name: str
 
 
-class FileSearch:
-    """Finds the files that a value names, in whatever container, record, array or table.
+def possible_file_names_in(value: Any, is_passed_over: Callable[[set[str]], bool]) -> set[str]:
+    """Return all strings that may name files, in whatever container, record, array or table.
 
     Args:
-        locate: Returns the existing files and folders that a string names.
-        is_worth_searching: Decides from the files in a sample whether to search all of a long
-            collection.
-        is_exhaustive: Whether to go on searching where no file turns up for a long time.
-
-    Attributes:
-        found: The results so far, up to about `MAX_FILES`.
+        value: An argument, or the value of a variable.
+        is_passed_over: Tells from a sample of a long column's names that the column can be skipped.
     """
+    constant = DECLARED_CONSTANTS.get(id(value))
+    if constant is not None:  # A call must not take longer with the size of a constant.
+        names = _names_in_constants.get(constant.digest)
+        if names is None:
+            names = list(_search([value], is_skipped=lambda column: False))
+            _names_in_constants.put(constant.digest, names)
+        value = names
 
-    def __init__(
-        self,
-        locate: Callable[[str], Iterable[str]],
-        is_worth_searching: Callable[[list[str]], bool],
-        *,
-        is_exhaustive: bool = False,
-    ) -> None:
-        self._is_exhaustive = is_exhaustive
-        self._locate = locate
-        self._is_worth_searching = is_worth_searching
-        self._items_since_last_file = 0
-        self.found: list[FoundFile] = []
-
-    def search(self, values: Iterable[Any], *, is_sample: bool = False) -> None:
-        """Add the files that the values name to ``found``, until a limit is reached.
-
-        With ``is_sample``, only the first items of each nested collection are searched.
-        """
-        members_of = partial(self._members_to_search, is_sample=is_sample)
-        for item in _walk_breadth_first(values, members_of):
-            is_fruitless = self._items_since_last_file >= MAX_FRUITLESS and not self._is_exhaustive
-            if is_fruitless or len(self.found) >= MAX_FILES:
-                return
-
-            if type(item) in _NON_TEXT_SCALARS:
-                self._items_since_last_file += 1
-            elif text := text_of(item):
-                self._look_up(text)
-
-    def _look_up(self, text: str) -> None:
-        files = [FoundFile(text, name) for name in self._locate(text)]
-        self.found += files
-        if files:
-            self._items_since_last_file = 0
-        else:
-            self._items_since_last_file += 1
-
-    def _members_to_search(self, container: Any, *, is_sample: bool) -> Iterator[Any]:
-        """Yield the members of a container, but skip long columns that do not seem to be files."""
-        self._items_since_last_file += 1
-        for column in _columns_of(container):
-            if is_sample:
-                yield from islice(column, SAMPLES)
-            elif len(column) <= 2 * SAMPLES or self._has_files_in_sample(column):
-                yield from column
-
-    def _has_files_in_sample(self, column: Sequence[Any]) -> bool:
-        """Return whether a long column is worth searching for file names, judging by a sample."""
+    def is_skipped(column: Sequence[Any]) -> bool:
         # Take evenly spaced items, including the first and the last.
         last_index = len(column) - 1
-        sample = (column[n * last_index // (SAMPLES - 1)] for n in range(SAMPLES))
+        sample = [column[n * last_index // (SAMPLES - 1)] for n in range(SAMPLES)]
+        names = _search(sample, is_skipped=lambda inner_column: True)
+        return bool(names) and is_passed_over(names)
 
-        # `search` appends to ``found``. Undo that, since a full search would find the files again.
-        count_before = len(self.found)
-        self.search(sample, is_sample=True)
-        sampled_names = [file.name for file in self.found[count_before:]]
-        del self.found[count_before:]
-
-        if not sampled_names:
-            return (
-                self._is_exhaustive
-            )  # Only an exhaustive search looks for what the sample missed.
-        return self._is_worth_searching(sampled_names)
+    return _search([value], is_skipped)
 
 
-def _columns_of(value: Any) -> Iterable[Sequence[Any]]:
-    """Split the members of a value into sequences of similar items, like the columns of a table."""
-    cls = type(value)
+_names_in_constants = Recent[bytes, list[str]](MAX_SEARCHED)  # by the hash of the constant
+
+
+def _search(items: list[Any], is_skipped: Callable[[Sequence[Any]], bool]) -> set[str]:
+    """Return the possible file names among some items and their members, at any depth.
+
+    Hot path: a table has millions of cells, so whole lists of items are handled at once.
+    ``is_skipped`` is asked about each long column.
+    """
+    names = _file_names_among(items)
+    opened: dict[int, Any] = {}  # by id; keeping the objects alive stops their ids being reused
+    containers = _containers_among(items)
+    while containers:
+        unopened = {id(each): each for each in containers if id(each) not in opened}
+        opened |= unopened
+
+        containers = []
+        items_of_short_columns: list[Any] = []
+        for column in chain.from_iterable(map(_columns_of, unopened.values())):
+            if len(column) <= 2 * SAMPLES:
+                items_of_short_columns += _as_list(column)
+            elif not is_skipped(column):
+                for start in range(0, len(column), SLICE_ROWS):
+                    cells = _as_list(column[start : start + SLICE_ROWS])
+                    names.update(filterfalse(is_fragment, _file_names_among(cells)))
+                    containers += _containers_among(cells)
+
+        names |= _file_names_among(items_of_short_columns)
+        containers += _containers_among(items_of_short_columns)
+    return names
+
+
+def _file_names_among(items: Sequence[Any]) -> set[str]:
+    texts = set[str]()
+    for cls in set(map(type, items)):
+        if cls is str:
+            texts.update([item for item in items if type(item) is str])
+        elif issubclass(cls, (str, PurePath)):
+            texts.update([text_of(item) for item in items if type(item) is cls])
+    return set(filter(may_name_file, texts))
+
+
+def _containers_among(items: Sequence[Any]) -> list[Any]:
+    classes = set(filter(_may_hold_data, set(map(type, items))))
+    return [item for item in items if type(item) in classes] if classes else []
+
+
+@lru_cache(MAX_CLASSES)
+def _may_hold_data(cls: type) -> bool:
+    """Return whether a class is a container, a record, or a library's class like them."""
+    if issubclass(cls, (*_SCALARS, PurePath, type(os.environ))):
+        return False
+    if issubclass(cls, (dict, *_CONTAINERS, partial)) or _is_record_class(cls):
+        return True
+    if not _TEXT_COLUMN_GETTERS.keys().isdisjoint(class_and_base_names(cls)):
+        return True
+
+    # This leaves out objects such as clients, loggers and models.
+    members = {name for base in cls.__mro__ for name in vars(base)}
+    return "__getitem__" in members and "__call__" not in members
+
+
+def _columns_of(container: Any) -> Iterable[Sequence[Any]]:
+    """Split a container's members into sequences of similar items, like the columns of a table."""
+    cls = type(container)
     if cls in (list, tuple):
-        return [value]
+        return [container]
     if issubclass(cls, dict):
-        keys = list(islice(dict.keys(value), MAX_FILES))
-        values = list(islice(dict.values(value), MAX_FILES))
-        return [keys, values]
+        return [list(dict.keys(container)), list(dict.values(container))]
 
     # Arrays and tables of NumPy, pandas, Polars and Arrow
     for class_name in class_and_base_names(cls):
         if class_name in _TEXT_COLUMN_GETTERS:
-            return islice(_TEXT_COLUMN_GETTERS[class_name](value), MAX_SEARCHED)
+            return _TEXT_COLUMN_GETTERS[class_name](container)
 
     if issubclass(cls, (*_CONTAINERS, partial)):
-        return [list(islice(_members_of(value), MAX_FILES))]
-
-    if _is_record_class(cls) or _is_indexable_data(value):
-        # The attributes are unrelated to each other, so each is a column of its own.
-        return [[attribute] for attribute in attributes(value).values()]
-    return ()
+        return [list(_members_of(container))]
+    return [list(attributes(container).values())]
 
 
-def _is_indexable_data(value: Any) -> bool:
-    """Return whether a library's object seems to hold data, unlike a client or a logger."""
-    if callable(value) or value is os.environ:
-        return False
-    return any("__getitem__" in vars(base) for base in type(value).__mro__)
+def _as_list(column: Any) -> Sequence[Any]:
+    """Return a column's items as Python objects. Repeated strings may be left out."""
+    if type(column) in (list, tuple):
+        items: Sequence[Any] = column
+        return items
+
+    is_arrow = hasattr(column, "to_pylist")
+    type_name = str(column.type if is_arrow else column.dtype)
+    if _TEXT_TYPE().fullmatch(type_name) and hasattr(column, "unique"):
+        column = column.unique()  # This is much quicker than creating each string.
+
+    if is_arrow:
+        items = column.to_pylist()
+    elif hasattr(column, "to_list"):  # Polars
+        items = column.to_list()
+    else:
+        items = column.tolist()
+    return items
 
 
 def _text_columns_of_array(array: Any) -> list[Any]:
@@ -351,7 +370,7 @@ def _text_columns_of_series(series: Any) -> list[Any]:
 def _text_columns_of_data_frame(frame: Any) -> Iterator[Any]:
     yield from _text_columns_of_array(frame.index)
     for position, dtype in enumerate(frame.dtypes):
-        if dtype.kind in "OU":
+        if dtype.kind in "OU" and not dtype.name.startswith(("period", "interval")):
             yield frame.iloc[:, position].array
 
 
