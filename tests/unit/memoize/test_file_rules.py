@@ -267,7 +267,8 @@ def test_a_look_at_one_listed_file_is_no_pick_if_there_are_workers(
     project: Project, has_workers: bool
 ) -> None:
     create("many/1.xyz", "many/2.xyz")
-    body = "Path(max(glob.glob('many/*'))).read_text(), n and multiprocessing.Process()"
+    worker = "multiprocessing.Process()" if has_workers else "None"
+    body = f"Path(max(glob.glob('many/*'))).read_text(), {worker}"
     app = defined(project, body, above="import multiprocessing")
     with Patch.context() as patch:
         patch.setattr("multiprocessing.process._children", set())  # those of other tests

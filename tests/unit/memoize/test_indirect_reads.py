@@ -207,3 +207,29 @@ def test_prose_and_vocabularies_name_no_folders(project: Project) -> None:
     Path("logs/old/a.log").write_text("2")
     Path(".state").write_text("2")
     assert app.load.explain().reason == "hit"
+
+
+@pytest.mark.parametrize(
+    ("source", "read"),
+    [
+        ("sorted(map(str, Path('days').iterdir()))", f"Path(source[-1]).read_text(), {IN_DUCKDB}"),
+        ("'days'", "Path(source, given).read_text(), polars.scan_csv(source).collect().rows()"),
+    ],
+    ids=["a listing", "a folder"],
+)
+def test_native_code_may_read_all_files_although_python_has_opened_one(
+    project: Project, source: str, read: str
+) -> None:
+    Path("days").mkdir()
+    for day in (1, 2, 3):
+        Path(f"days/{day}.csv").write_text("a\n1\n")
+    app = project.load(CONFIGURED, source=source, read=read)
+    check_edit_is_noticed(app, "3.csv", edited="days/2.csv")
+
+
+def test_a_whole_folder_is_an_input_if_there_are_too_many_names_to_try(project: Project) -> None:
+    Path("days").mkdir()
+    for day in ("first", "last"):
+        Path(f"days/{day}.csv").write_text("a\n1\n")
+    app = project.load(CONFIGURED, source="'days/' + given[-1] + '.csv'", read=IN_DUCKDB)
+    check_edit_is_noticed(app, ["first"] * 1500 + ["last"], edited="days/last.csv")

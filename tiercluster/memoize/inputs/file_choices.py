@@ -19,6 +19,7 @@ from .file_changes import FileChanges
 from .files import Listing, is_specific_path, path_and_parents
 from .folders import file_type_of
 from .named_files import CallStrings
+from .native_readers import may_read_unseen
 from .watching import ListingResult, Watch
 
 # The key covers the code that matters, so these are not inputs just because they lie in a folder.
@@ -64,6 +65,8 @@ class FileChoices:
 
     def chosen_in(self, folder_path: str) -> Mapping[str, list[str]]:
         """Return the files that the run chose in or below a folder, by type, opened ones first."""
+        if folder_path in self._watch.native_reads:  # A reader has got the whole folder as well.
+            return {}
         return self._choices_by_folder.get(folder_path, {})
 
     def used_matches_of(self, fstring_glob: Listing) -> list[str]:
@@ -119,9 +122,8 @@ class FileChoices:
 
     def _types_read_selectively(self, opened: Iterable[str]) -> set[str]:
         """Return the file types, such as ``*.jpg``, of which the run read only the opened files."""
-        # A run may open one file itself, and have workers or other programs read all of them.
-        has_started_program = bool(self._watch.command_words)
-        if self._watch.has_workers or has_started_program:
+        # A run may open one file itself, and have native code or workers read all of them.
+        if may_read_unseen(self._watch, self._strings):
             return set()
 
         # Neither a peek at the first file nor a fixed name like ``labels.csv`` is a choice.

@@ -264,7 +264,8 @@ class FileRules:
             self.changes,
             listings=self._seen_listings,
             files_in_key=self._files_in_key.values(),
-            named=self.named,
+            # If we know only some of the names, the other files were not passed over.
+            named=() if self._strings.has_untried_arguments else self.named,
             passed=self._passed_paths.choices,
         )
 

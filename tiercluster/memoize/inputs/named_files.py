@@ -45,6 +45,7 @@ from .value_strings import (
     MAX_SEARCHED,
     FoundFile,
     VariableString,
+    has_unsearched_items,
     is_plain_record,
     plain_strings_in,
     text_of,
@@ -770,6 +771,13 @@ class CallStrings:
         prefixes = sorted(text for text in self.code_strings if "/" in text and " " not in text)
         combinations = product(["", *prefixes], sorted(self.argument_strings), suffixes)
         return ["".join(parts) for parts in islice(combinations, MAX_SEARCHED)]
+
+    @property
+    def has_untried_arguments(self) -> bool:
+        """Whether the arguments have too many items to try each as a part of a file's name."""
+        if len(self._arguments_with_suffixes()) >= MAX_SEARCHED:
+            return True
+        return any(map(has_unsearched_items, self.arguments.values()))
 
     def possible_variables(self) -> list[str]:
         """Return the upper-case words in the call's strings, which may be environment variables."""

@@ -75,6 +75,12 @@ def strings_in(value: Any) -> list[str]:
     return [text for text, _is_path in _texts_in(value)]
 
 
+def has_unsearched_items(value: Any) -> bool:
+    """Return whether a value has more items than `strings_in` looks at."""
+    further_items = islice(_walk_breadth_first([value], _members_of), MAX_SEARCHED, None)
+    return any(True for _ in further_items)
+
+
 def _texts_in(value: Any) -> list[tuple[str, bool]]:
     """Return each string and path in a value, and whether it is one of `pathlib`'s paths."""
     items = islice(_walk_breadth_first([value], _members_of), MAX_SEARCHED)
