@@ -62,3 +62,11 @@ def system_and_processor() -> str:
     if sys.platform == "win32":
         return f"win32 {sys.winver}"  # such as "3.13-arm64"; `platform.machine` would query WMI
     return f"{sys.platform} {platform.machine()}"
+
+
+def core_counts() -> str:
+    """Return how many cores this process may use and how many there are, such as "2 of 8"."""
+    get_affinity = getattr(os, "sched_getaffinity", None)  # only on Linux
+    total = os.cpu_count()
+    usable = len(get_affinity(0)) if get_affinity else total
+    return f"{usable} of {total}"

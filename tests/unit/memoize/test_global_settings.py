@@ -21,7 +21,8 @@ from tiercluster import Client
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 
 PROGRAM = """
-    import datetime, decimal, platform, socket, sys, time, numpy as np, pandas as pd, polars as pl
+    import datetime, decimal, os, platform, socket, sys, time
+    import numpy as np, pandas as pd, polars as pl
     from matplotlib.lines import Line2D
     from sklearn.preprocessing import StandardScaler
     from caches import RUNS, cache
@@ -206,4 +207,21 @@ def test_another_machine_misses_only_if_the_code_asks_what_differs(
     app = load(project, body)
     app.f()
     monkeypatch.setattr(platform, fact, lambda: "other")
+    assert app.f.explain().changed == changed
+
+
+@pytest.mark.parametrize(
+    ("body", "options", "changed"),
+    [
+        ("return os.cpu_count()", "", ("setting cpu_count",)),
+        ("return os.cpu_count()", "untracked=['cpu_count']", ()),
+        ("return os.sep", "", ()),
+    ],
+)
+def test_the_number_of_cores_is_in_the_key_if_the_code_asks_for_it(
+    project: Project, monkeypatch: pytest.MonkeyPatch, body: str, options: str, changed: Any
+) -> None:
+    app = load(project, body, options)
+    app.f()
+    monkeypatch.setattr("os.sched_getaffinity", lambda pid: range(4096), raising=False)
     assert app.f.explain().changed == changed

@@ -46,6 +46,7 @@ _LOCAL_TIME_NAMES = frozenset(
 _LOCALE_NAMES = frozenset(("locale", "strftime", "strptime", "calendar"))
 _PLATFORM_NAMES = frozenset(("platform", "uname"))
 _HOST_NAMES = frozenset(("gethostname", "getfqdn", "platform.node", "platform.uname", "uname"))
+_CORE_NAMES = frozenset(("cpu_count", "process_cpu_count", "sched_getaffinity"))
 # Many libraries can plot, but Matplotlib's settings matter only to code that has them do so.
 _PLOT_NAMES = frozenset(
     (
@@ -62,6 +63,7 @@ RELEVANT_NAMES: Final = (
     | _LOCALE_NAMES
     | _PLATFORM_NAMES
     | _HOST_NAMES
+    | _CORE_NAMES
     | _PLOT_NAMES
     | _CURRENT_FIGURE_NAMES
     | _NEW_FIGURE_NAMES
@@ -220,6 +222,10 @@ def _read_platform(_: Any) -> Settings:
 
 def _read_host_name(_: Any) -> Settings:
     return {"hostname": machines.host_name()}
+
+
+def _read_core_counts(_: Any) -> Settings:
+    return {"cpu_count": machines.core_counts()}
 
 
 # --- libraries ------------------------------------------------------------------------------------
@@ -430,6 +436,7 @@ _GROUPS = (
     SettingGroup("_locale", _read_locale, names=_LOCALE_NAMES),
     SettingGroup("sys", _read_platform, names=_PLATFORM_NAMES),
     SettingGroup("sys", _read_host_name, names=_HOST_NAMES),
+    SettingGroup("sys", _read_core_counts, names=_CORE_NAMES),
     SettingGroup("numpy", _read_numpy_errors, "numpy"),
     SettingGroup("numpy", _read_numpy_printing, "numpy", _TEXT_NAMES),
     SettingGroup("pandas._config.config", partial(_read_pandas, for_display=False), "pandas"),
