@@ -134,3 +134,34 @@ def test_nothing_is_stored_if_only_a_remote_worker_imports_a_module(
     app = project.load(REMOTE_USER, {"steps.py": "from rates import run"})
     app.price()
     assert "a worker process may have imported steps" in caplog.text
+
+
+QUERY_IN_FILE = """
+    import duckdb, json, pandas
+    from pathlib import Path
+    from caches import cache
+
+    sales, LIMIT = pandas.DataFrame({"a": [$number]}), $number
+
+    @cache.cached($options)
+    def total(name):
+        query = Path(name).read_text()
+        if name.endswith(".sql"):
+            return duckdb.sql(query).fetchall()[0][0]
+        return len(pandas.DataFrame({"a": [1, 2]}).query(json.loads(query)))
+"""
+
+
+@pytest.mark.parametrize(
+    ("name", "query"), [("q.sql", "select sum(a) from sales"), ("q.json", '"a <= @LIMIT"')]
+)
+@pytest.mark.parametrize(("options", "totals"), [("", [1, 2]), ("untracked=['[sL]*']", [1, 1])])
+def test_a_global_counts_that_a_query_in_a_file_names(
+    project: Project, tmp_path: Path, name: str, query: str, options: str, totals: list[int]
+) -> None:
+    path = tmp_path / name
+    path.write_text(query)
+    for number, total in enumerate(totals, start=1):
+        app = project.load(QUERY_IN_FILE, number=number, options=options)
+        assert app.total(str(path)) == total
+        assert app.total.explain(str(path)).reason == "hit"

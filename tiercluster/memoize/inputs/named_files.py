@@ -108,6 +108,8 @@ class CallStrings:
         variable_paths: The `Path` objects in the variables.
         package_directories: The directories that the code gets from ``__file__`` or from a
             package's name.
+        find_queried_globals: Returns the globals, as ``module.name``, that a library would look up
+            if the code passed it a text as a query. None if the code runs no queries.
         function_strings: The strings in ``function_code``.
         all_strings: The ``code_strings`` and the ``argument_strings``.
         paths: The ``argument_paths``, ``variable_paths`` and ``package_directories``, sorted.
@@ -128,6 +130,7 @@ class CallStrings:
     argument_paths: Collection[str]
     variable_paths: Collection[str]
     package_directories: Collection[str]
+    find_queried_globals: Callable[[str], Iterable[str]] | None
 
     def __post_init__(self) -> None:
         """Normalize the strings as paths, and add the quoted strings inside them.

@@ -157,6 +157,11 @@ def _decode(field: bytes) -> str:
     return text
 
 
+def read_text(path: str) -> Iterator[str]:
+    """Yield a text file in overlapping pieces, with its undecodable bytes replaced."""
+    return (chunk.decode(errors="replace") for chunk in _read_in_chunks(path))
+
+
 def _read_in_chunks(path: str) -> Iterator[bytes]:
     """Yield a text file in overlapping pieces, so that each name is whole in one of them."""
     with suppress(OSError), open(path, "rb") as file:

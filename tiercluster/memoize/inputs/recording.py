@@ -34,7 +34,7 @@ from .file_rules import FileInput, FileRules
 from .files import ABSENT, is_specific_path, path_and_parents
 from .input_checks import InputChecker
 from .named_files import CallStrings
-from .names_in_files import SETTINGS_SUFFIXES, find_paths_named_in
+from .names_in_files import SETTINGS_SUFFIXES, find_paths_named_in, read_text
 from .native_readers import native_readers_among
 from .relocation import Relocator
 from .traces import HASHED, STATE_BYTES, Input, InputId, Kind, Root, secret_input
@@ -124,6 +124,7 @@ class Recording:
             if "duckdb" in self._strings.libraries:
                 self._rules.add_indirectly_named(databases.names_in_views(self._database_names()))
             self._rules.add_existence_checks()
+            self._record_globals_named_in_files()
 
             if self._files:
                 self._read_file_states()
@@ -723,6 +724,23 @@ class Recording:
 
         # If native code has read the text file, assume that it has followed all the names in it.
         self._rules.add_indirectly_named(names, are_all_read=is_read_natively)
+
+    def _record_globals_named_in_files(self) -> None:
+        """Make the result depend on the globals that the queries in its input files name.
+
+        For example, the function passes the text of ``report.sql`` to DuckDB, which takes the table
+        in ``FROM sales`` from the global of that name.
+        """
+        find_globals = self._strings.find_queried_globals
+        if find_globals is None:
+            return
+
+        for path in self._rules.text_files(without=()):
+            is_query_file = path.endswith(".sql") or self._is_users_settings_file(path)
+            if is_query_file and path in self._watch.read:
+                for name in {name for text in read_text(path) for name in find_globals(text)}:
+                    if digest := self._checker.hash_global(name):
+                        self._watch.globals.setdefault(name, [digest])
 
     def _is_users_settings_file(self, path: str) -> bool:
         """Return whether a file holds settings, and the user's code has opened or mentioned it."""

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
-from tiercluster.memoize.code.origins import directories_of, innermost
+from tiercluster.memoize.code.origins import directories_of, innermost, module_name
 from tiercluster.memoize.inputs.named_files import CallStrings
 from tiercluster.memoize.inputs.value_strings import strings_in
+from tiercluster.memoize.reach.reach import Reach
+from tiercluster.memoize.reach.string_references import globals_named_in
 
 from .call import Call
 
@@ -42,6 +45,8 @@ def collect_call_strings(
         for analysis in analyses
     )
 
+    runs_queries = any(analysis.names.query_runners for analysis in analyses)
+
     return CallStrings(
         # From the code:
         function_code=getattr(innermost(function), "__code__", None),
@@ -56,6 +61,7 @@ def collect_call_strings(
         identifiers={name for analysis in analyses for name in analysis.names.read},
         code_strings=code_strings | patterns,
         package_directories=directories,
+        find_queried_globals=partial(_find_queried_globals, analyses) if runs_queries else None,
         # From the variables that the code reads:
         variable_values=[getter() for analysis in analyses for getter in analysis.files.getters],
         variable_paths={path for analysis in analyses for path in analysis.files.paths},
@@ -68,3 +74,15 @@ def collect_call_strings(
         argument_strings={text for value in passed_values for text in strings_in(value)},
         argument_paths=call.paths,
     )
+
+
+def _find_queried_globals(analyses: Sequence[Reach], query: str) -> Iterator[str]:
+    """Yield the tracked globals that a query names, in each module that may run queries."""
+    for analysis in analyses:
+        for runner in analysis.names.query_runners:
+            for variable in globals_named_in([query], runner.identifiers):
+                if variable.name not in runner.namespace:
+                    continue
+                name_in_key = f"{module_name(runner.namespace)}.{variable.name}"
+                if not analysis.origin.tracking.is_untracked(name_in_key, variable.name):
+                    yield f"{runner.namespace.get('__name__')}.{variable.name}"
