@@ -6,8 +6,10 @@ import base64
 import binascii
 import gc
 import inspect
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -100,6 +102,67 @@ def test_a_mock_with_a_spec_is_called_again_once_it_has_another_answer(cache: Cl
         assert (cached(), cached(), to_bytes.call_count) == (b"b", b"b", 1)
         to_bytes.return_value = b"63"
         assert cached() == b"c"
+
+
+class Fake:
+    answer = b"FIRST"
+
+    def __call__(self, data: bytes) -> bytes:
+        return self.answer
+
+
+@pytest.mark.usefixtures("noticed")
+@pytest.mark.parametrize("option", ["new", "side_effect"])
+@pytest.mark.parametrize("is_closure", [False, True])
+def test_a_fake_is_called_again_once_it_has_another_answer(
+    cache: Client, option: str, is_closure: bool
+) -> None:
+    cached = cache.cached(ask)
+    server = Fake()
+    double: Any = {option: (lambda data: server.answer) if is_closure else server}
+    with mock.patch("binascii.hexlify", **double):
+        assert cached() == b"FIRST"
+        assert cached.explain()
+        server.answer = b"SECOND"
+        assert cached() == b"SECOND"
+
+
+@pytest.mark.usefixtures("noticed")
+def test_a_fake_may_record_its_calls(cache: Client) -> None:
+    cached = cache.cached(ask)
+    calls: list[bytes] = []
+
+    def record(data: bytes) -> bytes:
+        calls.append(data)
+        return b"FAKE"
+
+    with mock.patch("binascii.hexlify", record):
+        assert (cached(), cached(), calls) == (b"FAKE", b"FAKE", [b"a"])
+
+
+@pytest.mark.usefixtures("noticed")
+def test_a_mock_inside_an_answer_counts(cache: Client) -> None:
+    cached = cache.cached(lambda: base64.b16encode(b"a")[0].real)
+    choice = mock.Mock(real=1)
+    with mock.patch("binascii.hexlify") as hexlify:
+        hexlify.return_value.upper.return_value = [choice]
+        assert (cached(), cached(), hexlify.call_count) == (1, 1, 1)
+        choice.real = 2
+        assert cached() == 2
+
+
+@pytest.mark.usefixtures("noticed", "lenient")
+def test_nothing_is_cached_if_an_answer_cannot_be_hashed(
+    cache: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    cached = cache.cached(ask)
+    with (
+        closing(sqlite3.connect(":memory:")) as database,
+        mock.patch("binascii.hexlify") as hexlify,
+    ):
+        hexlify.configure_mock(database=database, return_value=b"FAKE")
+        assert (cached(), cached(), hexlify.call_count) == (b"FAKE", b"FAKE", 2)
+    assert "the answer of a mock cannot be hashed" in caplog.text
 
 
 @pytest.mark.parametrize("double", [fake, mock.MagicMock(return_value=b"FAKE")])

@@ -12,14 +12,15 @@ import gc
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from inspect import getattr_static
+from operator import attrgetter
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import ref
 
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.digests import digest_of
-from tiercluster.memoize.code.origins import globals_in
+from tiercluster.memoize.code.origins import globals_in, is_user_code
 from tiercluster.memoize.hashing.fingerprints import Hasher
 from tiercluster.memoize.hashing.labels import Labels
 from tiercluster.values.classes import attributes, class_named, package_of
@@ -27,6 +28,7 @@ from tiercluster.values.classes import attributes, class_named, package_of
 ANY: Final = "a test"  # stands for the doubles that cannot be listed, such as plain assignments
 MAX_REPLACEMENTS: Final = 16_384  # that keep their tokens; an older one gets a new token
 
+_MOCK_CLASSES = ("unittest.mock:NonCallableMock", "mock.mock:NonCallableMock")
 _ANSWERS = ("_mock_return_value", "_mock_side_effect", "_mock_wraps", "side_effect")
 _CALL_RECORDS = (
     *("called", "call_count", "call_args", "call_args_list", "method_calls", "mock_calls"),
@@ -54,12 +56,26 @@ def in_place() -> set[str]:
     return descriptions
 
 
-def identify_replacements() -> list[tuple[str, str]]:
-    """Return each attribute that a running test has patched, with a token for its new value.
+class Replacement(NamedTuple):
+    """An attribute that a running test has patched.
 
-    The tokens go into cache keys, so that a test gets no result that was computed with another
-    mock. A mock cannot be hashed, so its token is random, followed by a hash of its configured
-    answers.
+    Attributes:
+        token: Identifies the new value. It is random, followed by a hash of a mock's answers.
+        fakes: The hand-written functions and objects that answer in place of a library's code.
+    """
+
+    attribute: str
+    token: str
+    fakes: list[Any]
+
+
+def identify_replacements() -> list[Replacement]:
+    """Return what a running test has patched, for cache keys.
+
+    A test then gets no result that was computed with another mock, or with other answers.
+
+    Raises:
+        TypeError: An answer of a mock cannot be hashed.
     """
     may_be_testing = "_pytest" in sys.modules or _is_unittest_running()
     if not may_be_testing:
@@ -71,9 +87,24 @@ def identify_replacements() -> list[tuple[str, str]]:
     replacements = []
     for owner, attribute in _patched_attributes():
         value = getattr_static(owner, attribute, None)
-        settings = _describe_settings(value, visited=set())
-        replacements.append((attribute, _token_for(value) + digest_of(settings).hex()))
-    return sorted(replacements)
+        answers = _MockAnswers()
+        token = _token_for(value) + digest_of(answers.describe(value)).hex()
+
+        # A key covers the attributes of the user's own modules and classes anyway, if they matter.
+        fakes = [] if _is_hand_written(owner) else [value, *answers.functions]
+        replacements.append(Replacement(attribute, token, list(filter(_is_hand_written, fakes))))
+    return sorted(replacements, key=attrgetter("attribute", "token"))
+
+
+def _is_hand_written(value: Any) -> bool:
+    """Return whether a value is a function, class, module or object of the user's."""
+    if _is_mock(value):
+        return False
+    if type(value) is MethodType:
+        return _is_hand_written(value.__func__)
+    if issubclass(type(value), (FunctionType, type, ModuleType)):
+        return is_user_code(value)
+    return is_user_code(type(value))
 
 
 def _token_for(value: object) -> str:
@@ -83,27 +114,47 @@ def _token_for(value: object) -> str:
     return token
 
 
-def _describe_settings(mock: object, visited: set[int]) -> list[Any]:
-    """Describe for hashing what a test has told a mock to answer, such as its ``return_value``.
+class _MockAnswers:
+    """Describes for hashing what a test has told a mock to answer, such as its ``return_value``.
 
-    A mock creates a child mock for each attribute that is used. A child is left out unless the test
-    has configured it, so that merely using a mock does not change the description.
+    Attributes:
+        functions: The answers that are called, such as a ``side_effect``. Their descriptions lack
+            the variables that they read.
     """
-    if not _is_mock(mock) or id(mock) in visited:
-        return []
-    visited.add(id(mock))
 
-    state = attributes(mock)
-    configured = {name: value for name, value in state.items() if _is_setting(name, value)}
-    settings = []
-    for name, value in sorted((state["_mock_children"] | configured).items()):
-        if _is_mock(value):
-            description: Any = _describe_settings(value, visited)
-        else:
-            description = _describe_answer(value)
-        if description:
-            settings.append([name, description])
-    return settings
+    def __init__(self) -> None:
+        self.functions: list[Any] = []
+        self._visited = set[int]()
+
+    def describe(self, mock: object) -> list[Any]:
+        """Describe a mock's answers; nothing for any other value.
+
+        A mock creates a child mock for each attribute that is used. A child is left out unless the
+        test has configured it, so that merely using a mock does not change the description.
+        """
+        if not _is_mock(mock) or id(mock) in self._visited:
+            return []
+        self._visited.add(id(mock))
+
+        state = attributes(mock)
+        configured = {name: value for name, value in state.items() if _is_setting(name, value)}
+        settings = []
+        for name, value in sorted((state["_mock_children"] | configured).items()):
+            description = self.describe(value) if _is_mock(value) else self._describe_answer(value)
+            if description:
+                settings.append([name, description])
+        return settings
+
+    def _describe_answer(self, value: object) -> list[Any]:
+        """Describe a value by its identity and its contents, which may include further mocks."""
+        if isinstance(value, Iterator):  # A list of side effects moves on with each call.
+            return [_token_for(value)]
+        if callable(value):
+            self.functions.append(value)
+
+        mock_classes = [class_named(name) for name in _MOCK_CLASSES]
+        hash_by = {cls: self.describe for cls in mock_classes if cls is not None}
+        return [_token_for(value), Hasher(Labels(), hash_by).digest(value)]
 
 
 def _is_setting(name: str, value: object) -> bool:
@@ -112,15 +163,6 @@ def _is_setting(name: str, value: object) -> bool:
         is_unset = value is None or type(value).__name__ == "_SentinelObject"  # `mock.DEFAULT`
         return not is_unset
     return not name.startswith("_") and name not in _CALL_RECORDS
-
-
-def _describe_answer(value: object) -> list[Any]:
-    """Describe a value by its identity and, if it can be hashed, by its contents."""
-    description: list[Any] = [_token_for(value)]
-    if not isinstance(value, Iterator):  # A list of side effects moves on with each call.
-        with suppress(TypeError):
-            description.append(Hasher(Labels(), hash_by={}).digest(value))
-    return description
 
 
 def _is_mock(value: object) -> bool:

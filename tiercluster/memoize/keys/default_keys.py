@@ -60,6 +60,7 @@ _TORCH_MODE = Symbol(SymbolKind.OTHER, "no_grad or autocast of PyTorch")
 _CHECKOUT = Symbol(SymbolKind.OTHER, "location of the checkout or home directory")
 _WORKING_DIRECTORY = Symbol(SymbolKind.OTHER, "working directory")
 _MOCKS = Symbol(SymbolKind.OTHER, "mocks and patches of the running test")
+_FAKES = Symbol(SymbolKind.OTHER, "the fakes of the running test")
 _IDENTITIES = Symbol(SymbolKind.OTHER, "identity of the objects in the arguments")
 _WATCH_OPTION = Symbol(SymbolKind.OPTION, "watch")
 
@@ -157,9 +158,14 @@ class DefaultKeys:
         if call.uses_tensors:  # PyTorch's `no_grad` and `autocast` affect the result
             digests[_TORCH_MODE] = digest_of(torch_mode())
 
-        replacements = doubles.identify_replacements()
+        try:
+            replacements = doubles.identify_replacements()
+        except TypeError as error:
+            brief = "the answer of a mock cannot be hashed"
+            advice = "Let the mock return plain data, or turn caching off in this test"
+            raise NoKey(self.settings.name, brief, f" ({error}). {advice}") from error
         if replacements:
-            digests[_MOCKS] = digest_of(replacements)
+            digests |= self._hash_replacements(call, replacements)
 
         # With ``watch=False``, file reads are not recorded (unless a cached caller records them),
         # so such results get keys of their own.
@@ -225,6 +231,20 @@ class DefaultKeys:
 
         shared = find_shared_objects(values, uses, self.settings.tracking.hash_by)
         return {_IDENTITIES: digest_of(shared)} if shared else {}
+
+    def _hash_replacements(
+        self, call: Call, replacements: Sequence[doubles.Replacement]
+    ) -> dict[Symbol, bytes]:
+        """Hash what a test has patched, and add its hand-written fakes to the call's code."""
+        digests = {_MOCKS: digest_of([(each.attribute, each.token) for each in replacements])}
+
+        fakes = [(each.attribute, each.fakes) for each in replacements if each.fakes]
+        if fakes:
+            call.reachable_code, digests_of_fakes = self.code.hash_definitions(
+                {_FAKES: fakes}, call.reachable_code, batch_cache={}
+            )
+            digests |= digests_of_fakes
+        return digests
 
     def _hash_locations(self, call: Call, use: LocationUse) -> dict[Symbol, bytes]:
         """Return the hashes of the checkout's path and the working directory, if they matter."""
