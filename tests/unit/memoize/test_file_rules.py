@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.projects import Project
 from tiercluster.memoize.code import origins
-from tiercluster.memoize.inputs import files, folders, value_strings
+from tiercluster.memoize.inputs import files, folders, name_index
 from tiercluster.memoize.inputs.named_files import MAX_DIRECTORIES, MAX_LEVELS
 from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.memoize.reach import packages
@@ -398,14 +398,27 @@ def test_no_result_is_stored_if_a_table_names_too_many_files(
     assert "too many to check" in caplog.text
 
 
-def test_a_constant_is_searched_for_names_only_once(project: Project, monkeypatch: Patch) -> None:
-    table = "import tiercluster; TABLE = tiercluster.constant(polars.Series(['data/a1.csv'] * 99))"
-    app = defined(project, "unseen(TABLE)", above=[UNSEEN, table])
-    app.f(1)
-    monkeypatch.setitem(vars(value_strings)["_TEXT_COLUMN_GETTERS"], "polars.Series", None)
-    app.f(2)
+@pytest.mark.parametrize("is_argument", [False, True])
+def test_a_table_is_searched_for_names_again_only_if_it_has_changed(
+    project: Project, monkeypatch: Patch, is_argument: bool
+) -> None:
+    searched: list[object] = []
+    search = name_index.possible_file_names_in
+    monkeypatch.setattr(
+        name_index, "possible_file_names_in", lambda value: searched.append(value) or search(value)
+    )
+    parameters = "n, table" if is_argument else "n, _"
+    function = f"g = cache.cached(lambda {parameters}: unseen(table))"
+    table = f"table = numpy.array([{str(is_argument)!r}] * 2000, object)"
+    app = defined(project, "pass", above=[UNSEEN, table, function])
+    given = app.table if is_argument else None
+    app.g(1, given), app.g(2, given)
+    assert sum(value is app.table for value in searched) == 1
+
+    app.table[1500] = "data/a1.csv"
+    app.g(1, given)
     write(2)
-    assert app.f.explain(2).changed == ("file data/a1.csv",)
+    assert app.g.explain(1, given).changed == ("file data/a1.csv",)
 
 
 @pytest.mark.slow

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from functools import partial
 from glob import has_magic
 from types import FunctionType, ModuleType, NoneType
 from typing import Any, Final, NamedTuple
@@ -36,13 +35,14 @@ from .file_changes import FileChanges
 from .file_choices import SOURCE_TYPES, FileChoices
 from .files import ABSENT, EMPTY, Listing, is_specific_path, path_and_parents
 from .folders import NO_SUFFIX, FileShape, Folder, file_type_of
+from .name_index import FoundFile, find_existing, index_names_in
 from .named_files import CallStrings
 from .names_in_files import REFERRING_SUFFIXES, TABLE_SUFFIXES
 from .native_readers import may_read_unseen
 from .passed_paths import MAX_MISSING_PATHS, PassedPaths
 from .private_names import SecretFilter, has_common_suffix, is_clearly_path
 from .traces import Kind
-from .value_strings import possible_file_names_in, strings_in
+from .value_strings import strings_in
 from .watching import Caller, FileRead, ListingResult, Watch
 
 # If the files of one group are larger in total, only their stamps are checked.
@@ -596,12 +596,14 @@ class FileRules:
 
         For example, a table may have a column of image paths, which native code may have read.
         """
-        texts = possible_file_names_in(value, partial(self._is_column_passed_over, value))
+        found: list[FoundFile] = []
+        for index in index_names_in(value, self._strings.identities.get(id(value))):
+            if not self._is_column_passed_over(value, index.sample):
+                found += index.find_existing(self._strings.search_directories)
 
         # Skip the strings that other rules have handled, which include the first few of each value.
         handled = self._strings.all_strings
-        new_texts = [text for text in texts if slashed(text) not in handled]
-        new_names = {file.name for file in self._strings.locate(new_texts)}
+        new_names = {file.name for file in found if slashed(file.text) not in handled}
         if len(new_names) >= files.MAX_FILES:
             self._watch.is_incomplete = True
             return
@@ -621,7 +623,7 @@ class FileRules:
         has_other_argument = any(value is not table for value in self._strings.argument_values)
         if not has_other_argument:
             return False
-        names = [file.name for file in self._strings.locate(sample)]
+        names = [file.name for file in find_existing(sample, self._strings.search_directories)]
         return bool(names) and not self._choices.may_read_unopened(names)
 
     def _add_glob(self, listings: Iterable[Listing]) -> None:

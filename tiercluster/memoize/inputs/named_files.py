@@ -9,7 +9,7 @@ from __future__ import annotations
 import glob
 import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice, product
@@ -43,7 +43,6 @@ from .folders import NO_SUFFIX, file_type_of, names_that_may_exist
 from .reader_calls import Mention, find_mentions_passed_to_readers, is_only_read_in_query
 from .value_strings import (
     MAX_SEARCHED,
-    FoundFile,
     VariableString,
     has_unsearched_items,
     is_plain_record,
@@ -103,6 +102,8 @@ class CallStrings:
         argument_values: The arguments, the items of a batch, and the values of the environment
             variables that the run read.
         variable_values: The values of the variables.
+        identities: For the arguments and variables that the key has hashed, by their ids, something
+            that is equal only for values with the same contents.
         argument_strings: The strings in ``argument_values``.
         argument_paths: The `Path` objects in the arguments.
         variable_paths: The `Path` objects in the variables.
@@ -126,6 +127,7 @@ class CallStrings:
     arguments: Mapping[str, Any]
     argument_values: Sequence[Any]
     variable_values: Sequence[Any]
+    identities: Mapping[int, Hashable]
     argument_strings: set[str]
     argument_paths: Collection[str]
     variable_paths: Collection[str]
@@ -174,8 +176,8 @@ class CallStrings:
             if _WORD().fullmatch(text):
                 names.add(text)
 
-        for directory in self._search_directories:
-            paths = [_join(directory, name) for name in names_that_may_exist(directory, names)]
+        for directory in self.search_directories:
+            paths = [join_name(directory, name) for name in names_that_may_exist(directory, names)]
             yield from sorted(path for path in paths if os_path.isfile(path))
 
         # The code may also start from the home directory, or from the parent of a path.
@@ -207,7 +209,7 @@ class CallStrings:
             if text.startswith((".", "_", "-")):  # a new ending, as for `with_suffix`
                 derived.update(os_path.splitext(path)[0] + text for path in paths)
             else:  # a file in the same directory, as for `with_name`
-                derived.update(_join(os_path.dirname(path), text) for path in paths)
+                derived.update(join_name(os_path.dirname(path), text) for path in paths)
         derived.update(self._apply_replacements(paths))
 
         derived.difference_update(paths)
@@ -230,10 +232,6 @@ class CallStrings:
                     yield path.replace(old, new)
                     chained = chained.replace(old, new)[:MAX_NAME_CHARS]
                     yield chained
-
-    def locate(self, texts: Iterable[str]) -> list[FoundFile]:
-        """Return the existing files and folders that some possible file names refer to."""
-        return list(find_existing(texts, self._search_directories))
 
     def find_missing(self, is_wanted: Callable[[str], bool]) -> list[str]:
         """Return the paths at which a file might appear, for each wanted name that has none."""
@@ -431,10 +429,10 @@ class CallStrings:
     @lazy_property
     def named_directories(self) -> list[str]:
         """The existing directories that the call names, or can build from several strings."""
-        return self._search_directories[1:]
+        return self.search_directories[1:]
 
     @lazy_property
-    def _search_directories(self) -> list[str]:
+    def search_directories(self) -> list[str]:
         """The directories in which to look for the file names in the code and arguments.
 
         The first is the working directory, as "". The others are those that the strings mention.
@@ -555,7 +553,9 @@ class CallStrings:
         return not identifiers.isdisjoint(self.identifiers)
 
     def _candidate_paths(self, name: str) -> list[str]:
-        return [_join(directory, name) for directory in self._search_directories[:MAX_DIRECTORIES]]
+        return [
+            join_name(directory, name) for directory in self.search_directories[:MAX_DIRECTORIES]
+        ]
 
     def _paths_in_home_and_parents(self, name: str) -> list[str]:
         return [os_path.join(directory, name) for directory in self._home_and_parents]
@@ -818,30 +818,6 @@ class CallStrings:
             yield _blank_out_fields(format_string).replace("{}", argument)
 
 
-def find_existing(texts: Iterable[str], directories: Iterable[str]) -> Iterator[FoundFile]:
-    """Yield the files and folders that paths or file URLs name, starting from each directory.
-
-    A table may have millions of strings that merely look like paths, such as email addresses and
-    dates. So they are grouped by their first segment, and a group is ruled out as a whole.
-    """
-    texts_by_start = defaultdict[str, list[str]](list)
-    for text in texts:
-        name = _url_to_path(text)
-        if not is_remote(name):
-            first_slash = name.find("/", 1)
-            start = name if first_slash < 0 else name[: first_slash + 1]
-            texts_by_start[start].append(text)
-
-    for directory in directories:
-        for start in names_that_may_exist(directory, texts_by_start):
-            if not os_path.exists(_join(directory, start)):
-                continue
-            for text in texts_by_start[start]:
-                path = _join(directory, _url_to_path(text))
-                if os_path.exists(path):
-                    yield FoundFile(text, path)
-
-
 def _is_plausible_data_glob(listing: Listing) -> bool:
     """Return whether a string from an argument should be treated as a glob for data files.
 
@@ -876,7 +852,7 @@ def _is_data_folder(directory: str) -> bool:
     return not contains_system_folder(f"{os_path.realpath(directory)}/")
 
 
-def _join(directory: str, name: str) -> str:
+def join_name(directory: str, name: str) -> str:
     """Join a name to a directory, even if it begins with a slash. "" is the working directory."""
     path = f"{directory}/{name}" if directory else expand_home(name)
     return os_path.normpath(path)
@@ -922,10 +898,10 @@ def _possible_paths_in(texts: Collection[str]) -> set[str]:
         if len(text) <= MAX_NAME_CHARS:
             candidates.add(text)
         candidates.update(_QUOTED().findall(text[: 64 * MAX_NAME_CHARS]))
-    return {_url_to_path(text) for text in candidates if "\0" not in text}
+    return {url_to_path(text) for text in candidates if "\0" not in text}
 
 
-def _url_to_path(text: str) -> str:
+def url_to_path(text: str) -> str:
     """Return the path in a URL such as ``file:///a.csv`` or ``sqlite:///a.db``, or the text."""
     path = text.removeprefix("file://")
     if ":///" in path:

@@ -28,7 +28,7 @@ from tiercluster.platforms.paths import is_remote, os_path
 from .file_hashes import has_reliable_stamp
 from .files import MAX_FILES, status_of
 from .folders import NO_SUFFIX, file_type_of
-from .named_files import find_existing
+from .name_index import NameIndex
 
 CHUNK_BYTES: Final = 2**16
 MAX_REMEMBERED: Final = 64  # files whose possible names are kept for later runs
@@ -71,7 +71,7 @@ def find_paths_named_in(
 
     found = set[str]()
     for names in _read_possible_names(path, is_settings=is_settings):
-        existing = [file.name for file in find_existing(names, directories)]
+        existing = [file.name for file in NameIndex(names).find_existing(directories)]
         found.update(existing)
 
         for glob in filter(_is_glob, names):

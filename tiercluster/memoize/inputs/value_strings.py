@@ -20,18 +20,16 @@ from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.patterns import lazy_pattern
-from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS, is_fragment, may_name_file
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.hashing.bookkeeping import class_and_base_names
-from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS
 from tiercluster.memoize.hashing.states import spoofs_class
 from tiercluster.values.classes import MAX_CLASSES, attributes
 
 from . import databases
 
 MAX_SEARCHED: Final = 1000  # items of a value that may be names, and paths that may be directories
-SAMPLES: Final = 32  # items of a long column that show whether Python has opened its files
+MAX_SHORT_COLUMN: Final = 64  # items; such columns are searched together, and longer ones apart
 SLICE_ROWS: Final = 2**16  # of a table's column, which are turned into Python objects at a time
 
 _SCALARS = (str, float, int, bool, bytes, type(None))
@@ -231,50 +229,25 @@ def _entries_of_custom_collection(collection: Any) -> Iterator[Any]:
                 yield from (inner for inner in attributes(entry).values() if text_of(inner))
 
 
-class FoundFile(NamedTuple):
-    """An existing file or folder, and the string that names it."""
+class PossibleNames(NamedTuple):
+    """The strings in a value that may name files.
 
-    text: str
-    name: str
-
-
-def possible_file_names_in(value: Any, is_passed_over: Callable[[set[str]], bool]) -> set[str]:
-    """Return all strings that may name files, in whatever container, record, array or table.
-
-    Args:
-        value: An argument, or the value of a variable.
-        is_passed_over: Tells from a sample of a long column's names that the column can be skipped.
+    Attributes:
+        groups: The names in each long column, and those in each level of the smaller containers.
+        item_count: How many items were searched.
     """
-    constant = DECLARED_CONSTANTS.get(id(value))
-    if constant is not None:  # A call must not take longer with the size of a constant.
-        names = _names_in_constants.get(constant.digest)
-        if names is None:
-            names = list(_search([value], is_skipped=lambda column: False))
-            _names_in_constants.put(constant.digest, names)
-        value = names
 
-    def is_skipped(column: Sequence[Any]) -> bool:
-        # Take evenly spaced items, including the first and the last.
-        last_index = len(column) - 1
-        sample = [column[n * last_index // (SAMPLES - 1)] for n in range(SAMPLES)]
-        names = _search(sample, is_skipped=lambda inner_column: True)
-        return bool(names) and is_passed_over(names)
-
-    return _search([value], is_skipped)
+    groups: list[set[str]]
+    item_count: int
 
 
-_names_in_constants = Recent[bytes, list[str]](MAX_SEARCHED)  # by the hash of the constant
-
-
-def _search(items: list[Any], is_skipped: Callable[[Sequence[Any]], bool]) -> set[str]:
-    """Return the possible file names among some items and their members, at any depth.
-
-    Hot path: a table has millions of cells, so whole lists of items are handled at once.
-    ``is_skipped`` is asked about each long column.
-    """
-    names = _file_names_among(items)
+def possible_file_names_in(value: Any) -> PossibleNames:
+    """Search all of a container, record, array or table for the strings that may name files."""
+    # Hot path: a table has millions of cells, so whole lists of items are handled at once.
+    groups = [_file_names_among([value])]
+    item_count = 0
     opened: dict[int, Any] = {}  # by id; keeping the objects alive stops their ids being reused
-    containers = _containers_among(items)
+    containers = _containers_among([value])
     while containers:
         unopened = {id(each): each for each in containers if id(each) not in opened}
         opened |= unopened
@@ -282,17 +255,21 @@ def _search(items: list[Any], is_skipped: Callable[[Sequence[Any]], bool]) -> se
         containers = []
         items_of_short_columns: list[Any] = []
         for column in chain.from_iterable(map(_columns_of, unopened.values())):
-            if len(column) <= 2 * SAMPLES:
+            item_count += len(column)
+            if len(column) <= MAX_SHORT_COLUMN:
                 items_of_short_columns += _as_list(column)
-            elif not is_skipped(column):
-                for start in range(0, len(column), SLICE_ROWS):
-                    cells = _as_list(column[start : start + SLICE_ROWS])
-                    names.update(filterfalse(is_fragment, _file_names_among(cells)))
-                    containers += _containers_among(cells)
+                continue
 
-        names |= _file_names_among(items_of_short_columns)
+            names = set[str]()
+            for start in range(0, len(column), SLICE_ROWS):
+                cells = _as_list(column[start : start + SLICE_ROWS])
+                names.update(filterfalse(is_fragment, _file_names_among(cells)))
+                containers += _containers_among(cells)
+            groups.append(names)
+
+        groups.append(_file_names_among(items_of_short_columns))
         containers += _containers_among(items_of_short_columns)
-    return names
+    return PossibleNames([names for names in groups if names], item_count)
 
 
 def _file_names_among(items: Sequence[Any]) -> set[str]:
@@ -343,11 +320,10 @@ def _columns_of(container: Any) -> Iterable[Sequence[Any]]:
     return [list(attributes(container).values())]
 
 
-def _as_list(column: Any) -> Sequence[Any]:
-    """Return a column's items as Python objects. Repeated strings may be left out."""
+def _as_list(column: Any) -> Any:
+    """Return a column's items as a list or tuple. Repeated strings may be left out."""
     if type(column) in (list, tuple):
-        items: Sequence[Any] = column
-        return items
+        return column
 
     is_arrow = hasattr(column, "to_pylist")
     type_name = str(column.type if is_arrow else column.dtype)
@@ -355,12 +331,10 @@ def _as_list(column: Any) -> Sequence[Any]:
         column = column.unique()  # This is much quicker than creating each string.
 
     if is_arrow:
-        items = column.to_pylist()
-    elif hasattr(column, "to_list"):  # Polars
-        items = column.to_list()
-    else:
-        items = column.tolist()
-    return items
+        return column.to_pylist()
+    if "polars.Series" in class_and_base_names(type(column)):
+        return column.to_list()
+    return column.__array__().tolist()  # pandas' own `tolist` is slow for strings in Arrow.
 
 
 def _text_columns_of_array(array: Any) -> list[Any]:

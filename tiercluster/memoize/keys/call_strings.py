@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -45,6 +45,17 @@ def collect_call_strings(
         for analysis in analyses
     )
 
+    # A variable is identified by the hash of all variables, and by its position among them.
+    variable_values = {
+        (analysis.digest, position): getter()
+        for analysis in analyses
+        for position, getter in enumerate(analysis.files.getters)
+    }
+    identities: dict[int, Hashable] = {id(value): key for key, value in variable_values.items()}
+    for hashed_arguments in call.hashed_arguments:
+        for argument, fingerprint in hashed_arguments:
+            identities[id(argument.value)] = fingerprint.digest
+
     runs_queries = any(analysis.names.query_runners for analysis in analyses)
 
     return CallStrings(
@@ -63,7 +74,8 @@ def collect_call_strings(
         package_directories=directories,
         find_queried_globals=partial(_find_queried_globals, analyses) if runs_queries else None,
         # From the variables that the code reads:
-        variable_values=[getter() for analysis in analyses for getter in analysis.files.getters],
+        variable_values=list(variable_values.values()),
+        identities=identities,
         variable_paths={path for analysis in analyses for path in analysis.files.paths},
         variable_strings={
             string for analysis in analyses for string in analysis.files.variable_strings

@@ -1,0 +1,79 @@
+"""Finds the existing files among the many strings of a table or a text.
+
+A table may have millions of strings that merely look like paths, such as email addresses and dates.
+So they are grouped by their first segment, and a group is ruled out as a whole.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Hashable, Iterable, Iterator
+from typing import Any, Final, NamedTuple
+
+from tiercluster.common.recent import Recent
+from tiercluster.platforms.paths import is_remote, os_path
+
+from .folders import names_that_may_exist
+from .named_files import join_name, url_to_path
+from .value_strings import MAX_SEARCHED, possible_file_names_in
+
+SAMPLES: Final = 32  # names of a long column that show whether Python has opened its files
+MAX_REMEMBERED: Final = 8  # large values whose names are kept for later runs
+
+
+class FoundFile(NamedTuple):
+    """An existing file or folder, and the string that names it."""
+
+    text: str
+    name: str
+
+
+class NameIndex:
+    """Strings that may be paths or file URLs.
+
+    Attributes:
+        sample: Some of the strings, evenly spaced; empty if there are few.
+    """
+
+    def __init__(self, texts: Collection[str]) -> None:
+        self.sample = sorted(texts)[:: len(texts) // SAMPLES] if len(texts) > 2 * SAMPLES else []
+        self._texts_by_start = defaultdict[str, list[str]](list)
+        for text in texts:
+            name = url_to_path(text)
+            if not is_remote(name):
+                first_slash = name.find("/", 1)
+                start = name if first_slash < 0 else name[: first_slash + 1]
+                self._texts_by_start[start].append(text)
+
+    def find_existing(self, directories: Iterable[str]) -> Iterator[FoundFile]:
+        """Yield the files and folders that the strings name, starting from each directory."""
+        for directory in directories:
+            for start in names_that_may_exist(directory, self._texts_by_start):
+                if os_path.exists(join_name(directory, start)):
+                    yield from find_existing(self._texts_by_start[start], [directory])
+
+
+def find_existing(texts: Iterable[str], directories: Collection[str]) -> Iterator[FoundFile]:
+    """Yield the files and folders that a few strings name, by trying each in each directory."""
+    for text in texts:
+        name = url_to_path(text)
+        paths = [] if is_remote(name) else [join_name(start, name) for start in directories]
+        yield from (FoundFile(text, path) for path in paths if os_path.exists(path))
+
+
+_indexes = Recent[Hashable, list[NameIndex]](MAX_REMEMBERED)
+
+
+def index_names_in(value: Any, identity: Hashable | None) -> list[NameIndex]:
+    """Return the possible file names in a value, with a separate index for each long column.
+
+    A function is often called many times with the same large table, which is searched only once.
+    ``identity`` is equal only for values with the same contents, and None if those are unknown.
+    """
+    indexes = _indexes.get(identity)
+    if indexes is None:
+        names = possible_file_names_in(value)
+        indexes = [NameIndex(group) for group in names.groups]
+        if identity is not None and names.item_count > MAX_SEARCHED:
+            _indexes.put(identity, indexes)
+    return indexes
