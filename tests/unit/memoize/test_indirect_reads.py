@@ -14,7 +14,7 @@ import pyarrow
 import pytest
 
 from tests.harness.projects import Project
-from tiercluster.memoize.inputs import recording
+from tiercluster.memoize.inputs import named_files, recording
 
 CONVERTER = """
 import duckdb, polars
@@ -95,7 +95,7 @@ def test_a_network_path_in_a_string_is_not_cached(
 
 
 CONFIGURED = """
-    import ctypes, json, os, duckdb, pandas, polars, pyarrow
+    import ctypes, glob, json, os, duckdb, pandas, polars, pyarrow
     from pathlib import Path
     from caches import cache
 
@@ -212,7 +212,7 @@ def test_prose_and_vocabularies_name_no_folders(project: Project) -> None:
 @pytest.mark.parametrize(
     ("source", "read"),
     [
-        ("sorted(map(str, Path('days').iterdir()))", f"Path(source[-1]).read_text(), {IN_DUCKDB}"),
+        ("sorted(glob.glob('days/*.csv'))", f"Path(source[-1]).read_text(), {IN_DUCKDB}"),
         ("'days'", "Path(source, given).read_text(), polars.scan_csv(source).collect().rows()"),
     ],
     ids=["a listing", "a folder"],
@@ -227,7 +227,10 @@ def test_native_code_may_read_all_files_although_python_has_opened_one(
     check_edit_is_noticed(app, "3.csv", edited="days/2.csv")
 
 
-def test_a_whole_folder_is_an_input_if_there_are_too_many_names_to_try(project: Project) -> None:
+def test_a_whole_folder_is_an_input_if_there_are_too_many_names_to_try(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(named_files, "MAX_GUESSED", 1)  # as if the folder were large
     Path("days").mkdir()
     for day in ("first", "last"):
         Path(f"days/{day}.csv").write_text("a\n1\n")
