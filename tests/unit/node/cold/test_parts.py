@@ -21,6 +21,7 @@ from unittest.mock import Mock
 import cbor2
 import pytest
 
+from tests.chaos.test_lost_domain import wait_until
 from tests.harness.small_parts import small_parts
 from tiercluster.cluster.large import channels
 from tiercluster.cluster.large.channels import NOTICE, Channel, NotOpened, Timeouts, connect
@@ -51,6 +52,7 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.node.workers.certificate import new_certificate
+from tiercluster.operations import part_files
 from tiercluster.operations.part_files import file_bytes
 from tiercluster.operations.parts import Part
 
@@ -191,6 +193,20 @@ def test_a_writer_may_end_a_new_part_early(disk: Disk, size: int) -> None:
     assert disk.answer() == ColdPartDone(1, shorter.pack())
     assert disk.file.stat().st_size == file_bytes(shorter)
     assert disk.ask(replace(READ, part=shorter.pack(), end=size)) == ColdPartDone(1, CONTENT[:size])
+
+
+@only_plain
+def test_a_piece_is_written_while_it_arrives(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    portion = PIECE // 4
+    monkeypatch.setattr(part_files, "SMALL_FILE_WRITE_BYTES", portion)
+    with disk.channel(WRITE) as channel:
+        channel.send_written(memoryview(CONTENT[:portion]))
+        wait_until(lambda: disk.file.read_bytes().startswith(CONTENT[:portion]), "a write", 10)
+
+        channel.send_written(memoryview(CONTENT[portion:]))
+        channel.await_stored()
+    assert disk.answer() == DONE
+    assert disk.ask(READ) == ColdPartDone(1, CONTENT)
 
 
 @only_plain
