@@ -21,7 +21,7 @@ from unittest.mock import Mock
 import cbor2
 import pytest
 
-from tests.chaos.test_lost_domain import wait_until
+from tests.harness.cluster import wait_until
 from tests.harness.small_parts import small_parts
 from tiercluster.cluster.large import channels
 from tiercluster.cluster.large.channels import NOTICE, Channel, NotOpened, Timeouts, connect
