@@ -405,7 +405,9 @@ def test_a_table_is_searched_for_names_again_only_if_it_has_changed(
     searched: list[object] = []
     search = name_index.possible_file_names_in
     monkeypatch.setattr(
-        name_index, "possible_file_names_in", lambda value: searched.append(value) or search(value)
+        name_index,
+        "possible_file_names_in",
+        lambda value, select: searched.append(value) or search(value, select),
     )
     parameters = "n, table" if is_argument else "n, _"
     function = f"g = cache.cached(lambda {parameters}: unseen(table))"

@@ -113,6 +113,7 @@ CONFIGURED = """
 """
 SETTING = "json.loads(Path('settings.json').read_text())['source']"
 IN_DUCKDB = "duckdb.read_csv(source).fetchall()"
+ANY_QUERY = "duckdb.sql('select 1').fetchall()"
 
 
 def check_edit_is_noticed(app: Any, *arguments: object, edited: str = "in.csv") -> None:
@@ -202,7 +203,7 @@ def test_prose_and_vocabularies_name_no_folders(project: Project) -> None:
     Path("logs/old").mkdir(parents=True)
     Path(".state").write_text("1")
     Path("words.txt").write_text("look into logs/old for that\n.state\n")
-    app = project.load(CONFIGURED, source="Path('words.txt').read_text()", read="duckdb.__name__")
+    app = project.load(CONFIGURED, source="Path('words.txt').read_text()", read=ANY_QUERY)
     app.load()
     Path("logs/old/a.log").write_text("2")
     Path(".state").write_text("2")
@@ -236,3 +237,36 @@ def test_a_whole_folder_is_an_input_if_there_are_too_many_names_to_try(
         Path(f"days/{day}.csv").write_text("a\n1\n")
     app = project.load(CONFIGURED, source="'days/' + given[-1] + '.csv'", read=IN_DUCKDB)
     check_edit_is_noticed(app, ["first"] * 1500 + ["last"], edited="days/last.csv")
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("padding", [0, 100_000], ids=["settings", "data"])
+def test_a_mention_of_the_system_makes_no_input(project: Project, padding: int) -> None:
+    with open("in.csv") as unrelated:
+        link = f"/dev/fd/{unrelated.fileno()}"
+        Path("notes.json").write_text(json.dumps([link, "/dev/fd/*", " " * padding]))
+        app = project.load(CONFIGURED, source="Path('notes.json').read_text()", read=ANY_QUERY)
+        app.load()
+        Path("in.csv").write_text("a\n22\n")
+        assert app.load.explain().reason == "hit"
+
+
+def test_a_word_in_a_large_json_file_names_no_folder(project: Project) -> None:
+    Path("sales").mkdir()
+    Path("sales/may.csv").write_text("1")
+    Path("articles.json").write_text(json.dumps(["our sales have grown"] * 10_000))
+    source = "Path('articles.json').read_text()"
+    app = project.load(CONFIGURED, source=source, read=ANY_QUERY)
+    app.load()
+    Path("sales/may.csv").write_text("22")
+    assert app.load.explain().reason == "hit"
+
+
+def test_a_table_is_searched_again_once_a_file_has_appeared(project: Project) -> None:
+    table = numpy.array([*(f"{n}@example.com" for n in range(3000)), "late.csv"])
+    read = "duckdb.sql(f'select content from read_text({source!r})').fetchall()"
+    app = project.load(CONFIGURED, source="str(given[-1])", read=read)
+    app.load(table)
+    app.load.clear()
+    Path("late.csv").write_text("a\n1\n")
+    check_edit_is_noticed(app, table, edited="late.csv")

@@ -26,6 +26,7 @@ After the run:
     value_strings  finds the strings in its arguments and variables
     named_files    finds the files that those strings name, which native code may read unseen
     name_index     does the same for the many strings of a table or a text
+    name_filter    first rules out most of those strings
     names_in_files finds the files that other files name
     passed_paths   tells which paths below a named folder the run has really used
     databases      finds the files behind an engine, a connection or a view

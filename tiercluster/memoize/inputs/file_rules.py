@@ -237,6 +237,8 @@ class FileRules:
     def _add_glob_from_file(self, word: str) -> None:
         """Treat a word with a ``*`` in an input file as a glob, if it matches a plausible input."""
         listing = Listing.from_glob(word, start="")
+        if self._is_software(self._watch.absolute(word)):
+            return
         if listing.has_matches() and is_specific_path(next(listing.iter_paths())):
             self._add_glob([listing])
 
@@ -246,6 +248,9 @@ class FileRules:
             return False
         path = self._path_of(name)
         if not self._may_be_input(path) or self._is_software(path):
+            return False
+        # Text often mentions ``/usr/share``, or ``/dev/stdout``, which may be a link to a log.
+        if files.is_system_path(f"{self._watch.absolute(name)}/"):
             return False
 
         was_used = self._choices.is_opened(name) or path in self.changes.modified_directories
@@ -597,9 +602,10 @@ class FileRules:
         For example, a table may have a column of image paths, which native code may have read.
         """
         found: list[FoundFile] = []
-        for index in index_names_in(value, self._strings.identities.get(id(value))):
+        directories = self._strings.search_directories
+        for index in index_names_in(value, self._strings.identities.get(id(value)), directories):
             if not self._is_column_passed_over(value, index.sample):
-                found += index.find_existing(self._strings.search_directories)
+                found += index.find_existing(directories)
 
         # Skip the strings that other rules have handled, which include the first few of each value.
         handled = self._strings.all_strings

@@ -43,12 +43,15 @@ class FileShape(NamedTuple):
 
 
 class _Entries(NamedTuple):
-    """The names in one directory. ``size`` counts them, and the directory itself."""
+    """The names in one directory. ``size`` counts them, and the directory itself.
+
+    ``lowercase_names`` has those of tools, too. It is None if not all names could be read.
+    """
 
     size: int
     subdirectories: list[str]
     files_by_type: dict[str, list[str]]
-    lowercase_names: frozenset[str]
+    lowercase_names: frozenset[str] | None
 
 
 class _DirectoryCache:
@@ -89,8 +92,12 @@ def _has_reliable_timestamp(status: os.stat_result) -> bool:
 def _read_entries(directory: str) -> _Entries:
     """List a directory. Caches, virtual environments and unreadable directories appear empty."""
     entries: list[os.DirEntry[str]] = []
+    lowercase_names = None
     with suppress(OSError), os.scandir(directory) as scan:
         entries += islice(scan, files.MAX_FILES)
+        if len(entries) < files.MAX_FILES:
+            lowercase_names = frozenset(entry.name.lower() for entry in entries)
+
     if any(entry.name in _TOOL_MARKERS for entry in entries):
         entries = []
 
@@ -109,25 +116,28 @@ def _read_entries(directory: str) -> _Entries:
         size=len(entries) + 1,  # The directory itself counts, too.
         subdirectories=subdirectories,
         files_by_type=files_by_type,
-        lowercase_names=frozenset(entry.name.lower() for entry in entries),
+        lowercase_names=lowercase_names,
     )
 
 
 _directory_cache = _DirectoryCache()
 
 
+def lowercase_names_in(directory: str) -> frozenset[str] | None:
+    """Return the names in a directory, or None if it is unreadable or has too many of them."""
+    directory = directory or os.curdir
+    status = files.status_of(directory)
+    if status is None:
+        return frozenset()
+    return _directory_cache.get_entries(directory, status).lowercase_names
+
+
 def names_that_may_exist(directory: str, names: Collection[str]) -> Collection[str]:
     """Drop the names that are certainly not in a directory, which is quicker than trying each."""
     if len(names) <= MAX_TRIED:  # So few are quicker to try than to look up in a listing.
         return names
-    directory = directory or os.curdir
-    status = files.status_of(directory)
-    if status is None:
-        return names
-
-    # An empty listing may come from an unreadable directory, and a huge one has been cut short.
-    existing = _directory_cache.get_entries(directory, status).lowercase_names
-    if not existing or len(existing) >= files.MAX_FILES:
+    existing = lowercase_names_in(directory)
+    if existing is None:
         return names
 
     # Keep the listed names, and two kinds that the listing cannot rule out: names in

@@ -1,7 +1,8 @@
 """Finds the existing files among the many strings of a table or a text.
 
 A table may have millions of strings that merely look like paths, such as email addresses and dates.
-So they are grouped by their first segment, and a group is ruled out as a whole.
+Those that pass the `NameFilter` are grouped by their first segment, and a group is ruled out as a
+whole.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from tiercluster.common.recent import Recent
 from tiercluster.platforms.paths import is_remote, os_path
 
 from .folders import names_that_may_exist
+from .name_filter import NameFilter
 from .named_files import join_name, url_to_path
 from .value_strings import MAX_SEARCHED, possible_file_names_in
 
@@ -61,19 +63,27 @@ def find_existing(texts: Iterable[str], directories: Collection[str]) -> Iterato
         yield from (FoundFile(text, path) for path in paths if os_path.exists(path))
 
 
-_indexes = Recent[Hashable, list[NameIndex]](MAX_REMEMBERED)
+# For the identity of each value: the filter that its strings have passed, and their indexes.
+_indexes = Recent[Hashable, tuple[NameFilter, list[NameIndex]]](MAX_REMEMBERED)
 
 
-def index_names_in(value: Any, identity: Hashable | None) -> list[NameIndex]:
+def index_names_in(
+    value: Any, identity: Hashable | None, directories: Iterable[str]
+) -> list[NameIndex]:
     """Return the possible file names in a value, with a separate index for each long column.
 
-    A function is often called many times with the same large table, which is searched only once.
-    ``identity`` is equal only for values with the same contents, and None if those are unknown.
+    A function is often called many times with the same large table, which is searched again only if
+    an entry of the ``directories`` has come or gone. ``identity`` is equal only for values with the
+    same contents, and None if those are unknown.
     """
-    indexes = _indexes.get(identity)
-    if indexes is None:
-        names = possible_file_names_in(value)
-        indexes = [NameIndex(group) for group in names.groups]
-        if identity is not None and names.item_count > MAX_SEARCHED:
-            _indexes.put(identity, indexes)
+    name_filter = NameFilter(directories)
+    if remembered := _indexes.get(identity):
+        earlier_filter, indexes = remembered
+        if earlier_filter.listings == name_filter.listings:
+            return indexes
+
+    names = possible_file_names_in(value, name_filter.select)
+    indexes = [NameIndex(group) for group in names.groups]
+    if identity is not None and names.item_count > MAX_SEARCHED:
+        _indexes.put(identity, (name_filter, indexes))
     return indexes

@@ -9,12 +9,12 @@ from __future__ import annotations
 import json
 import re
 from codecs import BOM_UTF8
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from contextlib import suppress
 from itertools import filterfalse
 from typing import Final
 
-from tiercluster.common.file_stamps import Stamp, stamp_of
+from tiercluster.common.file_stamps import stamp_of
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.file_names import (
@@ -28,9 +28,11 @@ from tiercluster.platforms.paths import is_remote, os_path
 from .file_hashes import has_reliable_stamp
 from .files import MAX_FILES, status_of
 from .folders import NO_SUFFIX, file_type_of
+from .name_filter import NameFilter
 from .name_index import NameIndex
 
 CHUNK_BYTES: Final = 2**16
+MAX_SETTINGS_BYTES: Final = 2**16  # A larger file holds data, whatever its suffix.
 MAX_REMEMBERED: Final = 64  # files whose possible names are kept for later runs
 
 SETTINGS_SUFFIXES: Final = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg")
@@ -49,7 +51,7 @@ _DOT_OR_SLASH_BY_LETTER = re.compile(rb"[./](?:\d?[A-Za-z]|(?<=[A-Za-z].))")  # 
 _WORD = lazy_pattern(r"(?<![\w./*-])(?!/\*|\*\*)[\w./*-]+")
 _UNQUOTED_VALUE = lazy_pattern(r"(?:- +)?(?:[\w.-]+ *[:=] *)?(?P<value>.*?)(?: +#.*)?")
 
-_remembered_names = Recent[tuple[Stamp, bool], set[str]](MAX_REMEMBERED)
+_remembered_names = Recent[Hashable, set[str]](MAX_REMEMBERED)
 
 
 def find_paths_named_in(
@@ -70,7 +72,7 @@ def find_paths_named_in(
     directories = dict.fromkeys(["", directory])
 
     found = set[str]()
-    for names in _read_possible_names(path, is_settings=is_settings):
+    for names in _read_possible_names(path, NameFilter(directories), is_settings=is_settings):
         existing = [file.name for file in NameIndex(names).find_existing(directories)]
         found.update(existing)
 
@@ -87,25 +89,27 @@ def _is_glob(name: str) -> bool:
     return bool(is_pattern) and may_name_file(name) and not is_remote(name)
 
 
-def _read_possible_names(path: str, *, is_settings: bool) -> Iterator[set[str]]:
+def _read_possible_names(
+    path: str, name_filter: NameFilter, *, is_settings: bool
+) -> Iterator[set[str]]:
     """Yield the possible names in each chunk of a file, or all at once if they are remembered."""
     status = status_of(path)
     if status is None:
         return
-    cache_key = (stamp_of(status), is_settings)
+    cache_key = (stamp_of(status), None if is_settings else name_filter.listings)
     remembered = _remembered_names.get(cache_key)
     if remembered is not None:
         yield remembered
         return
 
     may_remember = has_reliable_stamp(path, status)
-    may_name_folders = path.endswith(REFERRING_SUFFIXES)
+    may_name_folders = path.endswith(REFERRING_SUFFIXES) and not path.endswith(TABLE_SUFFIXES)
     all_names = set[str]()
     for chunk in _read_in_chunks(path):
         if is_settings:
             names = _names_in_settings(chunk)
         else:
-            names = _names_in_text(chunk, may_name_folders=may_name_folders)
+            names = _names_in_text(chunk, name_filter, may_name_folders=may_name_folders)
         yield names
 
         may_remember = may_remember and len(all_names) <= MAX_FILES
@@ -127,15 +131,16 @@ def _names_in_settings(chunk: bytes) -> set[str]:
     return {name for name in names if any(map(str.isalpha, name))}
 
 
-def _names_in_text(chunk: bytes, *, may_name_folders: bool) -> set[str]:
+def _names_in_text(chunk: bytes, name_filter: NameFilter, *, may_name_folders: bool) -> set[str]:
     """Return the fields and the words that look like paths, in a part of any other text file.
 
     A sentence that mentions ``/var/log`` is no reason to depend on that folder. So a mere word must
     have a suffix, unless the file's format ``may_name_folders``.
     """
-    if not _DOT_OR_SLASH_BY_LETTER.search(chunk):
+    if not name_filter.accepts(chunk):
         return set()
-    fields = set(map(_decode, filter(_DOT_OR_SLASH_BY_LETTER.search, _fields_of(chunk))))
+    fields_like_paths = filter(_DOT_OR_SLASH_BY_LETTER.search, _fields_of(chunk))
+    fields = set(map(_decode, filter(name_filter.accepts, fields_like_paths)))
 
     tokens = {token for token in " ".join(fields).split() if "." in token or "/" in token}
     words = set(_WORD().findall(" ".join(tokens)))

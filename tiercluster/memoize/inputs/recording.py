@@ -34,7 +34,7 @@ from .file_rules import FileInput, FileRules
 from .files import ABSENT, is_specific_path, path_and_parents
 from .input_checks import InputChecker
 from .named_files import CallStrings
-from .names_in_files import SETTINGS_SUFFIXES, find_paths_named_in, read_text
+from .names_in_files import MAX_SETTINGS_BYTES, SETTINGS_SUFFIXES, find_paths_named_in, read_text
 from .native_readers import native_readers_among
 from .relocation import Relocator
 from .traces import HASHED, STATE_BYTES, Input, InputId, Kind, Root, secret_input
@@ -744,8 +744,10 @@ class Recording:
 
     def _is_users_settings_file(self, path: str) -> bool:
         """Return whether a file holds settings, and the user's code has opened or mentioned it."""
-        if not path.endswith(SETTINGS_SUFFIXES):
+        status = files.status_of(path) if path.endswith(SETTINGS_SUFFIXES) else None
+        if status is None or status.st_size > MAX_SETTINGS_BYTES:
             return False
+
         read = self._watch.read.get(path)
         is_opened_by_user = read is not None and read.caller is Caller.USER
         return is_opened_by_user or self._strings.mentions_file(path)

@@ -38,6 +38,7 @@ _LOCATION_WORDS = frozenset(("root", "path", "dir", "directory", "folder", "loca
 _OUTPUT_WORDS = frozenset(("cache", "out", "output", "save", "log", "logging", "tmp", "temp"))
 _NAMESPACE_CLASSES = ("Namespace", "SimpleNamespace")
 _CONTAINERS: tuple[Any, ...] = (list, tuple, set, frozenset, deque)
+_Selection = Callable[[set[str]], set[str]]
 
 
 class VariableString(NamedTuple):
@@ -241,10 +242,13 @@ class PossibleNames(NamedTuple):
     item_count: int
 
 
-def possible_file_names_in(value: Any) -> PossibleNames:
-    """Search all of a container, record, array or table for the strings that may name files."""
+def possible_file_names_in(value: Any, select: _Selection) -> PossibleNames:
+    """Search all of a container, record, array or table for the strings that may name files.
+
+    Wherever there are many strings, only those that ``select`` returns are examined.
+    """
     # Hot path: a table has millions of cells, so whole lists of items are handled at once.
-    groups = [_file_names_among([value])]
+    groups = [_file_names_among([value], select)]
     item_count = 0
     opened: dict[int, Any] = {}  # by id; keeping the objects alive stops their ids being reused
     containers = _containers_among([value])
@@ -263,22 +267,25 @@ def possible_file_names_in(value: Any) -> PossibleNames:
             names = set[str]()
             for start in range(0, len(column), SLICE_ROWS):
                 cells = _as_list(column[start : start + SLICE_ROWS])
-                names.update(filterfalse(is_fragment, _file_names_among(cells)))
+                names.update(filterfalse(is_fragment, _file_names_among(cells, select)))
                 containers += _containers_among(cells)
             groups.append(names)
 
-        groups.append(_file_names_among(items_of_short_columns))
+        groups.append(_file_names_among(items_of_short_columns, select))
         containers += _containers_among(items_of_short_columns)
     return PossibleNames([names for names in groups if names], item_count)
 
 
-def _file_names_among(items: Sequence[Any]) -> set[str]:
+def _file_names_among(items: Sequence[Any], select: _Selection) -> set[str]:
     texts = set[str]()
     for cls in set(map(type, items)):
         if cls is str:
             texts.update([item for item in items if type(item) is str])
         elif issubclass(cls, (str, PurePath)):
             texts.update([text_of(item) for item in items if type(item) is cls])
+
+    if len(texts) > MAX_SHORT_COLUMN:
+        texts = select(texts)
     return set(filter(may_name_file, texts))
 
 
