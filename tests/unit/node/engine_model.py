@@ -262,7 +262,7 @@ class ShardAgainstHistories(KeyHistories):
         assert packed.warm.size_bytes <= packed.warm.capacity + lent
         for entry in entries:
             assert packed.index.find(entry.key, slot_of(entry.key)) is None, entry
-        if packed.leaves_to_release or any(mark.cut for mark in store.tombstones):
+        if packed.leaves_to_release or any(mark.detached_leaves for mark in store.tombstones):
             return
         rows = [
             row

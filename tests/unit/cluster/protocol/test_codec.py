@@ -46,17 +46,22 @@ from tiercluster.cluster.protocol.messages import (
     WireError,
 )
 from tiercluster.common.codec import PROTOCOL, Unsigned, annotations_of
+from tiercluster.operations.selectors import Selection
 from tiercluster.values.keys import namespaced_key
 
 MAX_ENCODED_KEY_BYTES = 1 + wire.MAX_NAMESPACE_BYTES + wire.MAX_KEY_BYTES
 COUNTS = st.integers(0, 2**63 - 1)
 KEYS = st.builds(namespaced_key, st.binary(max_size=9), st.binary(min_size=1, max_size=30))
+PREFIXES = st.builds(namespaced_key, st.binary(max_size=9), st.binary(max_size=9))
 ONE: dict[Any, st.SearchStrategy[Any]] = {
     int: st.integers(-(2**63), 2**63 - 1),
     Unsigned: COUNTS,
     float: st.floats(allow_nan=False, allow_infinity=False) | st.integers(-1000, 1000),
     Ttl: st.floats(-wire.MAX_TTL_S, wire.MAX_TTL_S) | st.integers(-1000, 1000),
-    Prefix: st.builds(namespaced_key, st.binary(max_size=9), st.binary(max_size=9)),
+    Prefix: PREFIXES,
+    wire.Selector: st.builds(Selection, PREFIXES, st.sampled_from(["*", "a*b"])).map(
+        Selection.encode
+    ),
     bool: st.booleans(),
     str: st.text(max_size=20),
     bytes: st.binary(max_size=40),

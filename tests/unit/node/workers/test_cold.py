@@ -115,7 +115,7 @@ def test_entries_are_unpacked_by_the_process(shard: Shard) -> None:
     *entries, whole = read.blocks
     assert list(map(record_of, entries)) == [*records[:2], None, records[2], None, None]
     assert whole == block
-    heads = shard.ask(ColdRead(4, (7,), (2,), heads=True))
+    heads = shard.ask(ColdRead(4, (7,), (2,), metadata_only=True))
     assert isinstance(heads, ColdBlocks)
     assert record_of(heads.blocks[0]) == records[2]._replace(value=b"")
 

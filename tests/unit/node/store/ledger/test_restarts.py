@@ -44,7 +44,9 @@ def test_a_clean_stop_keeps_all_and_a_crash_after_it_the_persistent_ones(node: N
     version = node.core.view.version
     node.stop()
     closed = node.core.engine.shutdown.closed
-    assert closed == StoreClosed(3, 0, version, True, closed.missed_changes, has_marker=True)
+    assert closed == StoreClosed(
+        3, 0, version, True, closed.missed_changes, has_marker=True, has_ledger=True
+    )
     assert closed.missed_changes
     node.start(hangs=(ColdCommit,))
     assert node.get("volatile") == b"5"
