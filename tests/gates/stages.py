@@ -182,6 +182,7 @@ WEEKLY = [
             "integration/docs/test_help_examples.py",
             "integration/monitoring/test_monitoring.py",
             "integration/monitoring/test_page.py",
+            "integration/monitoring/test_page_as_operator.py",
         ),
         timeout_s=LONG_S,
         subject=(
