@@ -270,3 +270,20 @@ def test_a_table_is_searched_again_once_a_file_has_appeared(project: Project) ->
     app.load.clear()
     Path("late.csv").write_text("a\n1\n")
     check_edit_is_noticed(app, table, edited="late.csv")
+
+
+@pytest.mark.parametrize("lists_itself", [False, True])
+def test_an_index_that_is_an_argument_may_name_a_file_beside_it(
+    project: Project, lists_itself: bool
+) -> None:
+    Path("index.csv").write_text("index.csv\n" * lists_itself + "in.csv")
+    app = project.load(CONFIGURED, source="Path(given).read_text().split()[-1]", read=IN_DUCKDB)
+    check_edit_is_noticed(app, "index.csv")
+
+
+@pytest.mark.parametrize("name", ["o'neil 2.csv", "Smith, John 2.csv", "a; b 2.csv"])
+def test_a_name_in_a_table_may_have_punctuation(project: Project, name: str) -> None:
+    Path(name).write_text("a\n1\n")
+    Path("index.jsonl").write_text(json.dumps({"number": 1, "name": name}) + "\n")
+    source = "json.loads(Path('index.jsonl').read_text())['name']"
+    check_edit_is_noticed(project.load(CONFIGURED, source=source, read=IN_DUCKDB), edited=name)

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from glob import has_magic
 from types import FunctionType, ModuleType, NoneType
 from typing import Any, Final, NamedTuple
@@ -206,7 +207,7 @@ class FileRules:
                 names[path] = name
         return names
 
-    def add_indirectly_named(self, words: Iterable[str], *, are_all_read: bool = False) -> None:
+    def add_indirectly_named(self, words: Sequence[str], *, are_all_read: bool = False) -> None:
         """Make the result depend on the files, folders and globs that another input file names.
 
         For example, the function reads ``config.yaml``, and passes a path from there to native
@@ -215,8 +216,15 @@ class FileRules:
         Args:
             words: The words in that other file which may be paths.
             are_all_read: Whether to assume that all of them were read. Otherwise, a file is skipped
-                if the function has opened only other files of its type in its folder.
+                if the function has chosen others of them, of the same type and in the same folder.
         """
+        named_paths = set(map(self._path_of, words))
+
+        @cache
+        def has_choice_among_words(folder_path: str, file_type: str) -> bool:
+            chosen = self._choices.chosen_in(folder_path).get(file_type, ())
+            return not named_paths.isdisjoint(map(self._path_of, chosen))
+
         file_names = []
         for word in words:
             if "*" in word:
@@ -225,8 +233,9 @@ class FileRules:
 
             if not self._is_overlooked(word):
                 continue  # It cannot be an input, or another rule has handled it.
-            if not are_all_read and self._is_passed_over(word):
-                continue  # The function has opened only other files of this type.
+            folder_path = os_path.dirname(self._path_of(word))
+            if not are_all_read and has_choice_among_words(folder_path, file_type_of(word)):
+                continue
 
             if os_path.isdir(word):
                 self._add_folder(os_path.normpath(word))
@@ -255,11 +264,6 @@ class FileRules:
 
         was_used = self._choices.is_opened(name) or path in self.changes.modified_directories
         return not (was_used or self.changes.is_output(path))
-
-    def _is_passed_over(self, name: str) -> bool:
-        """Return whether the run has chosen other files of this file's type from its folder."""
-        folder_path = os_path.dirname(self._path_of(name))
-        return file_type_of(name) in self._choices.chosen_in(folder_path)
 
     @lazy_property
     def _choices(self) -> FileChoices:

@@ -45,7 +45,7 @@ REFERRING_SUFFIXES: Final = (
 TABLE_SUFFIXES: Final = (".csv", ".tsv", ".txt", ".jsonl", ".json")
 
 # A *field* is a line, a cell, a quoted string or the text of an XML element.
-_FIELD_ENDS_TO_NEWLINES = bytes.maketrans(b"\"'\r\t,;<>|", b"\n" * 9)
+_FIELD_ENDS_TO_NEWLINES = bytes.maketrans(b'"\r\t,;<>|', b"\n" * 8)
 _DOT_OR_SLASH_BY_LETTER = re.compile(rb"[./](?:\d?[A-Za-z]|(?<=[A-Za-z].))")  # unlike in 1.5 or 1/2
 # A word that begins with ``/*`` or ``**`` is a comment or Markdown, not a glob.
 _WORD = lazy_pattern(r"(?<![\w./*-])(?!/\*|\*\*)[\w./*-]+")
@@ -150,7 +150,17 @@ def _names_in_text(chunk: bytes, name_filter: NameFilter, *, may_name_folders: b
 
 
 def _fields_of(chunk: bytes) -> set[bytes]:
-    return set(chunk.translate(_FIELD_ENDS_TO_NEWLINES).split(b"\n"))
+    """Return the fields of a text. Where a character may or may not end one, return both kinds."""
+    one_per_line = chunk.translate(_FIELD_ENDS_TO_NEWLINES)
+    fields = set(one_per_line.split(b"\n"))
+    if b"'" in chunk:  # This is a quotation mark, or an apostrophe as in ``o'neil.csv``.
+        fields.update(one_per_line.replace(b"'", b"\n").split(b"\n"))
+
+    # A name in double quotes may have a comma.
+    for text in chunk.split(b'"'):
+        if len(text) <= MAX_NAME_CHARS and b"\n" not in text:
+            fields.add(text)
+    return fields
 
 
 def _decode(field: bytes) -> str:

@@ -122,7 +122,8 @@ class Recording:
             self._rules.apply(result)
             self._add_files_named_in_files()
             if "duckdb" in self._strings.libraries:
-                self._rules.add_indirectly_named(databases.names_in_views(self._database_names()))
+                names_in_views = list(databases.names_in_views(self._database_names()))
+                self._rules.add_indirectly_named(names_in_views)
             self._rules.add_existence_checks()
             self._record_globals_named_in_files()
 
@@ -721,6 +722,9 @@ class Recording:
         )
         if len(names) > files.MAX_FILES:
             self._watch.is_incomplete = True
+
+        # A list of a folder's files may include itself, and opening it is no choice among those.
+        names = [other for other in names if self._path_of(other) != path]
 
         # If native code has read the text file, assume that it has followed all the names in it.
         self._rules.add_indirectly_named(names, are_all_read=is_read_natively)
