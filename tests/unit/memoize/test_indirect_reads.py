@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+import duckdb
 import numpy
 import pandas
 import polars
@@ -287,3 +288,10 @@ def test_a_name_in_a_table_may_have_punctuation(project: Project, name: str) -> 
     Path("index.jsonl").write_text(json.dumps({"number": 1, "name": name}) + "\n")
     source = "json.loads(Path('index.jsonl').read_text())['name']"
     check_edit_is_noticed(project.load(CONFIGURED, source=source, read=IN_DUCKDB), edited=name)
+
+
+def test_a_view_in_a_database_may_name_a_file(project: Project) -> None:
+    with duckdb.connect("shop.duckdb") as database:
+        database.sql("create view sales as from 'in.csv'")
+    read = "duckdb.connect(source, read_only=True).sql('from sales').fetchall()"
+    check_edit_is_noticed(project.load(CONFIGURED, source="'shop.duckdb'", read=read))
