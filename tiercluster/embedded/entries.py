@@ -27,10 +27,10 @@ MAX_PENDING_HITS: Final = 10_000  # for how many entries it may do so
 USE_KEY_INDEX: Final = "is_claim IN (0, 1)"
 _UNEXPIRED_IN_RANGE: Final = "key >= ? AND key < ? AND ifnull(expires > ?, TRUE)"
 _NEIGHBOURS: Final = """
-    SELECT * FROM (SELECT key, head FROM entries WHERE (is_claim, key) >= (0, ?1)
+    SELECT * FROM (SELECT key, head FROM entries WHERE (is_claim, key) >= (0, :key)
         ORDER BY is_claim, key LIMIT 1)
     UNION ALL
-    SELECT * FROM (SELECT key, head FROM entries WHERE (is_claim, key) < (0, ?1)
+    SELECT * FROM (SELECT key, head FROM entries WHERE (is_claim, key) < (0, :key)
         ORDER BY is_claim DESC, key DESC LIMIT 1)
 """
 _ABOVE_ALL_KEYS: Final = b"\xff" * (MAX_NAMESPACE_BYTES + MAX_KEY_BYTES + 2)
@@ -206,5 +206,5 @@ def verify_index_near(database: Database, key: bytes) -> None:
     A misdirected search ends next to the damaged key. So it is enough to read the headers of the
     two neighbouring entries, which verifies their checksums.
     """
-    for neighbour_key, packed_header in database.query(_NEIGHBOURS, (bytearray(key),)):
+    for neighbour_key, packed_header in database.query(_NEIGHBOURS, {"key": bytearray(key)}):
         parse_header(neighbour_key, packed_header)

@@ -478,20 +478,18 @@ class Transaction:
         if not database.pending_hits:
             return
 
-        # The parameters are numbered, because binding them by name is slower for many rows:
-        # ?1 is the entry's position, ?2 its new hits, ?3 the token count, and ?4 the base priority.
-        total_hits = f"min(hits + ?2, {MAX_HITS})"
         statement = f"""
             UPDATE ranks
-            SET hits = {total_hits},
+            SET hits = min(hits + ?, {MAX_HITS}),
                 priority = CASE
-                    WHEN priority >= {TOKEN_PRIORITY} THEN {TOKEN_PRIORITY} + ?3
-                    ELSE ?4 + (1 + {total_hits}) * cost
+                    WHEN priority >= {TOKEN_PRIORITY} THEN {TOKEN_PRIORITY} + ?
+                    ELSE ? + (1 + min(hits + ?, {MAX_HITS})) * cost
                 END
-            WHERE position = ?1
+            WHERE position = ?
         """
+        state = self.state
         parameters = [
-            (position, new_hits, self.state.tag_token_count, self.state.base_priority)
+            (new_hits, state.tag_token_count, state.base_priority, new_hits, position)
             for position, new_hits in sorted(database.pending_hits.items())
         ]
         database.sql.executemany(statement, parameters)
