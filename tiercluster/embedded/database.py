@@ -113,8 +113,8 @@ class Database:
         self._boot = _hash_boot_id()
         self._synced_commit = 0  # as last read from the file `synced`, where it only grows
         self._path = folders.directory.name / STORE_FOLDER / DATABASE_FILE
-        self._log_path = f"{self._path}-wal"
-        self._log_index_path = f"{self._path}-shm"
+        self._log_path = os.fsencode(f"{self._path}-wal")  # encoded once, for `is_current`
+        self._log_index_path = os.fsencode(f"{self._path}-shm")
 
         # If opening fails halfway, the stack closes whatever is already open.
         with ExitStack() as resources:

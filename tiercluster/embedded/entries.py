@@ -78,7 +78,11 @@ def _select_by_keys(database: Database, columns: str, keys: Sequence[bytes]) -> 
 @cache
 def _query_by_keys(columns: str, key_count: int) -> str:
     placeholders = ",".join("?" * key_count)
-    return f"SELECT {columns} FROM entries WHERE {USE_KEY_INDEX} AND key IN ({placeholders})"
+    # Hot path: unlike `USE_KEY_INDEX`, the join builds no temporary table.
+    return f"""
+        SELECT {columns} FROM (VALUES (0), (1)) AS kinds CROSS JOIN entries
+        WHERE is_claim = kinds.column1 AND key IN ({placeholders})
+    """
 
 
 def read_headers(database: Database, keys: Sequence[bytes]) -> dict[bytes, EntryHeader]:
