@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from enum import Enum, auto
 from pickle import PicklingError
-from typing import TypeVar
 
 __all__ = [
     "AccessDenied",
@@ -159,8 +158,6 @@ def public_name(error: TierclusterError) -> str:
 
 # --- Internal: how tiercluster's own code tells errors of one class apart -------------------------
 
-_Error = TypeVar("_Error", bound=Exception)
-
 
 class ErrorCause(Enum):
     """What exactly went wrong, so that no code has to look at the wording of a message."""
@@ -184,7 +181,7 @@ def protocol_error(problem: str) -> ProtocolError:
     )
 
 
-def with_cause(error: _Error, cause: ErrorCause) -> _Error:
+def with_cause[ErrorT: Exception](error: ErrorT, cause: ErrorCause) -> ErrorT:
     """Attach a cause to the error, and return the error."""
     vars(error)["_cause"] = cause
     return error

@@ -17,7 +17,6 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 import pytest
 from xxhash import xxh3_128, xxh3_128_digest
@@ -26,7 +25,6 @@ from tests.harness.cluster import ClusterUnderTest, wait_until, with_keys
 from tests.harness.figures import report
 from tiercluster import Client
 
-T = TypeVar("T")
 MIB = 2**20
 SIZE_MIB = int(os.environ.get("TIERCLUSTER_LARGE_MIB", "100"))
 LONG_S = 60.0 + SIZE_MIB  # for a backfill
@@ -55,7 +53,7 @@ def streamed(client: Client, key: str) -> bytes:
         return digest(iter(partial(file.read, MIB), b""))
 
 
-def with_peak(do: Callable[[], T]) -> tuple[T, int]:
+def with_peak[T](do: Callable[[], T]) -> tuple[T, int]:
     tracemalloc.start()
     try:
         return do(), tracemalloc.get_traced_memory()[1]

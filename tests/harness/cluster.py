@@ -294,5 +294,5 @@ def _holds(condition: Callable[[], bool]) -> bool:
     """Retry a call that timed out."""
     try:
         return condition()
-    except (Unavailable, DeadlineExceeded):
+    except Unavailable, DeadlineExceeded:
         return False

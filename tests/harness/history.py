@@ -9,11 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from .linearizability import INF, HistoryOp, check
 
-T = TypeVar("T")
 MAX_SHOWN = 60
 
 
@@ -34,12 +33,12 @@ class Recorder:
     errors: list[Exception] = field(default_factory=list)
     _open: list[HistoryOp] = field(default_factory=list)
 
-    def record(self, key: str, f: str, arg: Any, call: Callable[[], T]) -> T | None:
+    def record[T](self, key: str, f: str, arg: Any, call: Callable[[], T]) -> T | None:
         """Make and record a call. If it raises, keep the error and return None."""
         outs = self.record_all([Asked(key, f, arg)], lambda: [call()])
         return outs[0] if outs else None
 
-    def record_all(self, asked: Sequence[Asked], call: Callable[[], Sequence[T]]) -> Sequence[T]:
+    def record_all[T](self, asked: Sequence[Asked], call: Callable[[], Sequence[T]]) -> Sequence[T]:
         """Record several operations of one call, which returns the answer to each.
 
         If the call raises, the exception is kept, all outcomes are unknown and nothing is returned.

@@ -108,5 +108,5 @@ def is_running(pid: int) -> bool:
         os.kill(pid, 0)
         stat = Path(f"/proc/{pid}/stat")
         return not stat.exists() or stat.read_text().rpartition(") ")[2][:1] != "Z"
-    except (ProcessLookupError, FileNotFoundError):
+    except ProcessLookupError, FileNotFoundError:
         return False

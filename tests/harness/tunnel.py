@@ -67,7 +67,7 @@ class Tunnel:
         try:
             target = self.target if isinstance(self.target, str) else self.target[_socks(near)]
             far = socket.create_connection(split(target))
-        except (OSError, KeyError):
+        except OSError, KeyError:
             _close(near)
             return
         self._open.append(far)

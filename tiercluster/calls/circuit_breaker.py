@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
@@ -35,8 +35,6 @@ from tiercluster.operations.steps import Procedure, intercepted
 from tiercluster.platforms.cgroups import read_memory_limit
 
 from .breaker_state import BreakerState, Phase
-
-T = TypeVar("T")
 
 MAX_DEFERRED: Final = 10_000  # results queued during an outage; as many as the largest batch has
 MAX_DEFERRED_BYTES: Final = 2**30
@@ -104,7 +102,7 @@ class CircuitBreaker:
 
     # --- in the callers' threads ------------------------------------------------------------------
 
-    def guard(self, procedure: Procedure[T]) -> Procedure[T]:
+    def guard[T](self, procedure: Procedure[T]) -> Procedure[T]:
         """Wrap a procedure so that its requests detect an outage, and fail at once during it."""
         if self._timeout_s is None:
             return procedure

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from tiercluster.errors import NEVER_A_MISS, SerializationError, TierclusterError
 from tiercluster.operations.options import Options
 from tiercluster.operations.steps import Procedure
 
 from .failures import NotSigned, Swallowed
-
-T = TypeVar("T")
 
 NOT_CACHED = "the value was returned but not cached"
 
@@ -24,7 +21,7 @@ class ErrorPolicy:
         self._swallowed = swallowed
         self._circuit_breaker = swallowed.circuit_breaker
 
-    def or_miss(self, procedure: Procedure[T], fallback: T) -> Procedure[T]:
+    def or_miss[T](self, procedure: Procedure[T], fallback: T) -> Procedure[T]:
         """Run a procedure. With ``on_error="miss"``, return ``fallback`` if the cluster fails.
 
         Mistakes of the caller (InvalidKey, ValueTooLarge, CannotWrite) are still raised.
@@ -36,7 +33,7 @@ class ErrorPolicy:
                 raise
             return fallback
 
-    def or_recompute(
+    def or_recompute[T](
         self,
         procedure: Procedure[T | None],
         on_unreadable: Callable[[SerializationError], None] | None = None,
@@ -63,7 +60,7 @@ class ErrorPolicy:
                 raise
         return None
 
-    def best_effort(
+    def best_effort[T](
         self, procedure: Procedure[T], fallback: T, consequence: str = NOT_CACHED, subject: str = ""
     ) -> Procedure[T]:
         """Run optional work, and return ``fallback`` if it fails, whatever ``on_error`` is.

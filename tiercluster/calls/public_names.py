@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import TypeVar
-
-C = TypeVar("C", bound=type)
 
 
-def shown_as(public_name: str) -> Callable[[C], C]:
+def shown_as[C: type](public_name: str) -> Callable[[C], C]:
     """Return a class decorator that makes error messages show the class name ``public_name``.
 
     Python names a method by the class that defines it, as in "BaseClient.__init__() got an

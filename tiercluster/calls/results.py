@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple
 
 
-class Item(NamedTuple, Generic[T]):
+class Item[T](NamedTuple):
     """A value and its metadata, as returned by `Client.gets`.
 
     Attributes:

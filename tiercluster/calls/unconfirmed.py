@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
@@ -72,7 +72,6 @@ class _GroupId:
 
 
 _DeleteId = bytes | _BulkId | _GroupId  # The delete of one key is identified by the encoded key.
-Id = TypeVar("Id", bound=_DeleteId)
 
 
 @dataclass(slots=True)
@@ -361,7 +360,7 @@ class Unconfirmed:
             self._confirm(request_counts)
 
     @contextmanager
-    def _reserve(self, ids: Iterable[Id], until: float) -> Iterator[dict[Id, int]]:
+    def _reserve[Id: _DeleteId](self, ids: Iterable[Id], until: float) -> Iterator[dict[Id, int]]:
         """Reserve those of the given pending deletes that no other thread is sending.
 
         A reservation expires at ``until``, because its thread may not exist in a forked child.
@@ -390,7 +389,7 @@ class Unconfirmed:
             raise
         _end_reservations(reserved.values(), until)
 
-    def _confirm(self, request_counts: dict[Id, int]) -> None:
+    def _confirm[Id: _DeleteId](self, request_counts: dict[Id, int]) -> None:
         """Stop retrying these deletes, because the cluster has confirmed them.
 
         Args:

@@ -8,14 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager, closing
 from functools import partial
-from typing import TypeVar
 
 from tiercluster import Client, local
 
 from .exit_codes import Code, Stop
 from .invocation import Invocation
-
-C = TypeVar("C")
 
 
 def open_client(
@@ -36,7 +33,7 @@ def open_client(
     return closing(connect(Client, local, invocation, namespace, timeout_s))
 
 
-def connect(
+def connect[C](
     to_cluster: Callable[..., C],
     to_directory: Callable[..., C],
     invocation: Invocation,

@@ -233,7 +233,7 @@ class RootGroup(click.Group):
             sys.stdout.flush()
         except click.Abort:
             return INTERRUPTED
-        except (_ReaderLeft, BrokenPipeError):
+        except _ReaderLeft, BrokenPipeError:
             return Code.DONE  # `tiercluster events | head` is not a failure
         except click.exceptions.NoArgsIsHelpError as error:
             print_note(error.format_message())
@@ -321,7 +321,7 @@ def _discard_unwritten_output() -> None:
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             drop_output(stream)
 
 

@@ -6,7 +6,7 @@ import math
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -20,8 +20,6 @@ MAX_NAME_BYTES = 64  # the same limit as for node ids
 DEFAULT_WAIT_S = 60.0
 META = {"cluster": CLUSTER_META, "credentials": CREDENTIALS_META, "proxy": PROXY_META}
 _NO_DIRECTORY = "\0"  # no command line can hold this
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Number(click.FloatRange):
@@ -176,7 +174,7 @@ proxy_flag = click.option(
 )
 
 
-def reach_cache(function: F) -> F:
+def reach_cache[F: Callable[..., Any]](function: F) -> F:
     """Add --local and the flags of `reach_cluster` to a command."""
     function = click.option(
         "--local",
@@ -193,7 +191,7 @@ def reach_cache(function: F) -> F:
     return reach_cluster(function)
 
 
-def reach_cluster(function: F) -> F:
+def reach_cluster[F: Callable[..., Any]](function: F) -> F:
     """Add --cluster, --credentials and --proxy to a command.
 
     The flags are also accepted before the command's name. `invocation_of` returns their values.
@@ -211,7 +209,7 @@ def reach_cluster(function: F) -> F:
     )(function)
 
 
-def wait_flags(function: F) -> F:
+def wait_flags[F: Callable[..., Any]](function: F) -> F:
     """Add the options --wait and --timeout to a command."""
     function = click.option(
         "--timeout",

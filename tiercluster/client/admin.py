@@ -168,7 +168,7 @@ class Admin:
             timeout = min(self._timeout, STATUS_TIMEOUT_S)
             reply = self._request(member.id, Kind.STATUS, StatusQuery(), timeout)
             return decode_status(reply)
-        except (Unavailable, DeadlineExceeded):
+        except Unavailable, DeadlineExceeded:
             return None
 
     def usage_of(self, node: str, query: UsageQuery | TopKeysQuery) -> NodeUsage | None:
@@ -187,7 +187,7 @@ class Admin:
         kind = Kind.USAGE if isinstance(query, UsageQuery) else Kind.TOP_KEYS
         try:
             return decode_usage(self._request(node, kind, query))
-        except (Unavailable, DeadlineExceeded):
+        except Unavailable, DeadlineExceeded:
             return None
 
     def events(self, since: int) -> list[Event]:

@@ -24,9 +24,7 @@ from typing import (
     Any,
     Literal,
     Never,
-    ParamSpec,
     Self,
-    TypeVar,
     Unpack,
     cast,
     overload,
@@ -72,9 +70,6 @@ if TYPE_CHECKING:
 
     from .cluster import ClusterCalls
     from .functions import AsyncCachedFunction
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 
 _log = logging.getLogger("tiercluster")
@@ -337,18 +332,18 @@ class AsyncClient(BaseClient[AsyncConnection]):
     # --- cached functions -----------------------------------------------------------------------
 
     @overload
-    def cached(
+    def cached[**P, T](
         self, function: Callable[P, Awaitable[T]], /, **options: Unpack[CachedOptions]
     ) -> AsyncCachedFunction[P, T]: ...
     @overload
-    def cached(
+    def cached[**P, T](
         self,
         /,
         ttl: TTL | Default = DEFAULT,
         key: KeyMaker = None,
         **options: Unpack[KeywordOptions],
     ) -> Callable[[Callable[P, Awaitable[T]]], AsyncCachedFunction[P, T]]: ...
-    def cached(
+    def cached[**P, T](
         self,
         function_or_ttl: TTL | Default | Callable[P, Awaitable[T]] = DEFAULT,
         /,
@@ -418,14 +413,14 @@ class AsyncClient(BaseClient[AsyncConnection]):
         return decorator(function)
 
     @overload
-    def batched(
+    def batched[**P, T](
         self, function: Callable[P, Awaitable[T]], /, **options: Unpack[BatchedOptions]
     ) -> AsyncCachedFunction[P, T]: ...
     @overload
-    def batched(
+    def batched[**P, T](
         self, /, **options: Unpack[BatchedOptions]
     ) -> Callable[[Callable[P, Awaitable[T]]], AsyncCachedFunction[P, T]]: ...
-    def batched(
+    def batched[**P, T](
         self,
         function: Callable[P, Awaitable[T]] | None = None,
         /,
@@ -517,10 +512,10 @@ class AsyncClient(BaseClient[AsyncConnection]):
 
     # --- running procedures ---------------------------------------------------------------------
 
-    async def _run_with_fallback(self, procedure: Procedure[T], fallback: T) -> T:
+    async def _run_with_fallback[T](self, procedure: Procedure[T], fallback: T) -> T:
         return await self._run(self._api.errors.or_miss(procedure, fallback))
 
-    async def _run(self, procedure: Procedure[T]) -> T:
+    async def _run[T](self, procedure: Procedure[T]) -> T:
         return await run_async(procedure, self._execute_step)
 
     def _resume(self, procedure: Procedure[Any], resume: Resume) -> Any:
@@ -560,7 +555,7 @@ class AsyncClient(BaseClient[AsyncConnection]):
         return await self._execute_step(step)
 
 
-async def _run_in_new_thread(function: Callable[[], T]) -> T | None:
+async def _run_in_new_thread[T](function: Callable[[], T]) -> T | None:
     executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="tiercluster-channels")
     try:
         return await in_thread(executor, function)

@@ -24,10 +24,8 @@ from typing import (
     Any,
     Literal,
     Never,
-    ParamSpec,
     Protocol,
     Self,
-    TypeVar,
     Unpack,
     overload,
 )
@@ -61,9 +59,6 @@ if TYPE_CHECKING:
 
     from .cluster import EventWatcher
     from .functions import AsyncCachedFunction, CachedFunction, Decorator
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 
 class Client(BaseClient[Connection]):
@@ -783,15 +778,15 @@ class Client(BaseClient[Connection]):
     # --- cached functions -----------------------------------------------------------------------
 
     @overload
-    def cached(  # type: ignore[overload-overlap]
+    def cached[**P](  # type: ignore[overload-overlap]
         self, function: Callable[P, Never], /, **options: Unpack[CachedOptions]
     ) -> CachedFunction[P, Any]: ...
     @overload
-    def cached(  # type: ignore[overload-overlap]
+    def cached[**P, T](  # type: ignore[overload-overlap]
         self, function: Callable[P, Coroutine[Any, Any, T]], /, **options: Unpack[CachedOptions]
     ) -> AsyncCachedFunction[P, T]: ...
     @overload
-    def cached(
+    def cached[**P, T](
         self, function: Callable[P, T], /, **options: Unpack[CachedOptions]
     ) -> CachedFunction[P, T]: ...
     @overload
@@ -802,7 +797,7 @@ class Client(BaseClient[Connection]):
         key: KeyMaker = None,
         **options: Unpack[KeywordOptions],
     ) -> Decorator: ...
-    def cached(
+    def cached[**P, T](
         self,
         function_or_ttl: TTL | Default | Callable[P, T] = DEFAULT,
         /,
@@ -922,20 +917,20 @@ class Client(BaseClient[Connection]):
         return decorator(function)
 
     @overload
-    def batched(  # type: ignore[overload-overlap]
+    def batched[**P](  # type: ignore[overload-overlap]
         self, function: Callable[P, Never], /, **options: Unpack[BatchedOptions]
     ) -> CachedFunction[P, Any]: ...
     @overload
-    def batched(  # type: ignore[overload-overlap]
+    def batched[**P, T](  # type: ignore[overload-overlap]
         self, function: Callable[P, Coroutine[Any, Any, T]], /, **options: Unpack[BatchedOptions]
     ) -> AsyncCachedFunction[P, T]: ...
     @overload
-    def batched(
+    def batched[**P, T](
         self, function: Callable[P, T], /, **options: Unpack[BatchedOptions]
     ) -> CachedFunction[P, T]: ...
     @overload
     def batched(self, /, **options: Unpack[BatchedOptions]) -> Decorator: ...
-    def batched(
+    def batched[**P, T](
         self,
         function: Callable[P, T] | None = None,
         /,
@@ -1083,7 +1078,7 @@ class Client(BaseClient[Connection]):
 
     # --- running procedures ---------------------------------------------------------------------
 
-    def _run_with_fallback(self, procedure: Procedure[T], fallback: T) -> T:
+    def _run_with_fallback[T](self, procedure: Procedure[T], fallback: T) -> T:
         """Run a procedure. If it fails and ``on_error`` hides that error, return ``fallback``."""
         try:
             return run(procedure, self._execute_step)
@@ -1092,7 +1087,7 @@ class Client(BaseClient[Connection]):
                 return fallback
             raise
 
-    def _run(self, procedure: Procedure[T]) -> T:
+    def _run[T](self, procedure: Procedure[T]) -> T:
         return run(procedure, self._execute_step)
 
     def _resume(self, procedure: Procedure[Any], resume: Resume) -> Any:
@@ -1126,7 +1121,7 @@ class Client(BaseClient[Connection]):
 class RunProcedure(Protocol):
     """A blocking callable that runs a generator of cache I/O steps, and returns its result."""
 
-    def __call__(self, procedure: Procedure[T], /) -> T: ...
+    def __call__[T](self, procedure: Procedure[T], /) -> T: ...
 
 
 class CacheMapping(MutableMapping[str, Any]):
@@ -1171,5 +1166,5 @@ class CacheMapping(MutableMapping[str, Any]):
     def clear(self) -> None:
         self._run_with_fallback(scans.delete_prefix(self._api, ""), fallback=0)
 
-    def _run_with_fallback(self, procedure: Procedure[T], fallback: T) -> T:
+    def _run_with_fallback[T](self, procedure: Procedure[T], fallback: T) -> T:
         return self._run(self._api.errors.or_miss(procedure, fallback))

@@ -133,7 +133,7 @@ def fetch_slot_status(node: str, slot: int, deadline: float) -> Procedure[SlotSt
     request.until = deadline
     try:
         yield request
-    except (Unavailable, DeadlineExceeded):
+    except Unavailable, DeadlineExceeded:
         return None
     return decode_slot_status(request.result)
 

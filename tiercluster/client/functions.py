@@ -17,12 +17,9 @@ from typing import (
     Any,
     ClassVar,
     Concatenate,
-    Generic,
     Never,
-    ParamSpec,
     Protocol,
     Self,
-    TypeVar,
     cast,
     overload,
 )
@@ -52,12 +49,6 @@ from tiercluster.values.serialization import DEFAULT, seconds
 from .runners import Runner
 from .setup import BaseClient, api_of, async_client_of, hit_reporter_of
 
-S = TypeVar("S")
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-P = ParamSpec("P")
-Q = ParamSpec("Q")
-
 _ATTRIBUTES_SET_BY_INIT = (*functools.WRAPPER_ASSIGNMENTS, "__wrapped__", "__made_of__")
 _DECORATION_FAILED = "a bug in tiercluster caused an error while the function was being decorated"
 _OPTIONS_IN_SUMMARY = ("key", "version", "tags", "lock", "ignore", "untracked")
@@ -68,25 +59,25 @@ class Decorator(Protocol):
 
     # A result of an unknown type matches every overload, so the first must not be the coroutine's.
     @overload
-    def __call__(  # type: ignore[overload-overlap]
+    def __call__[**P](  # type: ignore[overload-overlap]
         self, function: Callable[P, Never], /
     ) -> CachedFunction[P, Any]: ...
     @overload
-    def __call__(  # type: ignore[overload-overlap]
+    def __call__[**P, T](  # type: ignore[overload-overlap]
         self, function: Callable[P, Coroutine[Any, Any, T]], /
     ) -> AsyncCachedFunction[P, T]: ...
     @overload
-    def __call__(self, function: Callable[P, T], /) -> CachedFunction[P, T]: ...
+    def __call__[**P, T](self, function: Callable[P, T], /) -> CachedFunction[P, T]: ...
 
 
 class _Unrelated:
     """For type checkers: a class that fits only a parameter that accepts everything."""
 
 
-class _ClassMethod(Protocol[P, T_co]):
+class _ClassMethod[**P, T](Protocol):
     """For type checkers: a cached class method, whose helpers take the class since Python 3.13."""
 
-    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T_co: ...
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     def __getattr__(self, name: str) -> Any: ...
 
 
@@ -406,7 +397,7 @@ class _CachedBase(Tracked):
         vars(self).update(added_attributes)
 
 
-class CachedFunction(_CachedBase, Generic[P, T]):
+class CachedFunction[**P, T](_CachedBase):
     """A function decorated with `Client.cached`.
 
     Call it like the original function, which is available as ``__wrapped__``. It works as a method,
@@ -418,17 +409,17 @@ class CachedFunction(_CachedBase, Generic[P, T]):
     # of method from its first parameter, which may accept anything (the kind is unknown), the
     # class, the instance, or neither of them (a static method).
     @overload
-    def __get__(  # type: ignore[misc]
+    def __get__[**Q](  # type: ignore[misc]
         self: Callable[Concatenate[_Unrelated, Q], Any], instance: object, owner: type
     ) -> CachedFunction[..., T]: ...
     @overload
-    def __get__(  # type: ignore[misc]
+    def __get__[S, **Q](  # type: ignore[misc]
         self: Callable[Concatenate[type[S], Q], Any], instance: object, owner: type[S]
     ) -> _ClassMethod[Q, T]: ...
     @overload
     def __get__(self, instance: None, owner: type) -> Self: ...
     @overload
-    def __get__(
+    def __get__[S, **Q](
         self: Callable[Concatenate[S, Q], Any], instance: S, owner: type
     ) -> CachedFunction[Q, T]: ...
     @overload
@@ -592,21 +583,21 @@ class CachedFunction(_CachedBase, Generic[P, T]):
         return self._runner.key_for(self._prepend_instance(args), kwargs)
 
 
-class AsyncCachedFunction(_CachedBase, Generic[P, T]):
+class AsyncCachedFunction[**P, T](_CachedBase):
     """A coroutine function decorated with any client's ``cached``. See `CachedFunction`."""
 
     @overload
-    def __get__(  # type: ignore[misc]
+    def __get__[**Q](  # type: ignore[misc]
         self: Callable[Concatenate[_Unrelated, Q], Any], instance: object, owner: type
     ) -> AsyncCachedFunction[..., T]: ...
     @overload
-    def __get__(  # type: ignore[misc]
+    def __get__[S, **Q](  # type: ignore[misc]
         self: Callable[Concatenate[type[S], Q], Any], instance: object, owner: type[S]
     ) -> _ClassMethod[Q, Coroutine[Any, Any, T]]: ...
     @overload
     def __get__(self, instance: None, owner: type) -> Self: ...
     @overload
-    def __get__(
+    def __get__[S, **Q](
         self: Callable[Concatenate[S, Q], Any], instance: S, owner: type
     ) -> AsyncCachedFunction[Q, T]: ...
     @overload

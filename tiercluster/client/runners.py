@@ -163,7 +163,7 @@ class Runner:
         token = current_scope.set(Scope.of_new_call(self._script_globals, self._class_copies))
         try:
             return (yield from procedure)
-        except (FunctionFailed, _Interrupted):
+        except FunctionFailed, _Interrupted:
             # The user's function has failed. `abandon` threw this exception in only to unwind the
             # procedure, and the function's own exception reaches the user separately.
             return None

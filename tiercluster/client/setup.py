@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypedDict, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack, cast
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.failures import Swallowed
@@ -57,8 +57,6 @@ if TYPE_CHECKING:
 
     from .cluster import ClusterCalls
 
-C = TypeVar("C", bound=Connection | AsyncConnection)
-ClientT = TypeVar("ClientT", bound="BaseClient[Any]")
 
 # A local cache always stores a larger value as a file. For smaller ones, see `Store.prefers_file`.
 MAX_LOCAL_ENTRY_BYTES = 2**20
@@ -97,7 +95,7 @@ class ClientOptions(LocalOptions, total=False):
 
 
 @shown_as("Client")
-class BaseClient(StandsFor, Generic[C]):
+class BaseClient[C: Connection | AsyncConnection](StandsFor):
     """The common part of `Client` and `AsyncClient`. `Client` describes the arguments."""
 
     _store: Store
@@ -509,11 +507,11 @@ def async_client_of(client: BaseClient[Any]) -> BaseClient[AsyncConnection]:
     return client._as_async_client()
 
 
-def connection_of(client: BaseClient[C]) -> C:
+def connection_of[C: Connection | AsyncConnection](client: BaseClient[C]) -> C:
     return client._connection
 
 
-def clone_client(
+def clone_client[ClientT: BaseClient[Any]](
     client: BaseClient[Any], client_class: type[ClientT], connection: object = None
 ) -> ClientT:
     """Return a ``client_class`` that shares everything with ``client`` except its connection.
@@ -528,7 +526,7 @@ def clone_client(
     return clone
 
 
-def with_codec(client: ClientT, codec: ValueCodec) -> ClientT:
+def with_codec[ClientT: BaseClient[Any]](client: ClientT, codec: ValueCodec) -> ClientT:
     """Return a client that encodes values with ``codec``, and shares the original's connections."""
     max_entry_bytes = client._options.values.max_entry_bytes
     options = replace(
@@ -552,7 +550,9 @@ class _Module:
         self.name = module.__name__
 
 
-def _unpickled(client_class: type[BaseClient[C]], arguments: dict[str, Any]) -> BaseClient[C]:
+def _unpickled[C: Connection | AsyncConnection](
+    client_class: type[BaseClient[C]], arguments: dict[str, Any]
+) -> BaseClient[C]:
     """Recreate a pickled client from its constructor arguments."""
     arguments = dict(arguments)
 

@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import zmq
 
@@ -43,8 +43,6 @@ from .session.session import Session
 if TYPE_CHECKING:
     from .session.event_loop import Loops
 
-T = TypeVar("T")
-C = TypeVar("C", bound="Pool | Loops")
 
 FILE_BYTES: Final = 896 * 2**10  # above this, a disk takes a file sooner than an entry
 MAX_VOLATILE_BYTES: Final = 4 * 2**20  # up to this, memory alone takes an entry sooner still
@@ -129,7 +127,7 @@ class ClusterStore(Store):
 
         return self._register(Loops(self.seeds, self.keys, self.access.speeds))
 
-    def _register(self, connection: C) -> C:
+    def _register[C: Pool | Loops](self, connection: C) -> C:
         """Keep a weak reference to a new connection, and return the connection."""
         live_refs = [ref for ref in self._connections if ref()]
         self._connections = [*live_refs, weakref.ref(connection)]
@@ -248,7 +246,7 @@ class ClusterStore(Store):
                 "when `tiercluster status` shows that it is back"
             )
 
-    def apply_deadline(self, until: float, delete: Procedure[T]) -> Procedure[T]:
+    def apply_deadline[T](self, until: float, delete: Procedure[T]) -> Procedure[T]:
         return with_deadline(until, delete)
 
     def run_per_node(

@@ -153,7 +153,7 @@ def _ask_owner(router: Router, operation: NodeOp) -> Procedure[Router]:
     operation.ring_version = router.tier_map.ring_version
     try:
         yield operation
-    except (Unavailable, DeadlineExceeded):
+    except Unavailable, DeadlineExceeded:
         # If the node's slots have moved, the caller can continue with their new owners.
         with suppress(Unavailable, DeadlineExceeded):
             newest = yield from fetch_map()

@@ -46,7 +46,6 @@ from typing import (
     Annotated,
     Any,
     Final,
-    TypeVar,
     Union,
     get_args,
     get_origin,
@@ -60,7 +59,6 @@ PROTOCOL: Final = 11  # begins every message: docs/design/structure.md#messages
 MAX_DEPTH: Final = 8  # the deepest is a state: map, members, member, tiers, record, evidence, fact
 MAX_ITEMS: Final = 2**20
 
-T = TypeVar("T")
 Convert = Callable[[Any], Any]
 
 
@@ -151,7 +149,7 @@ def to_plain(value: object) -> Any:
     return form_of(cls).plain(value)
 
 
-def from_plain(cls: type[T], plain: Any) -> T:
+def from_plain[T](cls: type[T], plain: Any) -> T:
     """Build an instance of ``cls`` from decoded CBOR. Raise ValueError if a field is invalid."""
     key: type = cls
     value: T = form_of(key).unpack(plain)
@@ -298,7 +296,7 @@ def _first_that_fits(forms: Sequence[Form]) -> Form:
         for form in forms:
             try:
                 return form.unpack(plain)
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 continue
         raise ValueError(f"a value of type {type(plain).__name__} is not valid here")
 

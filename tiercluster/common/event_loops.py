@@ -6,17 +6,15 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextvars import copy_context
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary, ref
-
-T = TypeVar("T")
 
 FREE_TURNS: Final = 10  # loop iterations between two pieces of slow work; one request needs several
 
 _queues = WeakValueDictionary[object, asyncio.Lock]()  # by loop, while they are in use
 
 
-async def in_thread(threads: Executor, function: Callable[[], T]) -> T | None:
+async def in_thread[T](threads: Executor, function: Callable[[], T]) -> T | None:
     """Call the function in one of these threads, with the task's context variables.
 
     If no thread can be started, as after the main thread has ended, call the function directly.

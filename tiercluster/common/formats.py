@@ -104,7 +104,7 @@ def _read_versions(path: str) -> Mapping[str, int]:
     try:
         with open(path, "rb") as file:
             versions = json.loads(file.read(MAX_FILE_BYTES))
-    except (FileNotFoundError, NotADirectoryError, ValueError, RecursionError):
+    except FileNotFoundError, NotADirectoryError, ValueError, RecursionError:
         return {}
 
     if isinstance(versions, dict) and all(type(version) is int for version in versions.values()):

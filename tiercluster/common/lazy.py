@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class lazy_property(Generic[T]):
+class lazy_property[T]:
     """Like `functools.cached_property`, but without a lock.
 
     Before Python 3.12, that lock is shared by all instances. So threads with separate objects wait

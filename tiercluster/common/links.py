@@ -49,7 +49,7 @@ def ways_out(folder: Path, skipped: Collection[Path] = ()) -> Iterator[Path]:
 def _list_entries(folder: Path) -> list[os.DirEntry[str]]:
     try:
         return list(os.scandir(folder))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

@@ -56,7 +56,7 @@ class Names:
     def _look_up(self, address: str) -> None:
         try:
             found = _endpoints(address)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             found = ()  # keep the last result: the name server may just be down
         if found:
             self._found[address] = found

@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from functools import cache
-from typing import AnyStr
 
 
-def lazy_pattern(text: AnyStr, flags: int = 0) -> Callable[[], re.Pattern[AnyStr]]:
+def lazy_pattern[S: (str, bytes)](text: S, flags: int = 0) -> Callable[[], re.Pattern[S]]:
     """Return a function that compiles the pattern at its first call.
 
     Compiling a long pattern takes as much time as importing several modules.

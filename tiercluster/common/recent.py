@@ -4,13 +4,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from contextlib import suppress
-from typing import Generic, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
-class Recent(Generic[K, V]):
+class Recent[K, V]:
     """Keeps the ``most`` items that were put last. Threads may share it without a lock."""
 
     def __init__(self, most: int) -> None:

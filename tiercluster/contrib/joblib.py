@@ -418,7 +418,7 @@ def _parsed(stored: object) -> dict[str, Any]:
     """Parse a result's JSON metadata; return {} for anything that joblib has not written."""
     try:
         metadata = json.loads(stored) if isinstance(stored, bytes) else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     if isinstance(metadata, dict) and isinstance(metadata.get("time"), float):
         return metadata

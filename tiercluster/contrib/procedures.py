@@ -6,7 +6,7 @@ Each is a procedure: a generator of requests, which a blocking or an async clien
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Concatenate, NamedTuple
 
 from tiercluster import AsyncClient, Client
 from tiercluster.calls.api import Api
@@ -19,11 +19,8 @@ from tiercluster.values.envelopes import NO_METADATA, Large, Metadata, checked_t
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import TTL
 
-T = TypeVar("T")
-P = ParamSpec("P")
 
-
-def run(
+def run[**P, T](
     client: Client,
     procedure: Callable[Concatenate[Api, P], Procedure[T]],
     *args: P.args,
@@ -37,7 +34,7 @@ def run(
     return result
 
 
-async def run_async(
+async def run_async[**P, T](
     client: AsyncClient,
     procedure: Callable[Concatenate[Api, P], Procedure[T]],
     *args: P.args,

@@ -19,7 +19,7 @@ import hmac
 import os
 import pickle
 from collections.abc import Collection, Iterable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from tiercluster.calls.failures import NotSigned
 from tiercluster.calls.local_secret import LocalSecret
@@ -43,7 +43,6 @@ from tiercluster.values.signed import (
     find_secret,
 )
 
-K = TypeVar("K")
 SIGNATURE_BYTES = 32
 ALGORITHM = "sha256"
 
@@ -163,7 +162,7 @@ class SignedCodec(ValueCodec):
             raise_wrapped_interrupt(error)
             raise SerializationError(f"the stored value cannot be deserialized: {error}") from error
 
-    def decode_many(
+    def decode_many[K](
         self,
         keys: Iterable[K],
         datas: Sequence[bytes | None],

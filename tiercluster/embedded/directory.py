@@ -23,7 +23,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from tiercluster.common.files import OpenFile, sync_directory
 from tiercluster.common.formats import record_formats
@@ -45,8 +45,6 @@ from .markers import (
     has_heartbeat_expired,
     is_marker_held,
 )
-
-T = TypeVar("T")
 
 STORE_FOLDER: Final = "store"
 DAMAGED_FOLDER: Final = "damaged"
@@ -95,7 +93,7 @@ class CacheFolders:
 
         self._remove_links()
 
-    def run_locked(self, function: Callable[[], T]) -> T:
+    def run_locked[T](self, function: Callable[[], T]) -> T:
         """Call a function under the directory's write lock, and return its result.
 
         The lock is reentrant. If another process holds it, `LockBusy` is raised at once.

@@ -24,7 +24,7 @@ from enum import Enum, auto
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar, assert_never
+from typing import Final, NamedTuple, assert_never
 from weakref import WeakValueDictionary
 
 from tiercluster.common.clock import awake_time, monotonic
@@ -41,8 +41,6 @@ from .entries import MAX_PENDING_HITS
 from .markers import Marker
 from .rows import CorruptionError
 from .transaction import Transaction
-
-T = TypeVar("T")
 
 MIN_POLL_INTERVAL_S: Final = 0.0001  # between two attempts to take a lock
 MAX_POLL_INTERVAL_S: Final = 0.002
@@ -154,7 +152,7 @@ class Engine:
         self._last_stall: _Stall | None = None
         self._futile_eviction_at: float | None = None
 
-    def run(self, function: Callable[[Database], T], timeout_s: float) -> T:
+    def run[T](self, function: Callable[[Database], T], timeout_s: float) -> T:
         """Call a function with the open database, and return its result.
 
         After a database error, this waits or recovers, and then calls the function again. Only one
@@ -193,7 +191,7 @@ class Engine:
             # Another process holds a lock. Wait without the mutex, so that other threads can read.
             lock_wait.sleep()
 
-    def run_locked(self, function: Callable[[Database], T], timeout_s: float) -> T:
+    def run_locked[T](self, function: Callable[[Database], T], timeout_s: float) -> T:
         """Call a function like `run`, under the lock that keeps other processes from writing."""
 
         def call_under_lock(database: Database) -> T:
@@ -210,7 +208,7 @@ class Engine:
 
     # --- writing --------------------------------------------------------------------------------
 
-    def write(
+    def write[T](
         self, make_changes: Callable[[Transaction], T], timeout_s: float, *, size_bytes: int = 0
     ) -> T:
         """Commit a transaction, sync it to disk if necessary, and evict if that is due.
@@ -234,13 +232,15 @@ class Engine:
                 self._enforce_size_limit(timeout_s)
         return result
 
-    def write_without_sync(self, make_changes: Callable[[Transaction], T], timeout_s: float) -> T:
+    def write_without_sync[T](
+        self, make_changes: Callable[[Transaction], T], timeout_s: float
+    ) -> T:
         """Commit a transaction that a power cut may undo. This never evicts."""
         result, transaction = self._commit(make_changes, timeout_s)
         _remove_obsolete_files(transaction)
         return result
 
-    def _commit(
+    def _commit[T](
         self, make_changes: Callable[[Transaction], T], timeout_s: float
     ) -> tuple[T, Transaction]:
         """Run ``make_changes`` in a transaction. Return its result and the finished transaction."""
@@ -309,7 +309,7 @@ class Engine:
         while has_more_work:
             has_more_work = self.commit_job_step(evict_batch, timeout_s)
 
-    def commit_job_step(self, step: Callable[[Transaction], T], timeout_s: float) -> T:
+    def commit_job_step[T](self, step: Callable[[Transaction], T], timeout_s: float) -> T:
         """Commit one step of a long job, such as an eviction, and return the step's result.
 
         The commit is not synced to disk.
@@ -325,7 +325,7 @@ class Engine:
             time.sleep(MAX_POLL_INTERVAL_S)
         return result
 
-    def retry_if_disk_full(
+    def retry_if_disk_full[T](
         self, write: Callable[[], T], timeout_s: float, *, needed_bytes: int = 0
     ) -> T:
         """Call ``write``. If the disk is full, free ``needed_bytes``, and call it once more.
@@ -398,7 +398,7 @@ class Engine:
 
     # --- failures -------------------------------------------------------------------------------
 
-    def _run_once(
+    def _run_once[T](
         self, function: Callable[[Database], T], earlier_failures: list[FailureKind]
     ) -> T:
         """Call a function with the database, which is first opened or reopened if necessary."""
@@ -419,7 +419,7 @@ class Engine:
             return self._run_or_quarantine(function)
         return function(database or self._open_database())
 
-    def _run_or_quarantine(self, function: Callable[[Database], T]) -> T:
+    def _run_or_quarantine[T](self, function: Callable[[Database], T]) -> T:
         """Retry a function that has found the database damaged. If it still is, move it aside.
 
         The retry holds the write lock, for two reasons. The first attempt may merely have met

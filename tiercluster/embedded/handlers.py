@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import compress
 from math import inf
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable
 from tiercluster.operations.interface import Overloaded
@@ -45,8 +45,6 @@ from .entries import MAX_KEYS_PER_QUERY, verify_index_near
 from .rows import EntryHeader
 from .transaction import NewEntries, Transaction, remove_damaged
 
-T = TypeVar("T")
-
 NODE_NAME: Final = "local"  # reported in `Item.node`
 MAX_KEYS_PER_TRANSACTION: Final = 10_000  # as many as the largest batch has
 INDEX_BYTES_PER_KEY: Final = PAGE_BYTES  # what updating the index may add to the write-ahead log
@@ -55,7 +53,7 @@ MAX_SHORT_READ_BYTES: Final = 16 * 2**20  # see `GetOp.is_short`
 _INTEGER = re.compile(rb"-?[0-9]{1,19}")
 
 
-class EngineOp(Operation, Generic[T]):
+class EngineOp[T](Operation):
     """An operation that calls a function with the engine and the timeout, and keeps its result."""
 
     calls = 0
@@ -65,14 +63,14 @@ class EngineOp(Operation, Generic[T]):
         self.function = function
 
 
-def run_with_engine(function: Callable[[Engine, float], T]) -> Procedure[T]:
+def run_with_engine[T](function: Callable[[Engine, float], T]) -> Procedure[T]:
     """Have the connection call ``function(engine, timeout_s)``, and return the result."""
     operation = EngineOp(function)
     yield operation
     return operation.result
 
 
-def run_with_database(function: Callable[[Database], T]) -> Procedure[T]:
+def run_with_database[T](function: Callable[[Database], T]) -> Procedure[T]:
     """Have the connection call ``function(database)``, and return the result."""
     return run_with_engine(lambda engine, timeout_s: engine.run(function, timeout_s))
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, chain, compress, repeat
 from math import inf
 from operator import add, attrgetter
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
@@ -41,7 +41,6 @@ from .directory import BASE_RESERVE_BYTES
 from .entries import decode_body, is_internal_key, is_tag_token_key, read_headers
 from .rows import CorruptionError, EntryHeader, new_header
 
-T = TypeVar("T")
 _Row = tuple[object, ...]  # the parameters of an INSERT
 
 ROW_OVERHEAD_BYTES: Final = 100  # what an entry takes besides its key and its body
@@ -117,7 +116,7 @@ class Transaction:
         self._new_rank_rows: list[_Row] = []
         self._uncompressed_streak = 0  # how many values in a row were stored uncompressed
 
-    def run(self, make_changes: Callable[[Transaction], T]) -> T:
+    def run[T](self, make_changes: Callable[[Transaction], T]) -> T:
         """Call ``make_changes`` with this transaction, commit, and return the function's result."""
         database = self.database
 

@@ -291,7 +291,7 @@ class FileDownload(Download):
         folders = engine.folders(timeout_s)
         try:
             return PartReader(folders, part)
-        except (FileNotFoundError, DamagedFile):
+        except FileNotFoundError, DamagedFile:
             raise PartGone(GONE_MESSAGE) from None
         except OSError as error:
             raise engine.to_public_error(error) from error

@@ -115,7 +115,7 @@ class Group:
             failed_keys = await session.gateway.key_queues.run(
                 values, lambda: session.cache.set_many(values, ttl_s)
             )
-        except (CommandError, TierclusterError):
+        except CommandError, TierclusterError:
             return  # The cause may concern only some of the keys, and a SET can be repeated.
 
         for key in values.keys() - failed_keys:

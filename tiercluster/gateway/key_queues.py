@@ -13,11 +13,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
-from typing import TypeVar
 
 from .resp import CommandError
-
-T = TypeVar("T")
 
 MAX_WAIT_S = 30.0  # in an outage, the timeouts of all queued commands would otherwise add up
 
@@ -29,7 +26,7 @@ class KeyQueues:
         # For each key, an event that is set when the last command in its queue has finished.
         self._last_in_queue: dict[bytes, asyncio.Event] = {}
 
-    async def run(self, keys: Collection[bytes], command: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, keys: Collection[bytes], command: Callable[[], Awaitable[T]]) -> T:
         """Run a command once all earlier commands with any of these keys have finished.
 
         The command joins all its queues at once. With a lock for each key, it could be overtaken

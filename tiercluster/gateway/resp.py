@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TypeAlias, assert_never
+from typing import assert_never
 
 from tiercluster.errors import AccessDenied, SerializationError, TierclusterError
 
@@ -45,9 +45,7 @@ def error_reply(error: CommandError | TierclusterError) -> CommandError:
 
 
 # A str is a status, such as "OK".
-Reply: TypeAlias = (
-    "bytes | str | int | CommandError | Sequence[Reply] | Mapping[bytes, Reply] | None"
-)
+type Reply = "bytes | str | int | CommandError | Sequence[Reply] | Mapping[bytes, Reply] | None"
 
 
 class Parser:

@@ -156,7 +156,7 @@ class _Connection(asyncio.Protocol):
                 await self._serve_next_request()
         except BadRequest as error:
             self._abort_with_error(f"ERR Protocol error: {error}")
-        except (TimeoutError, ConnectionResetError):
+        except TimeoutError, ConnectionResetError:
             pass  # The client has stalled or disconnected.
         except Exception as error:  # noqa: BLE001 - a bug must end only this connection
             _log.error("closed a connection after an unexpected %r; please report it", error)

@@ -13,7 +13,7 @@ import dis
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from traceback import walk_tb
-from typing import Any, TypeVar
+from typing import Any
 
 from tiercluster.common.interrupts import PACKAGE, is_interrupt, is_ours
 from tiercluster.errors import TierclusterError
@@ -21,8 +21,6 @@ from tiercluster.operations.steps import Compute, Just, Procedure, intercepted
 
 from . import switches
 from .caveats import Caveat, Caveats
-
-T = TypeVar("T")
 
 _BUG_WARNING = "runs without the cache, because of a bug in tiercluster: {}"
 _BUG_REMEDY = (
@@ -41,7 +39,7 @@ class FunctionFailed(Exception):
     """
 
 
-def call_user_code(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+def call_user_code[T](function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
     """Call a function whose errors are meant for the user, such as the one in ``key=``.
 
     `is_bug` recognizes those errors by this function's frame in their traceback.
@@ -107,7 +105,7 @@ def _is_validation_error(error: Exception) -> bool:
     return last_opcode == dis.opmap["RAISE_VARARGS"] and is_ours(frame)
 
 
-def with_bug_fallback(
+def with_bug_fallback[T](
     procedure: Procedure[T], caveats: Caveats, fallback: Callable[[Just | None], Procedure[T]]
 ) -> Procedure[T]:
     """Run a cached call. If it runs into a bug of this library, warn and finish with ``fallback``.
@@ -145,7 +143,7 @@ def with_bug_fallback(
     return (yield from fallback(user_call.result))
 
 
-def ignoring_bugs(procedure: Procedure[T], caveats: Caveats) -> Procedure[T | None]:
+def ignoring_bugs[T](procedure: Procedure[T], caveats: Caveats) -> Procedure[T | None]:
     """Run a procedure that does not call the user's function. After a bug, warn and return None."""
     return with_bug_fallback(procedure, caveats, _do_nothing)
 

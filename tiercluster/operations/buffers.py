@@ -51,7 +51,7 @@ def allocate_writable(size_bytes: int) -> bytearray | mmap.mmap:
         if size_bytes <= bytes_of(piece_count=1):
             return bytearray(size_bytes)
         memory = mmap.mmap(-1, size_bytes, access=mmap.ACCESS_COPY)
-    except (MemoryError, OSError):
+    except MemoryError, OSError:
         raise out_of_memory(size_bytes) from None
 
     prefer_huge_pages(memory)

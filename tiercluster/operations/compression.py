@@ -176,7 +176,7 @@ def _decompress_planes(stored: memoryview, into: memoryview) -> None:
         if not 0 < frame_content_size(stored) <= len(into):  # This much will be allocated.
             raise Damaged
         frame = byte_planes.join(_contexts.decompressor.decompress(stored), len(into))
-    except (ZstdError, ValueError):
+    except ZstdError, ValueError:
         raise Damaged from None
     copy_without_gil(frame, into)
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, runtime_checkable
 
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.values.envelopes import Large, Metadata
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
     from tiercluster.operations.local_directory import LocalDirectory
 
-T = TypeVar("T")
 Commit = Callable[[bytes], Procedure[int]]  # stores an envelope; returns its version, or 0
 
 
@@ -287,7 +286,7 @@ class Store(Protocol):
         """Raise Unavailable if scans may be leaving out entries that can come back."""
         yield from ()
 
-    def apply_deadline(self, until: float, delete: Procedure[T]) -> Procedure[T]:
+    def apply_deadline[T](self, until: float, delete: Procedure[T]) -> Procedure[T]:
         """Apply the caller's deadline ``until`` to a delete of many keys.
 
         A store that does the work in the caller's process ignores the deadline.

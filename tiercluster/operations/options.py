@@ -187,7 +187,7 @@ def _parse_option(name: str, text: str) -> Any:
     parse = _PARSERS.get(name, str)
     try:
         return parse(text)
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise ValueError(f"{name} cannot be {text!r}") from None
 
 

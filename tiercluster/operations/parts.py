@@ -192,7 +192,7 @@ def value_sizes(head: bytes, entry_bytes: int) -> Sizes:
         stored_bytes = inner_size(head, entry_bytes)
         if head[0] == COMPRESSED:
             return Sizes(read_header(unseal(head).data).size_bytes, stored_bytes)
-    except (IndexError, SerializationError):  # The head is cut off.
+    except IndexError, SerializationError:  # The head is cut off.
         return Sizes(0, 0)
     return Sizes(stored_bytes, stored_bytes)
 

@@ -15,12 +15,9 @@ from collections.abc import Awaitable, Callable, Generator
 from dataclasses import dataclass
 from math import inf
 from operator import methodcaller
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from .operations import Operation
-
-S = TypeVar("S")
-T = TypeVar("T")
 
 
 class Pause(NamedTuple):
@@ -70,11 +67,11 @@ class Just(NamedTuple):
 
 
 Step = Operation | Pause | Compute
-Procedure = Generator[Step, Any, T]
+type Procedure[T] = Generator[Step, Any, T]
 Resume = Callable[[Any], Any]  # sends or throws something into a procedure, and returns its step
 
 
-def intercepted(
+def intercepted[T, S](
     procedure: Procedure[T], kind: type[S], replace: Callable[[S], Procedure[Any]]
 ) -> Procedure[T]:
     """Delegate to a generator like ``yield from``, but intercept its steps of the type ``kind``.
@@ -126,7 +123,7 @@ def until_suspended(procedure: Procedure[None]) -> Procedure[bool]:
     return True
 
 
-def with_one_timeout(procedure: Procedure[T]) -> Procedure[T]:
+def with_one_timeout[T](procedure: Procedure[T]) -> Procedure[T]:
     """Run a procedure whose operations share the client's timeout, which starts with the first.
 
     The timeout limits the wait for the cluster, not the application's own work. So the procedure
@@ -135,7 +132,7 @@ def with_one_timeout(procedure: Procedure[T]) -> Procedure[T]:
     return with_deadline(None, procedure)
 
 
-def with_deadline(until: float | None, procedure: Procedure[T]) -> Procedure[T]:
+def with_deadline[T](until: float | None, procedure: Procedure[T]) -> Procedure[T]:
     """Delegate to a procedure like ``yield from``, and give all its operations the same deadline.
 
     A slow link postpones the deadline. It is lifted once the transfer of a large value begins,
@@ -185,7 +182,7 @@ def _deadline_after(finished_step: Step, until: float | None) -> float | None:
     return until + finished_step.extra_time_s
 
 
-def run(
+def run[S, T](
     procedure: Generator[S, Any, T],
     carry_out: Callable[[S], Any],
     resume: Resume = next,
@@ -229,7 +226,7 @@ def _resume_by_throwing(error: BaseException) -> Resume:
     return methodcaller("throw", error)
 
 
-async def run_async(
+async def run_async[S, T](
     procedure: Generator[S, Any, T],
     carry_out: Callable[[S], Awaitable[Any]],
     resume: Resume = next,

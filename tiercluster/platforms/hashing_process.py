@@ -246,7 +246,7 @@ def _lock(table: int, at: int) -> bool:
         return True
     try:
         fcntl.lockf(table, fcntl.LOCK_EX | fcntl.LOCK_NB, PLACE_BYTES, at)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     return True
 

@@ -48,7 +48,7 @@ def keep_free_pages(size_bytes: int) -> None:
 def _set_malloc_option(option: int, value: int) -> None:
     try:
         ctypes.CDLL(None).mallopt(option, value)
-    except (OSError, AttributeError):  # musl, macOS
+    except OSError, AttributeError:  # musl, macOS
         return
 
 
@@ -63,7 +63,7 @@ def return_free_pages() -> float:
     started_at = perf_counter()
     try:
         ctypes.CDLL(None).malloc_trim(0)
-    except (OSError, AttributeError):  # musl, macOS
+    except OSError, AttributeError:  # musl, macOS
         return 0.0
     return perf_counter() - started_at
 
@@ -125,6 +125,6 @@ def resident_bytes() -> int:
     """Return this process's resident memory without mapped files, or 0 if that is unknown."""
     try:
         _, pages, file_pages, *_ = map(int, Path("/proc/self/statm").read_bytes().split())
-    except (OSError, ValueError):  # macOS, or no descriptor is left
+    except OSError, ValueError:  # macOS, or no descriptor is left
         return 0
     return (pages - file_pages) * mmap.PAGESIZE

@@ -10,7 +10,6 @@ import weakref
 from contextlib import suppress
 from ctypes import c_int, c_long, c_size_t, c_ssize_t, c_void_p
 from functools import cache
-from typing import TypeVar
 
 if sys.platform == "linux":
     import resource
@@ -24,10 +23,8 @@ _CONSTRUCTORS = {
     bytearray: _CONSTRUCTOR(("PyByteArray_FromStringAndSize", ctypes.pythonapi)),
 }
 
-B = TypeVar("B", bytes, bytearray)
 
-
-def uncleared(kind: type[B], size_bytes: int) -> B:
+def uncleared[B: (bytes, bytearray)](kind: type[B], size_bytes: int) -> B:
     """Allocate a buffer without zeroing it, which would cost as much as a copy.
 
     It holds what the process has freed, so the caller must overwrite all of it before any use.

@@ -67,7 +67,7 @@ def path_in_file_system(path: Path) -> str:
     """
     try:
         mount_lines = MOUNTS.read_bytes().split(b"\n")
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return "/"
 
     # A later mount at the same point hides the earlier ones.

@@ -24,6 +24,6 @@ def allows_mincore(python: str) -> bool:
     try:
         command = [python, "-I", "-S", "-c", _CALL_MINCORE]
         subprocess.run(command, check=True, capture_output=True, timeout=TIMEOUT_S)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return False
     return True

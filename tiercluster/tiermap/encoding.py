@@ -9,7 +9,7 @@ every member can decode every encoded frame. Frames of format 3 are still read (
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from tiercluster.common.codec import dumps, from_plain, loads, to_plain
 from tiercluster.common.formats import FORMATS
@@ -21,8 +21,6 @@ from .types import Event, MapState, TierMap
 VERSION: Final = FORMATS["map"]  # not that of the protocol: disks and etcd hold these frames
 MAX_EVENT_BYTES: Final = 16 * 1024
 MAX_STATE_BYTES: Final = 16 * 1024 * 1024
-
-T = TypeVar("T")
 
 
 class Frame(NamedTuple):
@@ -101,7 +99,7 @@ def build_frame(kind: str, value: object, max_bytes: int) -> bytes:
     return frame
 
 
-def _decode(expected: str, cls: type[T], frame: bytes, max_bytes: int) -> T:
+def _decode[T](expected: str, cls: type[T], frame: bytes, max_bytes: int) -> T:
     """Decode a frame that must be of the ``expected`` kind."""
     _, kind, fields = parse_frame(frame, max_bytes)
     if kind != expected:

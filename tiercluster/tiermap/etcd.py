@@ -442,7 +442,7 @@ def _parse_entry(pair: dict[str, Any]) -> EtcdEntry:
     try:
         lines = b64decode(pair["value"]).split(b"\n")
         frames = tuple(b64decode(line, validate=True) for line in lines)
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         frames = ()
 
     key = b64decode(pair["key"]).decode()

@@ -29,7 +29,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Annotated, Generic, TypeVar, cast
+from typing import Annotated, cast
 
 from tiercluster.common.codec import Range, Size
 
@@ -61,7 +61,6 @@ FORCED_RECONFIGURATION_GAP = 10_000  # more versions than lost voters can have c
 CLUSTER = "cluster"  # in place of a node, in the events of a cluster stop and resumption
 LOST = "LOST"  # in place of a state, in the event of a `Loss`
 
-T = TypeVar("T")
 
 _ELLIPSIS = "…"
 _MAX_FACT_NAME_BYTES = 64
@@ -874,7 +873,7 @@ class History:
         return is_later and not other.gives_way_to(self)
 
 
-class _CachedProperty(Generic[T]):
+class _CachedProperty[T]:
     """A property that each map computes once, without a lock.
 
     Before Python 3.12, `functools.cached_property` takes a lock, which a client's forked child may

@@ -437,7 +437,7 @@ def _is_cached_accessor(item: Any, name: str, value: Any) -> bool:
         # Some accessor classes are factories for other classes, so see what this one creates.
         fresh_accessor = accessor_class(item)
         return type(value) is type(fresh_accessor)
-    except (AttributeError, TypeError):  # This object does not support the accessor.
+    except AttributeError, TypeError:  # This object does not support the accessor.
         return False
 
 

@@ -187,7 +187,7 @@ class Space:
         try:
             joined = prefix + (_KEY_SEPARATOR + prefix).join(keys)  # type: ignore[arg-type]
             return joined.encode().split(_KEY_SEPARATOR.encode())
-        except (TypeError, UnicodeEncodeError):  # bytes; lone surrogates from `decode_text`
+        except TypeError, UnicodeEncodeError:  # bytes; lone surrogates from `decode_text`
             return []
 
     def starting_with(self, prefix: Key) -> bytes:

@@ -75,7 +75,7 @@ def check_no_known_loss(item: Any) -> None:
         shape.components(item)
     except WouldBeLost:
         raise
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pass  # CBOR cannot store the object for some other reason, but pickle may be able to.
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import ctypes
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from .pieces import Buffer as Buffer
 from .pieces import Piece
@@ -19,8 +19,6 @@ from .pieces import Piece
 ALIGNMENT: Final = 64  # as in .npy and Arrow
 MIN_ALIGNMENT: Final = 16  # enough for any element's address, and what `bytearray` provides
 _LENGTH = struct.Struct(">Q")
-
-P = TypeVar("P", bound=Piece)
 
 
 class Sliceable(Protocol):
@@ -42,7 +40,7 @@ class Section:
         raise NotImplementedError
 
 
-def join(sections: Iterable[Sequence[P]]) -> list[P | bytes]:
+def join[P: Piece](sections: Iterable[Sequence[P]]) -> list[P | bytes]:
     """Return the buffers of a whole value: each section, preceded by its length and padding.
 
     Args:

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from copy import copy
 from enum import Enum
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
 from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.common.units import Duration, duration_argument
@@ -35,7 +35,6 @@ from .serializers import (
     load_pickle_sections,
 )
 
-K = TypeVar("K")
 TTL = Duration | None  # None: never expires; <= 0: expires at once
 MAX_INT: Final = 2**63 - 1
 MIN_INT: Final = -(2**63)
@@ -313,7 +312,7 @@ class ValueCodec:
                 "delete or overwrite its key"
             ) from error
 
-    def decode_many(
+    def decode_many[K](
         self,
         keys: Iterable[K],
         datas: Sequence[bytes | None],
@@ -332,7 +331,7 @@ class ValueCodec:
             return zip(keys, datas, strict=True)
         return self._decode_each(keys, datas, flags, encoded_keys)
 
-    def _decode_each(
+    def _decode_each[K](
         self,
         keys: Iterable[K],
         datas: Sequence[bytes | None],

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from types import UnionType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from .allowed import (
     PRIMITIVE_TYPES,
@@ -28,8 +28,6 @@ from .derived_shapes import class_changed_error, derive_shape
 from .library_shapes import find_library_class, library_name, library_shape
 from .shapes import Shape, checked_shape
 from .standard_shapes import STANDARD_CBOR_TYPES, STANDARD_NAMES, STANDARD_SHAPES
-
-T = TypeVar("T")
 
 
 def name_to_store(cls: type) -> str:
@@ -90,7 +88,7 @@ _REGISTRATIONS: dict[type, _Registration] = {}
 _SHAPE_ATTRIBUTE = "__tiercluster_shape__"
 
 
-def register_type(
+def register_type[T](
     cls: type[T],
     *,
     parts: Sequence[type | UnionType],

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from itertools import chain
 from types import UnionType
-from typing import Any, NamedTuple, TypeVar, get_args
+from typing import Any, NamedTuple, get_args
 
 from .allowed import (
     require_type,
@@ -13,8 +13,6 @@ from .allowed import (
 from .columns import (
     Columns,
 )
-
-T = TypeVar("T")
 
 
 class Shape(NamedTuple):

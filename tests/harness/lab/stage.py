@@ -9,7 +9,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from tiercluster import Client
 
@@ -25,7 +24,6 @@ MUST_BE_ZERO = (
     "raft_failed_frames",
     "copies_stale",
 )
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -52,7 +50,7 @@ class Stage:
         """Keep the result of a preparation for the fault that uses it."""
         self._instruments[name] = instrument
 
-    def get(self, name: str, kind: type[T]) -> T:
+    def get[T](self, name: str, kind: type[T]) -> T:
         instrument = self._instruments[name]
         assert isinstance(instrument, kind)
         return instrument

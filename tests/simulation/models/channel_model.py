@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from tiercluster.cluster.large.channels import Channel, NotOpened, Timeouts
 from tiercluster.cluster.large.tickets import MAGIC, ChannelTicket
@@ -17,8 +17,7 @@ from tiercluster.cluster.large.transfer import PartTransfer
 from .loop import Loop
 from .network import Host, Network
 
-T = TypeVar("T")
-Thread = Generator[float, None, T]
+type Thread[T] = Generator[float, None, T]
 
 MIN_POLL_S = 0.001
 MAX_POLL_S = 0.03

@@ -6,11 +6,8 @@ import argparse
 import gc
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
-from typing import TypeVar
 
 from .world import ClusterWorld
-
-W = TypeVar("W", bound=ClusterWorld)
 
 
 def seed_parser(description: str | None) -> argparse.ArgumentParser:
@@ -21,7 +18,7 @@ def seed_parser(description: str | None) -> argparse.ArgumentParser:
     return parser
 
 
-def run_seeds(
+def run_seeds[W: ClusterWorld](
     arguments: argparse.Namespace,
     make: Callable[[int, bool], W],
     around: Callable[[], AbstractContextManager[object]] = nullcontext,

@@ -91,12 +91,10 @@ def test_on_an_untested_python_functions_run_uncached_with_one_warning(
     assert "Upgrade tiercluster" in warning
 
 
-if sys.version_info >= (3, 14):
+def test_a_cached_function_may_use_a_pool_of_interpreters(cache: Client) -> None:
+    @cache.cached
+    def factorials(count: int) -> list[int]:
+        with concurrent.futures.InterpreterPoolExecutor(1) as pool:
+            return list(pool.map(math.factorial, range(count)))
 
-    def test_a_cached_function_may_use_a_pool_of_interpreters(cache: Client) -> None:
-        @cache.cached
-        def factorials(count: int) -> list[int]:
-            with concurrent.futures.InterpreterPoolExecutor(1) as pool:
-                return list(pool.map(math.factorial, range(count)))
-
-        assert factorials(4) == [1, 1, 2, 6]
+    assert factorials(4) == [1, 1, 2, 6]

@@ -88,7 +88,7 @@ def event_row(event: Event) -> tuple[object, ...]:
 def _format_local_time(seconds: float) -> str:
     try:
         return datetime.fromtimestamp(seconds).isoformat(" ", "milliseconds")
-    except (ValueError, OverflowError, OSError):  # another machine's clock may be far off
+    except ValueError, OverflowError, OSError:  # another machine's clock may be far off
         return "?"
 
 
@@ -168,7 +168,7 @@ def _wait_for_map(admin: Admin, version: int) -> int:
 def _events_since(admin: Admin, seen: int) -> list[Event]:
     try:
         return admin.events(seen)
-    except (Unavailable, DeadlineExceeded):  # the next wait reports it
+    except Unavailable, DeadlineExceeded:  # the next wait reports it
         return []
 
 

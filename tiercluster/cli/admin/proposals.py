@@ -160,7 +160,7 @@ def envelope() -> Envelope:
 def _user_name() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container's user often has no name
+    except KeyError, OSError:  # a container's user often has no name
         return "somebody"
 
 

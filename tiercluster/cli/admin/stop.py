@@ -160,7 +160,7 @@ def _watch_shutdown(admin: Admin, tier_map: TierMap, version: int, deadline: flo
 
         try:
             newer = admin.watch(tier_map.version, proposals.POLL_S)
-        except (Unavailable, DeadlineExceeded):
+        except Unavailable, DeadlineExceeded:
             break
         if tier_map.version >= version and not newer.is_stopped:
             break  # a supervisor has started the nodes again

@@ -70,7 +70,7 @@ def top(ctx: click.Context, interval: float, count: int | None, as_json: bool) -
                 print_lines(Group(screen, ""))
 
 
-def _poll_cluster(invocation: Invocation, interval: float) -> Generator[Reading, None, None]:
+def _poll_cluster(invocation: Invocation, interval: float) -> Generator[Reading]:
     """Yield the cluster's state at each refresh, or the error if it cannot be read.
 
     An error in the very first reading is raised instead.

@@ -22,7 +22,7 @@ def is_export_of(out: Path, target: Path) -> bool:
             and not our_keys.isdisjoint(server_keys(copy))
             for copy in files_in(target)
         )
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -725,7 +725,7 @@ def _has_untrusted_signature(
             signed.verify(signed_pickle, secret, binding)
     except SerializationError:  # the signature is wrong, or the value is corrupt
         return True
-    except (PartGone, MemoryError):  # we cannot download the pickle, so we cannot vouch for it
+    except PartGone, MemoryError:  # we cannot download the pickle, so we cannot vouch for it
         return True
     return False
 

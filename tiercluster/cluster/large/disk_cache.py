@@ -22,7 +22,7 @@ from contextlib import AbstractContextManager, suppress
 from functools import lru_cache, partial
 from pathlib import Path
 from random import SystemRandom
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from xxhash import xxh3_128_hexdigest
 
@@ -46,8 +46,6 @@ from tiercluster.platforms.portable import system
 from tiercluster.values.sections import Buffer
 
 from .download import Download
-
-T = TypeVar("T")
 
 PARTIAL = ".part"
 NEW = "new"
@@ -235,12 +233,12 @@ class _LocalCopy:
         self._work_lock = threading.Lock()
         self._is_closed = False
 
-    def run(self, work: Callable[[], T]) -> Procedure[T]:
+    def run[T](self, work: Callable[[], T]) -> Procedure[T]:
         """Run blocking file I/O, in a thread if the client is async; DiskCacheError on failure."""
         result: T = yield FileWork(partial(self._run_unless_closed, work))
         return result
 
-    def _run_unless_closed(self, work: Callable[[], T]) -> T | None:
+    def _run_unless_closed[T](self, work: Callable[[], T]) -> T | None:
         """Run file I/O and return its result, or return None if this object has been closed."""
         try:
             with self._work_lock:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from struct import Struct
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from tiercluster.errors import protocol_error
 
@@ -22,7 +22,6 @@ MAX_DETOURS = 4096
 REUSE_S = 20.0  # a caller uses no channel that was idle for longer: a firewall may have dropped it
 MAX_REUSED = 16  # the idle channels of one caller
 
-T = TypeVar("T")
 
 _HEAD = Struct(f">H{NUMBER_BYTES}s{SECRET_BYTES}s")
 
@@ -65,7 +64,7 @@ class _Detour(NamedTuple):
     length_s: float
 
 
-class IdleChannels(Generic[T]):
+class IdleChannels[T]:
     """Channels between two transfers. The oldest are closed beyond ``limit``, or after ``idle_s``.
 
     Threads may share this object: a channel belongs to the one that pops it.

@@ -252,7 +252,7 @@ def _ignore_missing_file(path: Path) -> Iterator[None]:
     """Leave the block silently if the path is missing, and turn other OSErrors into ValueError."""
     try:
         yield
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         pass
     except OSError as error:
         raise _describe_unreadable(path, error) from None
@@ -299,7 +299,7 @@ def _read_certificate(path: Path) -> tuple[bytes, bytes | None]:
             secret = None
     except OSError as error:
         raise _describe_unreadable(path, error) from None
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         raise ValueError(
             f"{path} is not a key file: use a file that `tiercluster keygen` has created"
         ) from None
@@ -315,5 +315,5 @@ def _read_certificate(path: Path) -> tuple[bytes, bytes | None]:
 def _is_key(text: bytes) -> bool:
     try:
         return len(text) == KEY_CHARACTERS and len(z85.decode(text)) == KEY_BYTES
-    except (KeyError, struct.error):  # not a Z85 character, or a group of five exceeds 32 bits
+    except KeyError, struct.error:  # not a Z85 character, or a group of five exceeds 32 bits
         return False

@@ -291,7 +291,7 @@ class Direct:
                     raise ConnectionResetError
             except BlockingIOError:
                 return None
-            except (OSError, WireError):
+            except OSError, WireError:
                 self._mark_broken()
                 return None
 

@@ -547,7 +547,7 @@ class Link:
         try:
             connection = connect(self.endpoint, self.offer.port)
             self.direct = Direct(connection, self.offer, client, now)
-        except (OSError, ImportError):  # out of file descriptors, or a Python without `ssl`
+        except OSError, ImportError:  # out of file descriptors, or a Python without `ssl`
             return False
         return True
 

@@ -13,7 +13,7 @@ from enum import Enum, IntEnum, auto
 from functools import partial
 from math import copysign
 from operator import itemgetter
-from typing import Annotated, Any, NamedTuple, TypeVar, dataclass_transform
+from typing import Annotated, Any, NamedTuple, dataclass_transform
 
 from tiercluster.common.codec import Form, Range, Size, Unsigned, nested, other_protocol, packed
 from tiercluster.operations.operations import UNSTORED as UNSTORED
@@ -268,11 +268,9 @@ Int32 = Annotated[int, Range(-(2**31), 2**31 - 1)]
 Int32s = Annotated[tuple[Int32, ...], packed("i", MAX_KEYS)]
 Int64s = Annotated[tuple[int, ...], packed("q", MAX_KEYS)]
 
-_T = TypeVar("_T")
-
 
 @dataclass_transform(frozen_default=True)
-def message(cls: type[_T]) -> type[_T]:
+def message[TT](cls: type[TT]) -> type[TT]:
     """Make the class a dataclass that is frozen only for the type checker.
 
     Each call creates several messages, and a truly frozen one takes three times as long to create.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Sequence
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 from tiercluster.cluster.protocol.messages import LEFT_OUT, Fields, Get, Kind, Reply, Values
 from tiercluster.cluster.protocol.routing import Router
@@ -20,9 +20,6 @@ class PendingCall(Protocol):
     """Any waiting call that has an ``operation``, by which reads are grouped for merging."""
 
     operation: Operation
-
-
-C = TypeVar("C", bound=PendingCall)
 
 
 class MergedRead(ClusterOp):
@@ -91,7 +88,7 @@ def may_merge(operation: Operation) -> bool:
     return type(operation) is GetOp and len(operation.keys) == 1
 
 
-def group_reads(calls: Iterable[C], router: Router) -> list[list[C]]:
+def group_reads[C: PendingCall](calls: Iterable[C], router: Router) -> list[list[C]]:
     """Group up to MAX_MERGED reads with the same owner and options, and similar deadlines."""
     groups_by_kind: defaultdict[Hashable, list[list[C]]] = defaultdict(list)
     for call in calls:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
-from typing import Any, ClassVar, NamedTuple, TypeVar, cast
+from typing import Any, ClassVar, NamedTuple, cast
 
 from tiercluster.cluster.protocol import messages
 from tiercluster.cluster.protocol.codec import values_of
@@ -56,7 +56,6 @@ from tiercluster.operations.operations import (
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
-T = TypeVar("T")
 KeyIndices = tuple[int, ...]  # into the keys of an operation
 _CAS = Mode.CAS
 
@@ -436,7 +435,7 @@ class DeletePrefixOp(NodeOp):
         return self.result
 
 
-def select_items(items: Sequence[T], subset: KeyIndices) -> tuple[T, ...]:
+def select_items[T](items: Sequence[T], subset: KeyIndices) -> tuple[T, ...]:
     """Return the items at these indices, which must be distinct and ascending."""
     return tuple(items if len(subset) == len(items) else map(items.__getitem__, subset))
 

@@ -25,7 +25,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
 from math import inf
-from typing import Any, NamedTuple, NoReturn, Self, TypeVar
+from typing import Any, NamedTuple, NoReturn, Self
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Fetch
@@ -100,8 +100,6 @@ from .single_flight import (
     with_lookup_counted,
 )
 from .variants import Choice, Variants
-
-T = TypeVar("T")
 
 
 def function_and_ttl(function_or_ttl: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
@@ -525,7 +523,7 @@ class CachedCalls:
         record_files(call.keyed_paths)
         return True
 
-    def _try_deriving_key(self, derivation: Procedure[T]) -> Procedure[T | None]:
+    def _try_deriving_key[T](self, derivation: Procedure[T]) -> Procedure[T | None]:
         """Run the derivation of a key. Warn and return None if an input cannot be checked."""
         try:
             return (yield from derivation)

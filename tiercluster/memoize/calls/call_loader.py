@@ -166,7 +166,7 @@ class CallLoader:
             new_call = self._keys.scheme.call(old_call.args, old_call.kwargs)
             new_call = yield from complete_key(self._keys, new_call)
             new_call = yield from repeat_earlier_imports(self._keys, self._catalog, new_call)
-        except (UncheckableInput, SerializationError):  # there is no new key, so keep the old one
+        except UncheckableInput, SerializationError:  # there is no new key, so keep the old one
             return False
 
         # A call can keep several results ("variants"), whose keys end in different digits. Use the

@@ -34,7 +34,7 @@ from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from itertools import accumulate
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.failures import no_room_error
@@ -58,8 +58,6 @@ from tiercluster.values.envelopes import Large, Metadata, encode_claim, is_claim
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import CLAIM_S, MAX_VALUE_BYTES
 from tiercluster.values.result_keys import variant_keys
-
-T = TypeVar("T")
 
 INTERRUPTED_S: Final = 0.05  # how long an interrupted read may take to remove its claim
 CLAIM_TRIES: Final = 3  # attempts to claim a key that others keep deleting
@@ -129,7 +127,7 @@ class Claim:
         self.state = State.REQUESTED
         try:
             return (yield from self._api.fetch(read))
-        except (GeneratorExit, TierclusterError):
+        except GeneratorExit, TierclusterError:
             # We cannot reach the store to remove the claim entry, so it is left to expire.
             self.has_failed = True
             raise
@@ -177,7 +175,7 @@ def _new_token() -> int:
     return chance.getrandbits(63) or 1
 
 
-def in_chunks(items: Sequence[T]) -> list[Sequence[T]]:
+def in_chunks[T](items: Sequence[T]) -> list[Sequence[T]]:
     """Split items into slices of at most `MAX_BULK_KEYS`, the limit of one bulk operation."""
     return [items[start : start + MAX_BULK_KEYS] for start in range(0, len(items), MAX_BULK_KEYS)]
 
@@ -635,7 +633,7 @@ def _record_store_outcomes(
 # --- withdrawing claims ---------------------------------------------------------------------------
 
 
-def withdraw_on_error(claims: Sequence[Claim], procedure: Procedure[T]) -> Procedure[T]:
+def withdraw_on_error[T](claims: Sequence[Claim], procedure: Procedure[T]) -> Procedure[T]:
     """Run a procedure, and `withdraw` the claims if it raises."""
     try:
         return (yield from procedure)

@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Mapping, 
 from contextlib import suppress
 from contextvars import ContextVar
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from tiercluster.calls.api import Api
@@ -36,7 +36,6 @@ from tiercluster.operations.steps import Just, Procedure, with_one_timeout
 from tiercluster.values.envelopes import MAX_TAGS, Envelope, Metadata, Tokens, tag_ids
 from tiercluster.values.keys import Key, fallback_tag_id
 
-T = TypeVar("T")
 _FindExpired = Callable[[Mapping[bytes, bytes]], Procedure[set[bytes]]]
 
 MAX_SINGLE_CALLS: Final = 8  # of one function in one run, that get a token of their own
@@ -136,7 +135,7 @@ class Inheritance:
 
     # --- during the run ---------------------------------------------------------------------------
 
-    def run(self, procedure: Procedure[T]) -> Procedure[T]:
+    def run[T](self, procedure: Procedure[T]) -> Procedure[T]:
         """Run a procedure, and collect the tags and expiry of each cached result that it uses.
 
         Cached functions can be nested to any depth. So at the end, everything that was collected is

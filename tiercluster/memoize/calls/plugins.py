@@ -737,7 +737,7 @@ class _PluginParts(NamedTuple):
 
             module = ast.Module(statements, type_ignores=[])
             return FunctionType(_compile_without_star_imports(module, file_name), namespace)
-        except (SyntaxError, ValueError):
+        except SyntaxError, ValueError:
             return None
 
 

@@ -15,11 +15,10 @@ from functools import cache
 from importlib import import_module
 from itertools import repeat
 from types import ModuleType
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from tiercluster.values.classes import package_of
 
-K = TypeVar("K")
 Pair = list[Any]  # [type name, part]; it is a plain list because it is stored like this
 Row = Pair | bytes
 
@@ -271,7 +270,7 @@ def _fields_of(record: Any, depth: int = 0) -> Iterator[Any]:
 # --- single rows ----------------------------------------------------------------------------------
 
 
-def select_rows(values: Mapping[K, Any]) -> dict[K, Row]:
+def select_rows[K](values: Mapping[K, Any]) -> dict[K, Row]:
     """Keep the cached values that are valid rows. With ``key=``, a key may hold something else.
 
     A row is either a ``[type name, data]`` pair, or a small array that is "packed" as .npy bytes.

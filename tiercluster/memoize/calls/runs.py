@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from queue import LifoQueue, PriorityQueue, SimpleQueue
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from tiercluster.errors import SerializationError
 from tiercluster.memoize import switches
@@ -67,9 +67,6 @@ from .draws import DrawDetector
 from .inheritance import current_inheritance, follow_into_threads
 from .payoff import NOTICEABLE_CHECK_S
 from .plugins import PluginInputs
-
-T = TypeVar("T")
-
 
 # These talk to their servers in native code.
 _NATIVE_CLIENTS = frozenset(("psycopg", "psycopg2", "MySQLdb", "pyodbc", "oracledb", "grpc"))
@@ -668,7 +665,7 @@ def _count_results(items: Sequence[Any]) -> int:
     return len(items) or 1
 
 
-def _finished(result: T) -> Procedure[T]:
+def _finished[T](result: T) -> Procedure[T]:
     """Return a procedure that takes no steps, and has this result."""
     yield from ()  # This makes the function a generator.
     return result

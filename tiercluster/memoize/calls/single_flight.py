@@ -28,7 +28,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from itertools import chain
 from math import inf
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from xxhash import xxh3_128_digest
 
@@ -51,8 +51,6 @@ from tiercluster.values.keys import Key
 
 from . import flights
 from .flights import Ending, Flight
-
-T = TypeVar("T")
 
 LOCK_NAME_PREFIX = b"m"
 FAILURE_MARKER_PREFIX = b"f"
@@ -226,7 +224,7 @@ class LockState:
         if self.cache_lock is not None:
             self.cache_lock.give_up()
 
-    def store_with_retries(
+    def store_with_retries[T](
         self, api: Api, store: Callable[[], Procedure[T]], compute_time_s: float
     ) -> Procedure[T]:
         """Run ``store``, and retry it through a failover if other callers wait for the value.
@@ -481,7 +479,7 @@ class SingleFlight:
     def _remaining_wait_s(self) -> float:
         return 0.0 if self._has_stopped_waiting else self._wait_deadline - monotonic()
 
-    def _tolerating_outage(self, request: Procedure[T]) -> Procedure[T | None]:
+    def _tolerating_outage[T](self, request: Procedure[T]) -> Procedure[T | None]:
         """Make one request while waiting for the value, and return None if the cluster fails.
 
         Failures are tolerated for a while, since otherwise one failover would make all waiting

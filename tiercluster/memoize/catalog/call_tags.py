@@ -23,7 +23,7 @@ The ids of a function's tags begin alike, so that a reader can group a result's 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple, Self, TypeVar
+from typing import Final, NamedTuple, Self
 
 from xxhash import xxh3_64_digest
 
@@ -31,8 +31,6 @@ from tiercluster.calls.api import Api
 from tiercluster.errors import TierclusterError
 from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import Key, encode_key
-
-T = TypeVar("T")
 
 _MAX_IDS_PER_DELETE: Final = 256
 _MARK: Final = b"\xfftc"
@@ -66,7 +64,7 @@ class CallTags(NamedTuple):
         """Return the id for one call, given its custom key or its `Call.group_prefix`."""
         return self.stem + xxh3_64_digest(encode_key(arguments))
 
-    def invalidate_after(
+    def invalidate_after[T](
         self, api: Api, delete: Procedure[T], calls: Sequence[Key] | None
     ) -> Procedure[T]:
         """Run ``delete`` for some calls' results, and then invalidate those of their callers."""

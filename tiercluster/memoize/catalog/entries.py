@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.failures import Swallowed
@@ -40,8 +40,6 @@ from .records import (
     Record,
     parse_entry,
 )
-
-T = TypeVar("T")
 
 BATCH_SIZE: Final = 1000  # keys that are read at once
 
@@ -157,7 +155,7 @@ class ShortGetOp(GetOp):
     is_short = True
 
 
-def read_entries(
+def read_entries[T](
     encoded_keys: Sequence[bytes], parse: Callable[[bytes, bytes | None], T]
 ) -> Procedure[dict[bytes, T]]:
     """Read entries in batches, and return ``parse(key, data)`` for each key.
@@ -180,7 +178,7 @@ def read_entries(
     return parsed
 
 
-def read_entry(entry_type: type[T], key: bytes) -> Procedure[T | None]:
+def read_entry[T](entry_type: type[T], key: bytes) -> Procedure[T | None]:
     entries = yield from read_entries([key], lambda _, data: parse_entry(entry_type, data))
     return entries[key]
 
@@ -198,5 +196,5 @@ def read_synthetic_records(catalog_keys: Iterable[bytes]) -> Procedure[list[Reco
     return [record for record in records.values() if record is not None]
 
 
-def in_batches(items: Sequence[T]) -> Iterator[Sequence[T]]:
+def in_batches[T](items: Sequence[T]) -> Iterator[Sequence[T]]:
     return (items[start : start + BATCH_SIZE] for start in range(0, len(items), BATCH_SIZE))

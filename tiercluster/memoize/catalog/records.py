@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from functools import cache, partial
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 from tiercluster.common import codec
 from tiercluster.common.codec import Range, Size, Unsigned
@@ -25,8 +25,6 @@ from tiercluster.values.encodings import RAW
 from tiercluster.values.envelopes import Metadata, in_envelope, unseal
 from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES
 from tiercluster.values.limits import MAX_KEY_BYTES
-
-T = TypeVar("T")
 
 # Hashes that are stored per version and per result; explanations cannot name any others.
 MAX_SYMBOLS: Final = 1000
@@ -154,12 +152,12 @@ def unverified_stored_at(data: bytes | None) -> float:
     """
     try:
         stored_at = _decode_cbor(data)[_STORED_AT_INDEX]
-    except (ValueError, TypeError, IndexError):
+    except ValueError, TypeError, IndexError:
         return 0.0
     return stored_at if type(stored_at) is float and stored_at > 0 else 0.0
 
 
-def parse_entry(entry_type: type[T], data: bytes | None) -> T | None:
+def parse_entry[T](entry_type: type[T], data: bytes | None) -> T | None:
     """Parse and validate a catalog entry; None if it is missing or invalid."""
     try:
         entry: T = _form_of(entry_type).unpack(_decode_cbor(data))

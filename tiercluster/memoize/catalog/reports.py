@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 from tiercluster.common.units import short_size, short_time
 
@@ -131,9 +131,6 @@ class FunctionStats:
     compressed_bytes: int | None = None
 
 
-R = TypeVar("R", bound=CachedResult | FunctionStats)
-
-
 def without_hash(name: str) -> str:
     """Return a function's name without the hash that tells scripts and lambdas apart."""
     return re.sub(r"[@-][0-9a-f]{12}$", "", name)
@@ -210,7 +207,7 @@ def format_duration(seconds: float) -> str:
     return short_time(seconds)
 
 
-class Table(list[R]):
+class Table[R: CachedResult | FunctionStats](list[R]):
     """A list that prints as a table, in a terminal and in a notebook."""
 
     def __init__(self, headings: Sequence[str], rows: Iterable[R]) -> None:

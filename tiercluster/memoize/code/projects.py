@@ -136,7 +136,7 @@ def _is_trusted(project_file: Path, code_path: str) -> bool:
         if file_status.st_uid in (0, system.geteuid()):  # root, or the current user
             return True
         code_status = os.lstat(os_path.realpath(code_path))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
     has_same_owner = file_status.st_uid == code_status.st_uid

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterable
 from itertools import islice
 from types import CodeType, FrameType, FunctionType, ModuleType
-from typing import Final, Generic, TypeVar
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from tiercluster.common.recent import Recent
@@ -20,10 +20,8 @@ from tiercluster.memoize.code.origins import MAX_MODULES, is_user_frame
 from .callers import CodeRole, role_of
 from .watching import MAX_WATCHED
 
-T = TypeVar("T")
 
-
-class InputsByCaller(Generic[T]):
+class InputsByCaller[T]:
     """Maps the user's functions, and the libraries that they call, to inputs that they once used.
 
     Attributes:
@@ -76,7 +74,7 @@ class InputsByCaller(Generic[T]):
             self.is_empty = False
 
 
-def add_bounded(items: frozenset[T], new_item: T) -> frozenset[T]:
+def add_bounded[T](items: frozenset[T], new_item: T) -> frozenset[T]:
     """Return a set with the new item and at most `MAX_WATCHED` of the old ones."""
     return frozenset((new_item, *islice(items, MAX_WATCHED)))
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from traceback import walk_stack
 from types import CodeType, FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
 from tiercluster.memoize.bugs import is_bug
@@ -70,12 +70,11 @@ _PROGRAM_STARTERS = (None, "subprocess", "os", "asyncio", "pty", "threading")
 # A hook may be given a file descriptor or an invalid path, which must not fail the user's call.
 _BAD_PATH_ERRORS = (TypeError, ValueError, OSError)
 
-Handler = TypeVar("Handler", bound=Callable[..., None])
 
 HANDLERS: Final[dict[str, list[Callable[..., None]]]] = {}  # by the name of the audit event
 
 
-def handles(*events: str) -> Callable[[Handler], Handler]:
+def handles[Handler: Callable[..., None]](*events: str) -> Callable[[Handler], Handler]:
     """Register the decorated function for audit events that are raised during a watched run.
 
     The function is called with the frame that raised the event, followed by the event's arguments.

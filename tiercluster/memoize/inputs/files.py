@@ -125,7 +125,7 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
                 if inode not in visited_inodes:  # Symbolic links can form a loop.
                     visited_inodes.add(inode)
                     pending += _list_data_entries(current)
-        except (FileNotFoundError, NotADirectoryError, ValueError):
+        except FileNotFoundError, NotADirectoryError, ValueError:
             continue  # Nothing is there, or the path is invalid.
         except OSError as error:  # Record the error, to notice if the path becomes readable.
             markers[current] = b"error %d" % (error.errno or 0)
@@ -188,7 +188,7 @@ def status_of(path: str) -> os.stat_result | None:
     """Return the result of `os.stat`, or None if it fails."""
     try:
         return system.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -156,7 +156,7 @@ class _WatchedStat:
         dir_fd = options.get("dir_fd")
         try:
             result = self._original(path, *args, **options)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             events.on_stat(path, dir_fd, result=None)
             raise
 

@@ -60,7 +60,7 @@ def secrets_in_file(path: str) -> dict[str, str]:
     try:
         with open(path, encoding="latin-1") as file:
             text = file.read(MAX_FILE_CHARS)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
     if environment.is_dotenv(path):

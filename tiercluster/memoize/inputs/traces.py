@@ -319,7 +319,7 @@ def _parse(data: bytes) -> Trace | None:
         if isinstance(plain, list | tuple) and len(plain) == len(fields(_FirstTrace)):
             return codec.from_plain(_FirstTrace, plain).migrate()
         return codec.from_plain(Trace, plain)
-    except (ValueError, zlib.error):
+    except ValueError, zlib.error:
         return None
 
 

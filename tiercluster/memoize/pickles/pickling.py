@@ -216,7 +216,7 @@ def _is_same(actual: Any, expected: Any) -> bool:
 
     try:
         return bool(actual == expected)
-    except (TypeError, ValueError):  # comparing arrays does not give a single truth value
+    except TypeError, ValueError:  # comparing arrays does not give a single truth value
         return False
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from operator import length_hint
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet, ref
 
 from tiercluster.memoize.caveats import Caveat, Caveats
@@ -17,8 +17,6 @@ from tiercluster.memoize.hashing.references import variables_in
 
 from .variable_hasher import UnguardedHasher
 
-T = TypeVar("T")
-
 _NO_EFFECT = "has no effect on a value that cannot be hashed: {}"
 _REMEDY = (
     "Do not wrap this value as a whole. Either wrap only the value's large parts, or identify the "
@@ -26,7 +24,7 @@ _REMEDY = (
 )
 
 
-def constant(value: T) -> T:
+def constant[T](value: T) -> T:
     """Declare that a value will not change, so that cached functions need not check it.
 
     Use this for a large model or table, as in ``model = constant(load_model())``. The value is

@@ -193,7 +193,7 @@ def annotations_of(definition: Any) -> dict[str, Any]:
     """Return the annotations, or an empty dict if their evaluation (lazy since 3.14) fails."""
     try:
         return inspect.get_annotations(definition)
-    except (NameError, TypeError, ValueError):
+    except NameError, TypeError, ValueError:
         return {}
 
 

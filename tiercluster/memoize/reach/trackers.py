@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dis
 import inspect
-import sys
 from collections import deque
 from collections.abc import Iterator
 from functools import lru_cache
@@ -195,14 +194,8 @@ def _returns_value(previous: dis.Instruction, current: dis.Instruction) -> bool:
 
 def _calls_local_variable(previous: dis.Instruction, current: dis.Instruction) -> bool:
     """Return whether two instructions prepare the call of a local variable, such as a callback."""
-    # A call needs a NULL on the stack next to the callable. Python 3.13 has swapped the two.
-    if sys.version_info >= (3, 13):
-        load = previous
-        push_null = current
-    else:
-        push_null = previous
-        load = current
-    return push_null.opname == "PUSH_NULL" and load.opname.startswith(_LOCAL_LOADS)
+    # A call needs a NULL on the stack above the callable.
+    return current.opname == "PUSH_NULL" and previous.opname.startswith(_LOCAL_LOADS)
 
 
 @lru_cache(MAX_CLASSES)

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import TRUSTED
@@ -154,10 +154,7 @@ class Connection:
             self.progress_at = now
 
 
-C = TypeVar("C", bound=Connection)
-
-
-class ConnectionLimits(Generic[C]):
+class ConnectionLimits[C: Connection]:
     """Enforces the memory limit and the timeouts on the connections of one TCP port.
 
     Args:
@@ -263,7 +260,7 @@ class ConnectionLimits(Generic[C]):
                 self._drop(connection, "not_reading")
 
 
-class UnauthenticatedConnections(Generic[C]):
+class UnauthenticatedConnections[C: Connection]:
     """Limits the time spent on a port's unauthenticated connections.
 
     Otherwise a flood of handshakes could starve the shard.

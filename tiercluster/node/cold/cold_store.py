@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.files import write_all
@@ -44,8 +44,6 @@ from .marker import MARKER_NAME, CleanClose, read_marker, write_marker
 
 PROBE_FILE = "block.probe"
 PROBE_BYTES = bytes(range(256)) * 16
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -544,7 +542,7 @@ class ColdStore:
             os.close(fd)
             os.unlink(path)
 
-    def _add_to_probe_time(self, work: Callable[[], T]) -> T:
+    def _add_to_probe_time[T](self, work: Callable[[], T]) -> T:
         started = monotonic()
         result = work()
         self.probed_s += monotonic() - started
@@ -618,7 +616,7 @@ class ColdStore:
             raise gone(f"{self._path} is closed")
         return _OpenFiles(self._directory, self._log)
 
-    def _run_with_faults(self, work: Callable[[], T], *, writes: bool) -> T | Failure:
+    def _run_with_faults[T](self, work: Callable[[], T], *, writes: bool) -> T | Failure:
         """Apply any injected fault, run ``work``, and return its result or its `Failure`."""
 
         def with_faults() -> T:
@@ -627,7 +625,7 @@ class ColdStore:
 
         return self._catch_failures(with_faults)
 
-    def _catch_failures(self, work: Callable[[], T]) -> T | Failure:
+    def _catch_failures[T](self, work: Callable[[], T]) -> T | Failure:
         """Run disk I/O, and return its result, or a `Failure` instead of raising a disk error."""
         try:
             with self._operations.running():
@@ -638,7 +636,7 @@ class ColdStore:
             return from_oserror(error)
 
 
-def _retry_once_if_damaged(work: Callable[[], T]) -> T:
+def _retry_once_if_damaged[T](work: Callable[[], T]) -> T:
     """Run an operation on the ledger, and retry it once if it reports corruption.
 
     SQLite reports even a single failed read as corruption, and a corrupt ledger is deleted.

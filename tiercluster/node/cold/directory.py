@@ -161,7 +161,7 @@ def check_member(directory: str | Path, node: str) -> str | None:
     try:
         with open(os.path.join(directory, NODE_ID_FILE), "rb") as file:
             match = re.fullmatch(rb"(?P<id>[\w.-]+)\n", file.read(MAX_MEMBER_BYTES))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     if match is None:
         return None
@@ -179,7 +179,7 @@ def has_values(directory: Path) -> bool:
     """Return whether a store's directory has files that may hold values."""
     try:
         names = os.listdir(directory)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return any(name == LEDGER_FILE or name.endswith((SUFFIX, BLOCKS_SUFFIX)) for name in names)
 
@@ -343,7 +343,7 @@ def _read_label(directory: Path) -> bytes:
     """Return the store's label; empty if it is missing or damaged."""
     try:
         label = (directory / LABEL_FILE).read_bytes()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return b""
     return label if len(label) == LABEL_BYTES and label.isalnum() else b""
 

@@ -791,7 +791,7 @@ class LedgerFile:
                     piece = buffer[: part.size_bytes - start]
                     PartFile(part, file.fileno()).read(start, piece)  # raises on a bad checksum
                 sync_file(file.fileno())
-        except (DamagedFile, FileNotFoundError):
+        except DamagedFile, FileNotFoundError:
             return False
         except OSError as error:
             # Keep the file after an I/O error, or one bad sector would fail every start. If the

@@ -483,7 +483,7 @@ class _Transfer:
                 self._carry_out(cleanup)  # On success, this sends the report itself.
             except _DiskError as error:
                 self._answer(error.failure)
-            except (NotOpened, ProtocolError):  # The handshake has failed.
+            except NotOpened, ProtocolError:  # The handshake has failed.
                 was_connected = False
             except OSError:
                 pass  # The connection has broken off.

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 from struct import Struct
 from struct import error as StructError
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import zstandard
 from xxhash import xxh3_64_digest
@@ -55,7 +55,6 @@ _MAX_UNPACKED_BYTES = 9 * 2**20  # of an unpacked block: one value of full size,
 _new = tuple.__new__  # half the time of a named tuple's own constructor
 
 Buffer = bytes | memoryview
-_Data = TypeVar("_Data", bytes, memoryview)
 
 
 class Record(NamedTuple):
@@ -105,7 +104,9 @@ class Packer:
         checksum = xxh3_64_digest(compressed, _COMPRESSED_SEED)
         return b"".join((preamble, checksum, _COMPRESSED, compressed))
 
-    def unpack(self, block: _Data, metadata_only: bool = False) -> _Data | bytes | Failure:
+    def unpack[DataT: (bytes, memoryview)](
+        self, block: DataT, metadata_only: bool = False
+    ) -> DataT | bytes | Failure:
         """Verify and decompress a block, and return its serialized entries, or a `Failure`.
 
         The format is: preamble | checksum | compression method | entries. The preamble is an

@@ -9,20 +9,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from tiercluster.cluster.protocol.messages import Fields, Kind
 
 from .cold_messages import DEFAULT_READ_TIMEOUT_S
 from .peer_requests import PeerRequests
 
-T = TypeVar("T")
-
 MAX_CALLS = 8  # of one task, under way; the other requests to peers are for clients that wait
 
 Done = Callable[[Any, float], None]  # gets the result and the time
 Call = Callable[[Done, float], bool]  # False: it could not begin, and its result is None
-Steps = Generator[Sequence[Call], list[Any], T]
+type Steps[T] = Generator[Sequence[Call], list[Any], T]
 
 
 def ask(peers: PeerRequests, node: str, kind: Kind, fields: Fields, body: bytes = b"") -> Call:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from tiercluster.cluster.protocol.usage import NodeUsage, Usage
 from tiercluster.tiermap import Member, NodeState, TierMap, listed
@@ -12,8 +12,6 @@ from tiercluster.values.keys import decode_text
 from tiercluster.values.labels import label_of
 
 MAX_LISTED = 5  # nodes in one sentence
-
-Amount = TypeVar("Amount", int, float)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +133,9 @@ def _largest_values(reports: Iterable[NodeUsage], limit: int) -> tuple[tuple[byt
     return _top_keys(size_by_key, limit)
 
 
-def _top_keys(amounts: Mapping[bytes, Amount], limit: int) -> tuple[tuple[bytes, Amount], ...]:
+def _top_keys[Amount: (int, float)](
+    amounts: Mapping[bytes, Amount], limit: int
+) -> tuple[tuple[bytes, Amount], ...]:
     """Return the ``limit`` keys with the highest amounts, each with its amount."""
     ranked_keys = sorted(amounts, key=lambda key: (-amounts[key], key))
     return tuple((key, amounts[key]) for key in ranked_keys[:limit])

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TypeVar
 
 from tiercluster.cluster.protocol.messages import PartState
 from tiercluster.cluster.protocol.routing import ring_of
@@ -42,8 +41,6 @@ from tiercluster.tiermap import (
     Whereabouts,
     has_working_disk,
 )
-
-T = TypeVar("T")
 
 PAUSE_S = 2.0  # between two passes
 PAUSE_FACTOR = 10  # times the length of a pass, if that is longer
@@ -148,7 +145,7 @@ class Losses(Job):
         yield [self._task.next_tick]
         yield from self._task.until(lambda: self.throttle.allows(self._task.now))
 
-    def _check_in_pages(
+    def _check_in_pages[T](
         self, items: list[T], check_page: Callable[[list[T]], Steps[set[bytes]]]
     ) -> Steps[int]:
         """Check possibly lost items in batches, and count those that are only unreachable for now.

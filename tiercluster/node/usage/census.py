@@ -61,7 +61,7 @@ PERIOD_S_PER_WORK_US = 200e-6  # and so that they take half a percent of the tim
 STABLE_AFTER_S = 2.0  # from a change of the owned slots to the next count
 
 WAITING_FOR_DISK = inf
-Steps = Generator[float, None, None]  # yields the microseconds of each step, or WAITING_FOR_DISK
+Steps = Generator[float]  # yields the microseconds of each step, or WAITING_FOR_DISK
 
 
 class Requested(IntEnum):

@@ -237,7 +237,7 @@ class EtcdClient:
         try:
             while watch.recv(CHUNK_BYTES):
                 has_notifications = True
-        except (BlockingIOError, ssl.SSLWantReadError):  # Nothing more has arrived.
+        except BlockingIOError, ssl.SSLWantReadError:  # Nothing more has arrived.
             return has_notifications
 
         # An empty read means that etcd has closed the connection.
@@ -306,5 +306,5 @@ def _extract_error(raw: bytes) -> str:
     try:
         answer = json.loads(text)
         return str(answer.get("message") or answer["error"])  # etcd 3.6 has only the former
-    except (ValueError, LookupError, AttributeError):
+    except ValueError, LookupError, AttributeError:
         return text.strip()[:MAX_REASON_CHARS]

@@ -43,7 +43,7 @@ def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> dict[str
         with closing(store.connect()) as pool:
             deadline = monotonic() + TIMEOUT_S
             all_stats, is_partial = run(with_deadline(deadline, query), run_step)
-    except (TierclusterError, OSError, zmq.ZMQError):
+    except TierclusterError, OSError, zmq.ZMQError:
         return None
 
     labels = short_names(stats.name for stats in all_stats)

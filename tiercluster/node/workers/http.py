@@ -21,7 +21,7 @@ from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
 from socketserver import TCPServer
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import structlog
 import zmq
@@ -382,9 +382,6 @@ CONTENT_TYPES = {
 }
 
 
-T = TypeVar("T")
-
-
 class File(NamedTuple):
     """A static file of the dashboard. ``kind`` is its content type."""
 
@@ -587,7 +584,7 @@ class MemberReports:
             return None
         return functions_document([this_member.address], self._keys)
 
-    def _ask(
+    def _ask[T](
         self,
         tier_map: TierMap,
         kind: Kind,
@@ -610,7 +607,7 @@ class MemberReports:
         timeout_s = ANSWER_S if self._is_linked_to_all(addresses) else CONNECT_S
         try:
             self._update_links(addresses)
-        except (zmq.ZMQError, TierclusterError):  # out of file descriptors
+        except zmq.ZMQError, TierclusterError:  # out of file descriptors
             self.close()
 
         self._query_and_store_answers(
@@ -625,7 +622,7 @@ class MemberReports:
             for node, address in addresses.items()
         )
 
-    def _decode_stored_answers(
+    def _decode_stored_answers[T](
         self, members: list[Member], kind: Kind, decode: Callable[[Result], T], max_age_s: float
     ) -> dict[str, T]:
         """Return each member's last answer to this kind of query, unless it is too old or bad."""
@@ -696,6 +693,6 @@ class MemberReports:
                 answers_by_kind[reply.kind] = _ReceivedAnswer(now, reply.fields)
                 if reply.rid == self._request_id:
                     return True
-        except (ValueError, TierclusterError):  # a malformed reply
+        except ValueError, TierclusterError:  # a malformed reply
             pass
         return False

@@ -8,14 +8,11 @@ import select
 import signal
 from collections import deque
 from collections.abc import Iterator
-from typing import Generic, TypeVar
 
 from tiercluster.common.clock import awake_time
 
-M = TypeVar("M")
 
-
-class Inbox(Generic[M]):
+class Inbox[M]:
     """Holds at most ``limit`` messages; when full, `tell` drops the message and returns False.
 
     A wake byte is written only if the reader has not been woken since it last drained, so a burst

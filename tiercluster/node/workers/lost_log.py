@@ -72,7 +72,7 @@ def _find_problem(directory: Path, saved_version: int) -> str | None:
         version = _replay(directory).map.version
     except FileNotFoundError:
         return f"{directory} is missing or incomplete"
-    except (DamagedError, ValueError):
+    except DamagedError, ValueError:
         return f"{directory} is damaged"
     return f"{directory} lacks its last entries" if version < saved_version else None
 

@@ -133,7 +133,7 @@ def _get(address: str, target: str, timeout_s: float) -> Response | None:
         with connection.getresponse() as response:
             content_type = response.getheader("Content-Type", TEXT)
             return Response(response.status, response.read(), content_type)
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return None
     finally:
         connection.close()

@@ -167,7 +167,7 @@ class MapSubscriberWorker:
                 reason = other_protocol(link.address, error.version, "this node")
                 log.error("cannot fetch the tier map from another node: %s", reason)
                 continue
-            except (ValueError, ProtocolError):  # ignore an invalid reply
+            except ValueError, ProtocolError:  # ignore an invalid reply
                 continue
 
             if reply is None:

@@ -54,7 +54,7 @@ def main() -> Exit:
     try:
         with open(STDIN, "rb", buffering=0, closefd=False) as pipe:
             settings, temporary_disk_bytes = pickle.load(pipe)  # noqa: S301 - from our parent
-    except (EOFError, pickle.UnpicklingError):  # The supervisor is gone.
+    except EOFError, pickle.UnpicklingError:  # The supervisor is gone.
         return Exit.DONE
 
     try:

@@ -335,7 +335,7 @@ class ZmqWire:
             if not self._keys:
                 return str(frame.get("Identity"))  # the connection's routing id
             public_key = str(frame.get("User-Id")).encode()  # as set by `_authenticate`
-        except (zmq.ZMQError, UnicodeDecodeError):
+        except zmq.ZMQError, UnicodeDecodeError:
             return None
         return self._peer_by_key.get(public_key)
 

@@ -15,7 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from tiercluster.common.clock import monotonic
 from tiercluster.tiermap.raft.consensus import Application, DigestError
@@ -28,10 +28,9 @@ from tiercluster.tiermap.raft.settings import RaftKeys, RaftSettings
 from .raft_transport import ZmqWire
 
 log = logging.getLogger(__name__)
-S = TypeVar("S")
 
 
-class RaftWorker(Generic[S]):
+class RaftWorker[S]:
     """The thread that runs this node's Raft member, and reopens the member after a failure.
 
     Args:

@@ -42,7 +42,7 @@ def examine(data: Path) -> DataFound:
 
     try:
         owner, saved_state = _read_saved_map(data / NAME)
-    except (JournalError, ValueError):
+    except JournalError, ValueError:
         owner = ""
         saved_state = NO_STATE
         damage = f"{data / NAME} is damaged"

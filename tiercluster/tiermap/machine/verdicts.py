@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from tiercluster.tiermap.commands import (
     RemoveNode,
@@ -23,8 +22,6 @@ from tiercluster.tiermap.types import (
 )
 
 OWNERS_CHANGED = "keys changed owner in version {}"
-
-_MultiNodeCommand = TypeVar("_MultiNodeCommand", Restore, RemoveNode)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,10 +73,10 @@ def unknown(node: str) -> Verdict:
     return Verdict(OutcomeCode.UNKNOWN, f"no node {node} in this cluster")
 
 
-def apply_to_all_nodes(
+def apply_to_all_nodes[MultiNodeCommandT: (Restore, RemoveNode)](
     tier_map: TierMap,
-    command: _MultiNodeCommand,
-    handler: Callable[[TierMap, _MultiNodeCommand], Verdict],
+    command: MultiNodeCommandT,
+    handler: Callable[[TierMap, MultiNodeCommandT], Verdict],
 ) -> Verdict:
     """Apply a command to several nodes atomically: ``command.node`` and all of ``command.along``.
 

@@ -24,7 +24,7 @@ import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 from pysyncobj.node import Node
@@ -49,7 +49,6 @@ from .snapshot import Snapshot, SnapshotStore
 
 log = logging.getLogger(__name__)
 
-S = TypeVar("S")
 Callback = Callable[..., None]
 
 FIRST_ENTRY: Entry = (NO_OP, 1, 0)  # the library starts every log with it
@@ -85,7 +84,7 @@ class DigestError(JournalError):
 
 
 @dataclass(frozen=True, slots=True)
-class Application(Generic[S]):
+class Application[S]:
     """The replicated state machine, as pure functions of immutable states.
 
     The state is the tier map, or a list of strings in tests.
@@ -139,7 +138,7 @@ class Poller(Protocol):
     def poll(self, timeout_s: float) -> None: ...
 
 
-class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
+class HardenedSyncObj[S](SyncObj):  # type: ignore[misc]
     """A Raft member: pysyncobj's `SyncObj` with its known bugs fixed. It is not thread-safe.
 
     Names that begin with ``_SyncObj__`` are the library's private ones.

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from tiercluster.tiermap import are_different_clusters
 
@@ -22,8 +22,6 @@ from .events import Applied, BarrierDone, ConsensusEvent, Healed, LeaderStatus, 
 from .member import RaftMember
 from .pysyncobj_setup import BARRIER, COMMAND
 from .settings import MAX_FRAME_BYTES, RaftSettings
-
-S = TypeVar("S")
 
 COUNTERS_EACH_S = 1.0  # rate limit, so that a flood of messages does not flood our node
 
@@ -44,7 +42,7 @@ class _QueuedProposal(NamedTuple):
     frame: bytes
 
 
-class RaftDriver(Generic[S]):
+class RaftDriver[S]:
     """Holds a node's pending proposals and barriers, across restarts of its Raft member.
 
     Args:

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
-
-S = TypeVar("S")
 
 
 @dataclass(frozen=True, slots=True)
-class Applied(Generic[S]):
+class Applied[S]:
     """Announces a new replicated state, after committed log entries or a snapshot were applied."""
 
     state: S
@@ -115,7 +112,7 @@ class LearnerStatus:
     problem: str = ""
 
 
-ConsensusEvent = (
+type ConsensusEvent[S] = (
     Applied[S]
     | LeaderStatus
     | RaftCounters

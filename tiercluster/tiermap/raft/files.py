@@ -17,7 +17,6 @@ import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from tiercluster.common.codec import dumps, from_plain, loads, to_plain
 from tiercluster.common.files import replace_file, write_all
@@ -33,8 +32,6 @@ REJOIN = (
     "rejoins without a vote until it has caught up"
 )
 _SEAL = struct.Struct("<4sI")
-
-T = TypeVar("T")
 
 
 class JournalError(Exception):
@@ -83,7 +80,7 @@ def seal_record(magic: bytes, record: object) -> bytes:
     return seal(magic, dumps(to_plain(record)))
 
 
-def unseal_record(cls: type[T], path: Path, magic: bytes, data: bytes, max_bytes: int) -> T:
+def unseal_record[T](cls: type[T], path: Path, magic: bytes, data: bytes, max_bytes: int) -> T:
     """Verify a file's checksum and decode it as ``cls``; raise DamagedError if it is invalid."""
     try:
         return from_plain(cls, loads(unseal(path, magic, data), max_bytes))

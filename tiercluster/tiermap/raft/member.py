@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from pysyncobj import SyncObjConf
 
@@ -19,8 +19,6 @@ from .pysyncobj_setup import library_conf
 from .settings import RaftSettings
 from .snapshot import SnapshotStore
 
-S = TypeVar("S")
-
 
 class PolledWire(Wire, Protocol):
     """A transport between Raft members that passes received bytes to ``deliver`` when polled."""
@@ -33,7 +31,7 @@ class PolledWire(Wire, Protocol):
     def close(self) -> None: ...
 
 
-class RaftMember(Generic[S]):
+class RaftMember[S]:
     """One Raft member: opens its files and sockets, and runs the consensus on them.
 
     ``was_sick`` says that the node could not vote before, as after a disk error. The Raft log is

@@ -105,7 +105,7 @@ def _check_dtypes_survive_arrow(frame: Any) -> None:
 def _to_arrow(frame: Any) -> Any:
     try:
         return frame.rechunk().to_arrow()
-    except (ValueError, polars.exceptions.PanicException):
+    except ValueError, polars.exceptions.PanicException:
         raise _unsupported_dtype_error(frame) from None
 
 

@@ -115,7 +115,7 @@ def real_disk(where: Path, images: Path) -> Disk | None:
     for make in (_mount_ext4, _mount_tmpfs):
         try:
             return make(where, images)
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             continue
     return None
 

@@ -40,7 +40,7 @@ class LocalImports:
             name = absolute_name(statement, function.__globals__)
             package = name.partition(".")[0]
             is_user_module = is_user_package(package)
-        except (ImportError, ValueError):
+        except ImportError, ValueError:
             return []  # the function will get the same error when it runs
         if context.tracking.is_variable_untracked(f"{name}.{statement.variable}"):
             return []

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum, StrEnum, auto
 from errno import EACCES
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.last_copies import costly_values, large_value_parts
 from tiercluster.cluster.protocol.node_status import (
@@ -233,7 +233,7 @@ TIER_OUT = frozenset({FindingKind.TIER_DOWN, FindingKind.TIER_FAILING, FindingKi
 _TIER_FAILED = TIER_OUT - {FindingKind.TIER_RECOVERING}
 
 # What a finding is about: a node (by its id), or one tier of a node.
-Target: TypeAlias = str | TierRef
+type Target = str | TierRef
 
 
 @dataclass(frozen=True, slots=True)

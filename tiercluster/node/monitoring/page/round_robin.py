@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Generic, TypeVar
 
 from tiercluster.tiermap import NodeState, TierMap
 
-T = TypeVar("T")
 
-
-class RoundRobin(Generic[T]):
+class RoundRobin[T]:
     """Chooses the members that the dashboard polls, round-robin, and keeps their last answers.
 
     Args:

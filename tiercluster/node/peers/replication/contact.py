@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Container, Iterable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 # Times the usual timeout, for a replica with another map or a busy link.
 CATCH_UP_TIMEOUT_FACTOR = 8.0
-
-_T = TypeVar("_T")
 
 
 class _ReportedMap(NamedTuple):
@@ -26,7 +24,7 @@ class _ReportedMap(NamedTuple):
 _NO_MAP = _ReportedMap(version=0, reported_at=-math.inf)
 
 
-def _only_for(nodes: Container[str], by_node: dict[str, _T]) -> dict[str, _T]:
+def _only_for[TT](nodes: Container[str], by_node: dict[str, TT]) -> dict[str, TT]:
     """Return a copy of ``by_node`` that has only the items of ``nodes``."""
     return {node: value for node, value in by_node.items() if node in nodes}
 
