@@ -1,9 +1,9 @@
 # One node, or any other tiercluster command. Build from the repository's root:
 #   docker build -f compose/Dockerfile -t tiercluster .
-# BASE is any image with Python 3.11 or newer and pip; PIP_FLAGS are for a build without network,
+# BASE is any image with Python 3.14 or newer and pip; PIP_FLAGS are for a build without network,
 # on a base that has the dependencies: "--no-index --no-deps --no-build-isolation" (and
 # "--break-system-packages" on one of a distribution).
-ARG BASE=python:3.12-slim
+ARG BASE=python:3.15-slim
 FROM ${BASE}
 ARG PIP_FLAGS=""
 COPY pyproject.toml README.md /src/

@@ -47,7 +47,7 @@ services:
       context: ..
       dockerfile: compose/Dockerfile
       args:
-        BASE: ${BASE:-python:3.12-slim}
+        BASE: ${BASE:-python:3.15-slim}
         PIP_FLAGS: ${PIP_FLAGS:-}
     command: ["keygen", "--out", "/credentials", "--node", "n1", "--node", "n2", "--node", "n3", "--client", "app"]
     healthcheck:

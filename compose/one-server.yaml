@@ -18,7 +18,7 @@ services:
       context: ..
       dockerfile: compose/Dockerfile
       args:
-        BASE: ${BASE:-python:3.12-slim}
+        BASE: ${BASE:-python:3.15-slim}
         PIP_FLAGS: ${PIP_FLAGS:-}
     entrypoint: ["tiercluster", "keygen", "--out", "/credentials"]
     command: ["--client", "team"]  # not --token: a container's output is logged

@@ -49,7 +49,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -73,7 +73,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0   # for the demo's disk
       - run: sudo apt-get update
       - run: sudo apt-get install -y nftables redis-server ccache etcd-server etcd-client

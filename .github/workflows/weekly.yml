@@ -39,7 +39,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: sudo apt-get update
       - run: sudo apt-get install -y nftables redis-server ccache etcd-server etcd-client prometheus jq python3-venv
       - if: matrix.stage == 'windows'
@@ -77,5 +77,5 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: ./dev soak 180

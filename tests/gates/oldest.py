@@ -1,7 +1,7 @@
 """Tests arrays, tables and images with the oldest libraries that pyproject.toml allows.
 
 Usage: `python -m tests.gates.oldest [ARGUMENTS OF PYTEST]`. With ``-m ""`` they include the fuzzer
-of values. It needs Python 3.11 or 3.12, for which those versions have wheels.
+of values. It needs Python 3.14, for which those versions have wheels.
 
 PyTorch is left out: its wheels on PyPI take several GB.
 """
@@ -38,7 +38,7 @@ def main() -> int:
     python = WORK / "bin" / "python"
     if not python.exists():
         venv.create(WORK, with_pip=True)
-    # pandas 2.2 cannot use the zones of later versions of dateutil.
+    # pandas 2 cannot use the zones of later versions of dateutil.
     packages = ["--editable", ROOT, *TOOLS, "python-dateutil<3", *oldest_versions()]
     install = [python, "-m", "pip", "install", "--quiet", "--only-binary", ",".join(LIBRARIES)]
     test = [python, "-m", "pytest", *TESTS, *sys.argv[1:]]

@@ -26,7 +26,7 @@ SENSITIVE_TESTS = (
     "--deselect=tests/unit/memoize/test_bookkeeping.py::test_real",  # the weekly stage `stack`
 )
 LISTED_SKIP = re.compile(  # these libraries take gigabytes for each Python
-    "could not import '(torch|xarray|sentence_transformers|streamlit)|pathlib was rewritten"
+    "could not import '(torch|xarray|sentence_transformers|streamlit)"
 )
 
 
@@ -43,7 +43,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return built
 
 
-@pytest.mark.parametrize("version", ["3.11.2", "3.15"])  # the first is that of Debian 12
+@pytest.mark.parametrize("version", ["3.14", "3.15"])
 def test_the_wheel_runs_a_cluster_and_caches_functions(
     version: str, wheel: Path, tmp_path: Path
 ) -> None:

@@ -42,7 +42,6 @@ def unpack(name: str, place: Path) -> Path:
     directory.prepare()
     data = directory.path / "store" if name in LOCAL_ARCHIVES else place / "node"
     with tarfile.open(HERE / name) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         archive.extractall(data)
     return data
 

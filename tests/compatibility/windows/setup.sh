@@ -3,7 +3,7 @@
 # DIRECTORY/run then takes the arguments of `python`. Needs wine, binutils, micromamba and uv.
 set -eu
 project=$(realpath "$(dirname "$0")/../../..")
-version=${2:-3.13}
+version=${2:-3.14}
 mkdir -p "$1"
 cd "$1"
 

@@ -24,7 +24,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
 HERE = Path(__file__).parent
 TIMEOUT_S = 3600
 OUR_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"  # which is part of each key
-NEWER_VERSION = "3.13"  # since 3.12, much of `os.path` is written in C on Windows
 HELPER = 'def title(year):\n    return f"""Größe\n{year}"""\n'
 LOCKED_INPUT = """
 import _winapi, pathlib, tiercluster
@@ -85,10 +84,9 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]
             node.kill()
 
 
-@pytest.mark.parametrize("version", [OUR_VERSION, NEWER_VERSION])
-def test_the_suite_passes(version: str) -> None:
+def test_the_suite_passes(windows: Path) -> None:
     with Cluster(3) as nodes:
-        command = install(version), "-m", "pytest", "@tests/compatibility/windows/suite.txt"
+        command = windows, "-m", "pytest", "@tests/compatibility/windows/suite.txt"
         print(run(*command, cwd=ROOT, TIERCLUSTER_TEST_CLUSTER=nodes.addresses))
 
 

@@ -102,7 +102,7 @@ xargs cp -L --parents --no-clobber -t base < libraries || true
 cp -r wheels base
 eventually docker version
 tar -C base -c . | docker import - bare >&2
-docker build --quiet --tag python:3.12-slim - >&2 <<END
+docker build --quiet --tag python:3.15-slim - >&2 <<END
 FROM bare
 ENV PATH=/usr/local/bin:/bin LD_LIBRARY_PATH=/usr/local/lib PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels
 RUN python3 -m ensurepip

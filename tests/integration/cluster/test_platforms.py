@@ -63,7 +63,7 @@ def run_like_macos(script: str, folder: Path) -> str:
 
 @pytest.mark.slow
 def test_a_result_is_cached_with_the_python_of_the_distribution(tmp_path: Path) -> None:
-    """Debian 12 has 3.11.2. Only the same minor version can load our installed libraries."""
+    """Only the same minor version can load our installed libraries."""
     python = shutil.which(f"python3.{sys.version_info.minor}", path=os.defpath) or sys.executable
     libraries = [path for path in sys.path if path.endswith("-packages")]
     env = environment(PYTHONPATH=os.pathsep.join([str(ROOT), *libraries]))

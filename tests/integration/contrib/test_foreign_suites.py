@@ -26,6 +26,6 @@ def test_a_framework_passes_its_own_tests_on_our_adapter(name: str) -> None:
     run("tests.integration.contrib.upstream", name)
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 13), reason="the oldest libraries have no wheels")
+@pytest.mark.skipif(sys.version_info >= (3, 15), reason="the oldest libraries have no wheels")
 def test_arrays_and_tables_work_with_the_oldest_supported_libraries() -> None:
     run("tests.gates.oldest", "-m", "")

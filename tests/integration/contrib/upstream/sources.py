@@ -40,7 +40,6 @@ class Workshop:
         shutil.rmtree(place, ignore_errors=True)
         (archive,) = archives.glob("*.tar.gz")
         with tarfile.open(archive) as packed:
-            packed.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4
             packed.extractall(place)
         (source,) = place.iterdir()
         return source
