@@ -20,11 +20,11 @@ from tiercluster.testing.processes import ClusterError
 
 from .contents import verify
 from .releases import HERE, node_on, version_of
-from .results import PYTHON, SECRET, verify_results
+from .results import SECRET, python_for, verify_results
 
 ARCHIVES = sorted(path.name for path in HERE.glob("node-*.tar.gz"))
 LOCAL_ARCHIVES = sorted(path.name for path in HERE.glob("local-*.tar.gz"))
-RELEASES = sorted(path.name.split("-")[1] for path in HERE.glob(f"results-*-{PYTHON}.zip"))
+RELEASES = sorted({path.name.split("-")[1] for path in HERE.glob("results-*.zip")})
 REFUSAL = "written by a newer tiercluster (format 'map' is at version 99"
 NEXT_PROTOCOL = "from tiercluster.common import codec; codec.PROTOCOL += 1\n"
 KILLED_AT_RENAME = """\
@@ -120,7 +120,7 @@ def test_a_node_that_is_killed_again_and_again_during_an_upgrade_keeps_its_value
 @pytest.mark.parametrize("release", RELEASES)
 def test_functions_still_hit_in_the_export_of_a_release(release: str, tmp_path: Path) -> None:
     with tiercluster.local(tmp_path, hmac_key=SECRET) as cache:
-        tiercluster.import_archive(cache, HERE / f"results-{release}-{PYTHON}.zip")
+        tiercluster.import_archive(cache, HERE / f"results-{release}-{python_for(release)}.zip")
     verify_results(tmp_path, release)
 
 

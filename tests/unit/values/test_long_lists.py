@@ -162,7 +162,8 @@ def test_common_rows_are_not_converted_one_by_one(
     value = {str(number): row for number, row in enumerate(rows)} if as_dict else rows
     with cProfile.Profile(builtins=False) as profile:
         CODEC.encode_buffers(value)
-    ours = [entry for entry in profile.getstats() if "values" in Path(entry.code.co_filename).parts]
+    in_python = [entry for entry in profile.getstats() if not isinstance(entry.code, str)]
+    ours = [entry for entry in in_python if "values" in Path(entry.code.co_filename).parts]
     assert 0 < sum(entry.callcount for entry in ours) < 500
 
 
