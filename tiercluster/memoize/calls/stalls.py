@@ -63,6 +63,5 @@ def _waits_for_thread(frame: FrameType) -> bool:
     # A lock is written in C, so the frame stands at a ``with`` statement or a call of ``acquire``.
     executed = [op for op in dis.get_instructions(frame.f_code) if op.offset <= frame.f_lasti]
     opnames = [op.opname for op in executed]
-    is_entering_with = opnames[-1:] == ["BEFORE_WITH"]
-    is_entering_with |= opnames[-2:] == ["LOAD_SPECIAL", "CALL"]  # since Python 3.14
+    is_entering_with = opnames[-2:] == ["LOAD_SPECIAL", "CALL"]
     return is_entering_with or any(op.argval == "acquire" for op in executed[-_CALL_INSTRUCTIONS:])

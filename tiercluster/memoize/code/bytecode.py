@@ -15,7 +15,6 @@ from .digests import hash_code
 from .instructions import (
     LOADS,
     MAX_CODES,
-    RETURNS,
     STATEMENT_ENDS,
     STORES,
     Instruction,
@@ -266,7 +265,7 @@ def _find_events(
         elif instruction.name == "IMPORT_NAME":
             for imported in _parse_import(instructions, index):
                 yield Event(imported, always_runs)
-        elif instruction.name in RETURNS:
+        elif instruction.name == "RETURN_VALUE":
             may_have_returned = True
         elif instruction.is_jump:
             furthest_jump_target = max(furthest_jump_target, instruction.argument)
@@ -275,8 +274,8 @@ def _find_events(
 def _only_builds_closure(load: Instruction, closure_variables: Collection[str]) -> bool:
     """Return whether a load only passes a variable on to an inner function, without reading it.
 
-    The value of a closure variable is read with LOAD_DEREF. Since Python 3.13, LOAD_FAST is used to
-    put the variable itself into the closure of an inner function.
+    The value of a closure variable is read with LOAD_DEREF. LOAD_FAST is used to put the variable
+    itself into the closure of an inner function.
     """
     return load.name == "LOAD_FAST" and load.argument in closure_variables
 

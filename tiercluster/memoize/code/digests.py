@@ -37,7 +37,7 @@ def hash_code(
 
     ``hash_nested`` returns the hash of an inner function, lambda or comprehension.
     """
-    # Patch releases of Python 3.13 place GET_ITER differently, which must not change the hash.
+    # GET_ITER is not part of the hash. Including it would change the keys of stored results.
     instructions = [instruction for instruction in instructions if instruction.name != "GET_ITER"]
     offsets = [instruction.offset for instruction in instructions]
 

@@ -149,7 +149,7 @@ class _PathTracer:
     def __init__(self, code: CodeType, function: CodeType) -> None:
         self._function = function
         self._function_name = name_in_calls(function)
-        self._instructions = list(_with_plain_calls(instructions_of(code)))
+        self._instructions = list(instructions_of(code))
         self._calls_by_argument_index = dict(self._find_arguments())
 
     def trace(self) -> Iterator[_PathUse]:
@@ -323,19 +323,3 @@ class _PathTracer:
             call = _Call(function_name, call_index=index, has_one_argument=argument_count == 1)
             for argument in arguments:
                 yield argument.end - 1, call
-
-
-def _with_plain_calls(instructions: Iterator[Instruction]) -> Iterator[Instruction]:
-    """Merge the instructions that prepare a call before Python 3.13 into the call itself."""
-    # Each instruction records how it changes the height of the stack. The total must stay right,
-    # so the CALL takes over the changes of the instructions that are dropped before it.
-    dropped_effect = 0
-    for instruction in instructions:
-        stack_effect = instruction.stack_effect or 0
-        if instruction.name in ("PRECALL", "KW_NAMES"):
-            dropped_effect += stack_effect
-        elif instruction.name == "CALL":
-            yield instruction._replace(stack_effect=stack_effect + dropped_effect)
-            dropped_effect = 0
-        else:
-            yield instruction

@@ -15,13 +15,12 @@ _JUMP_OPCODES = frozenset((*dis.hasjrel, *dis.hasjabs))
 _NAME_OPCODES = frozenset((*dis.hasname, *dis.haslocal, *dis.hasfree))
 # The compiler chooses these by the layout of the lines, and by what else the file or cell imports.
 _IGNORED_OPS = frozenset(("NOP", "EXTENDED_ARG", "PUSH_NULL", "NOT_TAKEN"))
-_SYNONYMS = {"LOAD_METHOD": "LOAD_ATTR", "LOAD_SMALL_INT": "LOAD_CONST"}
+_SYNONYMS = {"LOAD_SMALL_INT": "LOAD_CONST"}
 _LOCAL_VARIABLE_OP = re.compile(r"(?:LOAD|STORE)_FAST(?!_AND)")
 GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
-LOADS = (*GLOBAL_LOADS, "LOAD_FAST", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF")
+LOADS = (*GLOBAL_LOADS, "LOAD_FAST", "LOAD_DEREF", "LOAD_FROM_DICT_OR_DEREF")
 STORES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_FAST", "STORE_NAME")
-RETURNS = ("RETURN_VALUE", "RETURN_CONST")
-STATEMENT_ENDS = (*STORES, *RETURNS, "STORE_ATTR", "STORE_SUBSCR", "POP_TOP", "RAISE_VARARGS")
+STATEMENT_ENDS = (*STORES, "RETURN_VALUE", "STORE_ATTR", "STORE_SUBSCR", "POP_TOP", "RAISE_VARARGS")
 
 
 class Instruction(NamedTuple):
@@ -93,7 +92,7 @@ def _normalize_instruction(
     name = _SYNONYMS.get(raw.opname, raw.opname)
     effect = dis.stack_effect(raw.opcode, raw.arg) + extra_effect
 
-    # Python 3.13 may merge two operations on local variables, as in "STORE_FAST_LOAD_FAST".
+    # The compiler may merge two operations on local variables, as in "STORE_FAST_LOAD_FAST".
     local_operations = _LOCAL_VARIABLE_OP.findall(name)
     if local_operations:
         yield from _split_local_operations(raw, local_operations, extra_effect)
@@ -102,10 +101,9 @@ def _normalize_instruction(
     elif raw.opcode in _JUMP_OPCODES:
         # The effect on the stack is unknown, since it depends on whether the jump is taken.
         yield Instruction(name, raw.argval, stack_effect=None, offset=raw.offset)
-    elif name in ("BINARY_OP", "BINARY_SUBSCR"):
-        # Treat ``x[key]`` as an operator like ``+``, as Python itself does since 3.14.
-        operator = raw.argrepr or SUBSCRIPT
-        yield Instruction("BINARY_OP", operator, effect, raw.offset)
+    elif name == "BINARY_OP":
+        # The argument is the operator's symbol, such as "+". For ``x[key]``, it is `SUBSCRIPT`.
+        yield Instruction(name, raw.argrepr, effect, raw.offset)
     else:
         yield Instruction(name, _resolve_argument(code, raw), effect, raw.offset)
 
@@ -132,7 +130,7 @@ def _split_local_operations(
 ) -> Iterator[Instruction]:
     """Yield a plain LOAD_FAST or STORE_FAST for each of the operations in one instruction.
 
-    Python 3.13 merges two such operations if they are on the same line. ``extra_effect`` is added
+    The compiler merges two such operations if they are on the same line. ``extra_effect`` is added
     to the stack effect of the first.
     """
     variables = raw.argval if len(operations) > 1 else [raw.argval]

@@ -26,9 +26,8 @@ from .instructions import (
 from .strings import indexes_of_f_string_text
 
 _NAME_LOADS = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR")
-_CALLS = ("PRECALL", "CALL")
 # These use the preceding value as a key, as a keyword's name or for a comparison.
-_KEY_CONSUMERS = ("STORE_SUBSCR", "COMPARE_OP", "BUILD_CONST_KEY_MAP", "CALL_KW")
+_KEY_CONSUMERS = ("STORE_SUBSCR", "COMPARE_OP", "CALL_KW")
 # These methods of `Path` do not read the files in a directory.
 _DIRECTORY_METHODS = ("glob", "rglob", "mkdir")
 _DIVIDE = ("BINARY_OP", "/")
@@ -214,18 +213,13 @@ class _UseClassifier:
             variable = next_instruction.argument
             return variable in used_as_whole_path
 
-        # A dict key with a slash may be a path: ``{"models/a": 0.7, "models/b": 0.3}``.
-        has_slash = isinstance(load.source, StringLiteral) and "/" in load.source.text
-        is_dict_key = next_instruction.name == "BUILD_CONST_KEY_MAP"
-        if is_dict_key and has_slash:
-            return True
         return self._may_be_whole_path(load.end)
 
     def _end_of_path(self, index: int) -> int:
         """Go from ``x`` to the instruction that completes ``ROOT / x`` or ``Path(x)``, if any."""
         while True:
             following = self._instructions[index + 1]
-            completes_join = following.name in _CALLS and index in self._join_argument_indexes
+            completes_join = following.name == "CALL" and index in self._join_argument_indexes
             if _operation_of(following) != _DIVIDE and not completes_join:
                 return index
             index += 1
@@ -312,7 +306,7 @@ def _is_passed_unchanged(following_operations: Sequence[tuple[str, Any]]) -> boo
     """
     for opname, _ in following_operations:
         if opname not in ("LOAD_FAST", "LOAD_CONST"):
-            return opname in _CALLS
+            return opname == "CALL"
     return False
 
 
@@ -425,6 +419,4 @@ def _split_arguments(instructions: Sequence[Instruction], arguments: range) -> I
     """Yield the instructions of each argument of a call; none unless all are positional."""
     call = instructions[arguments.stop]
     if call.name == "CALL":
-        has_precall = instructions[arguments.stop - 1].name == "PRECALL"
-        end = arguments.stop - 1 if has_precall else arguments.stop
-        yield from operand_spans(instructions, end, count=call.argument)
+        yield from operand_spans(instructions, arguments.stop, count=call.argument)

@@ -114,8 +114,7 @@ def _concatenation_template(
 
 def _template_term(instructions: Sequence[Instruction], parameters: Collection[str]) -> str:
     """Convert one term of a concatenation to template text, like `_template_piece`."""
-    without_precall = [instruction for instruction in instructions if instruction.name != "PRECALL"]
-    match names_and_arguments(without_precall):
+    match names_and_arguments(instructions):
         case [("LOAD_CONST", str(text))]:
             return text
         case [(_, name)] | [(_, "str"), (_, name), ("CALL", 1)] if name in parameters:

@@ -15,7 +15,7 @@ from .instructions import (
     names_and_arguments,
 )
 
-_CONTAINER_BUILDERS = ("BUILD_LIST", "BUILD_TUPLE", "BUILD_MAP", "BUILD_CONST_KEY_MAP")
+_CONTAINER_BUILDERS = ("BUILD_LIST", "BUILD_TUPLE", "BUILD_MAP")
 _APPEND_MODES = ("a", "ab", "at")
 _MAX_SELECTOR_INSTRUCTIONS = 4  # as in ``.get(key, default)``
 
@@ -283,11 +283,11 @@ class _ValueTracer:
 
 def _context_methods(instructions: Sequence[Instruction]) -> tuple[str, ...]:
     """Return the methods that are called if these two instructions begin a ``with`` statement."""
-    # Since Python 3.14, the exit method is loaded first, by its number in a table of CPython.
+    # The exit method is loaded first, by its number in a table of CPython.
     match names_and_arguments(instructions):
-        case [("BEFORE_WITH", _), _] | [("COPY", 1), ("LOAD_SPECIAL", 1)]:
+        case [("COPY", 1), ("LOAD_SPECIAL", 1)]:
             return "__enter__", "__exit__"
-        case [("BEFORE_ASYNC_WITH", _), _] | [("COPY", 1), ("LOAD_SPECIAL", 3)]:
+        case [("COPY", 1), ("LOAD_SPECIAL", 3)]:
             return "__aenter__", "__aexit__"
     return ()
 
@@ -304,10 +304,7 @@ def _parse_selectors(instructions: Sequence[Instruction], index: int) -> Iterato
         if selector is None:
             return
         yield selector
-
         index += instruction_count
-        if instructions[index - 1].name == "PRECALL":
-            index += 1  # in Python 3.11, a call takes two instructions: PRECALL and CALL
 
 
 def _parse_selector(instructions: Sequence[Instruction]) -> tuple[Selector | None, int]:
@@ -316,9 +313,9 @@ def _parse_selector(instructions: Sequence[Instruction]) -> tuple[Selector | Non
     The lookup is None if there is none, or if its key is neither a constant nor a local variable.
     """
     match names_and_arguments(instructions):
-        case [("LOAD_ATTR", "get"), key, ("PRECALL" | "CALL", 1), *_]:
+        case [("LOAD_ATTR", "get"), key, ("CALL", 1), *_]:
             return _keyed_selector(Lookup.GET, key), 3  # .get(key)
-        case [("LOAD_ATTR", "get"), key, default, ("PRECALL" | "CALL", 2)] if _is_atom(default):
+        case [("LOAD_ATTR", "get"), key, default, ("CALL", 2)] if _is_atom(default):
             return _keyed_selector(Lookup.GET, key), 4  # .get(key, default)
         case [("LOAD_ATTR", name), *_]:
             return Selector(Lookup.ATTRIBUTE, name), 1  # .name

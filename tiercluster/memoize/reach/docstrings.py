@@ -29,7 +29,7 @@ _IGNORE_DOCSTRINGS = frozenset(
         *("joblib", "tqdm", "tenacity", "backoff", "toolz", "wrapt", "tiercluster"),
     )
 )
-_NAME_LOADS = ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_NAME", "LOAD_ATTR", "LOAD_METHOD")
+_NAME_LOADS = ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_NAME", "LOAD_ATTR")
 
 
 def may_read_docstrings(package: str) -> bool:

@@ -235,10 +235,7 @@ def _is_always_called_with_defaults(loader: FunctionType, callers: Sequence[Func
 
 def _classify_uses(code: CodeType, name: str) -> Iterator[bool]:
     """Yield, for each use of a name in some code, whether it is a call without arguments."""
-    # Python 3.11 has this additional instruction before each call.
-    instructions = [step for step in instructions_of(code) if step.name != "PRECALL"]
-
-    for instruction, following in pairwise(instructions):
+    for instruction, following in pairwise(instructions_of(code)):
         if type(instruction.argument) is CodeType:
             yield from _classify_uses(instruction.argument, name)
         elif instruction.argument == name:

@@ -184,8 +184,6 @@ def _may_pass_data_to_caller(code: CodeType) -> bool:
 
 def _returns_value(previous: dis.Instruction, current: dis.Instruction) -> bool:
     """Return whether the current instruction may return something other than None."""
-    if current.opname == "RETURN_CONST":
-        return current.argval is not None
     if current.opname != "RETURN_VALUE":
         return False
     has_loaded_none = loads_literal(previous) and previous.argval is None
@@ -204,7 +202,7 @@ def _called_methods(code: CodeType) -> frozenset[str]:
     return frozenset(
         instruction.argval
         for instruction in _instructions(code)
-        if instruction.opname == "LOAD_METHOD" or "NULL|self" in instruction.argrepr
+        if "NULL|self" in instruction.argrepr
     )
 
 
