@@ -26,10 +26,11 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Annotated, cast
+from functools import cached_property
+from typing import Annotated
 
 from tiercluster.common.codec import Range, Size
 
@@ -873,28 +874,7 @@ class History:
         return is_later and not other.gives_way_to(self)
 
 
-class _CachedProperty[T]:
-    """A property that each map computes once, without a lock.
-
-    Before Python 3.12, `functools.cached_property` takes a lock, which a client's forked child may
-    inherit in the locked state.
-    """
-
-    def __init__(self, compute: Callable[[TierMap], T]) -> None:
-        self._compute = compute
-        self.__doc__ = compute.__doc__
-
-    def __get__(self, tier_map: TierMap | None, owner: type) -> T:
-        if tier_map is None:
-            return cast(T, self)
-
-        # From now on, the instance's attribute hides this descriptor.
-        value = self._compute(tier_map)
-        vars(tier_map)[self._compute.__name__] = value
-        return value
-
-
-@dataclass(frozen=True)  # no slots, for `_CachedProperty`
+@dataclass(frozen=True)  # no slots, for `cached_property`
 class TierMap:
     """The cluster's agreed record of its members, their storage tiers, and who holds which keys.
 
@@ -968,7 +948,7 @@ class TierMap:
         """Whether keys are about to move to new owners, which are still copying the entries."""
         return bool(self.old_ring)
 
-    @_CachedProperty
+    @cached_property
     def up(self) -> tuple[Member, ...]:
         return tuple([m for m in self.members if m.state is NodeState.UP])
 
@@ -994,7 +974,7 @@ class TierMap:
             return "the cluster is starting"
         return f"the cluster is starting, waiting for {listed(self.awaited, most=5)}"
 
-    @_CachedProperty
+    @cached_property
     def copies(self) -> int:
         """Return how many nodes hold each entry, including its owner.
 
@@ -1005,7 +985,7 @@ class TierMap:
             return 1
         return self.replicas
 
-    @_CachedProperty
+    @cached_property
     def may_hide_entries(self) -> bool:
         """Whether all copies of some entry may be on nodes or disks that are out of service."""
         members = [m for m in self.present if m.tier(Tier.COLD).state is not TierState.DRAINED]
@@ -1036,7 +1016,7 @@ class TierMap:
         """Whether another member may have, or have had, a copy of an entry."""
         return len(self.members) > 1
 
-    @_CachedProperty
+    @cached_property
     def is_replicating(self) -> bool:
         """Return whether any owner may have to send its writes to other nodes now."""
         if self.copies > 1:
@@ -1055,22 +1035,22 @@ class TierMap:
         has_extra_replicas = bool(self.excluded_disks or self.guests)
         return are_slots_moving or has_extra_replicas
 
-    @_CachedProperty
+    @cached_property
     def guests(self) -> tuple[tuple[str, Slots], ...]:
         """Return (member id, slots) for each member that is a guest replica."""
         return tuple([(m.id, m.guest_slots) for m in self.members if m.guest_slots])
 
-    @_CachedProperty
+    @cached_property
     def excluded_disks(self) -> frozenset[str]:
         """Return the ids of the members whose disks are excluded."""
         return frozenset([m.id for m in self.present if not m.disk_counts_as_copy])
 
-    @_CachedProperty
+    @cached_property
     def present(self) -> tuple[Member, ...]:
         """Return the members that have not been removed, whether UP or DOWN."""
         return tuple([m for m in self.members if m.state is not NodeState.LEFT])
 
-    @_CachedProperty
+    @cached_property
     def voters(self) -> tuple[Member, ...]:
         """Return the voting members, UP or not, without configured voters that never joined."""
         return tuple([m for m in self.members if m.votes])
@@ -1093,7 +1073,7 @@ class TierMap:
         """
         return member.state is NodeState.UP and member.incarnation in self.voter_change.ready
 
-    @_CachedProperty
+    @cached_property
     def raft_voters(self) -> Voters:
         """Return the ids and addresses of all voters, including those that never joined.
 
@@ -1112,7 +1092,7 @@ class TierMap:
         """The sorted ids of `raft_voters`."""
         return tuple([node for node, _ in self.raft_voters])
 
-    @_CachedProperty
+    @cached_property
     def lease_grantors(self) -> tuple[str, ...]:
         """Return the ids of the nodes, UP or not, that grant leases and report silent members.
 
@@ -1127,12 +1107,12 @@ class TierMap:
             return chosen
         return tuple([member.id for member in self.present])
 
-    @_CachedProperty
+    @cached_property
     def serving(self) -> tuple[Member, ...]:
         """Return the members that may own keys."""
         return tuple([m for m in self.members if m.serves])
 
-    @_CachedProperty
+    @cached_property
     def new_ring(self) -> RingEntries:
         """Return the hash ring that assigns keys to members once any rebalance has finished.
 
@@ -1153,7 +1133,7 @@ class TierMap:
         """The ids of the nodes among which keys are placed now."""
         return {node for node, *_ in self.ring}
 
-    @_CachedProperty
+    @cached_property
     def roles(self) -> object:
         """Return everything that decides which members hold each slot, as one opaque value.
 
@@ -1187,7 +1167,7 @@ class TierMap:
     def history(self) -> History:
         return History(self.recovery_version, self.recovery, self.version)
 
-    @_CachedProperty
+    @cached_property
     def is_on_etcd(self) -> bool:
         """Whether the map is kept in etcd: no majority of members is needed to change it."""
         return any(m.raft == ON_ETCD for m in self.members)
@@ -1281,7 +1261,7 @@ class TierMap:
         """Return the member with this id, even if it is DOWN or LEFT; None if there is none."""
         return self._by_id.get(node)
 
-    @_CachedProperty
+    @cached_property
     def _by_id(self) -> dict[str, Member]:
         return {m.id: m for m in self.members}
 

@@ -6,11 +6,11 @@ Python reports only its own writes. For native code and other processes, this ha
 from __future__ import annotations
 
 import stat
+from functools import cached_property
 from typing import Final
 
 from tiercluster.common.clock import monotonic, unix_time
 from tiercluster.common.file_stamps import stamp_of
-from tiercluster.common.lazy import lazy_property
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.platforms.files import open_for_writing
 from tiercluster.platforms.paths import os_path
@@ -99,7 +99,7 @@ class FileChanges:
             return False
         return files.is_from_future(status) and not file_hashes.is_known(status)
 
-    @lazy_property
+    @cached_property
     def added_or_removed(self) -> set[str]:
         """The paths that appeared in or vanished from a `Path` argument during the run."""
         names = [
@@ -146,7 +146,7 @@ class FileChanges:
             return False
         return stamp_of(status_then) != stamp_of(status_now)
 
-    @lazy_property
+    @cached_property
     def may_write_natively(self) -> bool:
         """Whether the code suggests that the run may write files without Python's knowledge.
 
@@ -165,7 +165,7 @@ class FileChanges:
         writer_pattern = _NATIVE_WRITER()  # matches names such as ``to_parquet`` or ``imwrite``
         return any(writer_pattern.fullmatch(word) for word in words)
 
-    @lazy_property
+    @cached_property
     def _library_output_directories(self) -> set[str]:
         """The directories in which a library wrote a file, and may have written more natively."""
         return {
@@ -174,7 +174,7 @@ class FileChanges:
             if write.caller is Caller.LIBRARY
         }
 
-    @lazy_property
+    @cached_property
     def modified_directories(self) -> set[str]:
         """The directories in or below which the run wrote a file or created a directory."""
         new_paths = (*self.written, *self._watch.created_directories)
@@ -198,6 +198,6 @@ class FileChanges:
             return False
         return (status.st_dev, status.st_ino) in self._inodes_open_for_writing
 
-    @lazy_property
+    @cached_property
     def _inodes_open_for_writing(self) -> set[tuple[int, int]]:
         return open_for_writing()

@@ -8,10 +8,10 @@ Without this, one new photo would recompute the results for all photos.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
 from itertools import dropwhile, islice
 from typing import Final
 
-from tiercluster.common.lazy import lazy_property
 from tiercluster.platforms.paths import os_path
 
 from . import named_files
@@ -170,7 +170,7 @@ class FileChoices:
         """Return whether the run opened this file, or a file below this directory."""
         return self._watch.absolute(name) in self._opened_and_parents
 
-    @lazy_property
+    @cached_property
     def _choices_by_folder(self) -> dict[str, dict[str, list[str]]]:
         """The files that the run chose, by the path of each folder above them and by file type.
 
@@ -201,22 +201,22 @@ class FileChoices:
             chosen_paths = dropwhile(self._strings.is_hard_coded, chosen_paths)
         return [self._changes.real_paths[os_path.dirname(path)] for path in chosen_paths]
 
-    @lazy_property
+    @cached_property
     def _written_names(self) -> list[str]:
         return [write.name for write in self._changes.written.values()]
 
-    @lazy_property
+    @cached_property
     def _opened(self) -> list[str]:
         """The names of the files that Python has read, or that the key covers."""
         read_names = [read.name for read in self._changes.read.values() if read.status]
         return [name for name in (*read_names, *self._files_in_key) if os_path.isfile(name)]
 
-    @lazy_property
+    @cached_property
     def _opened_and_parents(self) -> set[str]:
         absolute_names = map(self._watch.absolute, self._opened)
         return {path for name in absolute_names for path in path_and_parents(name)}
 
-    @lazy_property
+    @cached_property
     def _opened_choices(self) -> list[str]:
         """The opened files, except those that were only previewed before others read them."""
         if self._watch.has_workers:
@@ -226,7 +226,7 @@ class FileChoices:
     def _is_only_previewed(self, name: str) -> bool:
         return self._watch.absolute(name) in self._previewed_files
 
-    @lazy_property
+    @cached_property
     def _previewed_files(self) -> set[str]:
         """The files that the function seems to have opened only as a sample of their folder.
 

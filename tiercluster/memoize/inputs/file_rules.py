@@ -19,13 +19,12 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, cached_property
 from glob import has_magic
 from types import FunctionType, ModuleType, NoneType
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.file_stamps import TICK_NS
-from tiercluster.common.lazy import lazy_property
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.origins import is_in_library
@@ -265,7 +264,7 @@ class FileRules:
         was_used = self._choices.is_opened(name) or path in self.changes.modified_directories
         return not (was_used or self.changes.is_output(path))
 
-    @lazy_property
+    @cached_property
     def _choices(self) -> FileChoices:
         return FileChoices(
             self._watch,
@@ -381,7 +380,7 @@ class FileRules:
             return
         self.files.setdefault(path, file)
 
-    @lazy_property
+    @cached_property
     def _secret_filter(self) -> SecretFilter:
         return SecretFilter(self._strings)
 
@@ -465,7 +464,7 @@ class FileRules:
             if not is_remote(text) and has_common_suffix(text):
                 yield text
 
-    @lazy_property
+    @cached_property
     def _missing_named_files(self) -> dict[str, str]:
         """The call's paths, and its missing names that are safe to store, by absolute name."""
         names = [*self._strings.find_missing(self._is_clearly_file_name), *self._strings.paths]
@@ -478,7 +477,7 @@ class FileRules:
             return True
         return is_clearly_path(text)
 
-    @lazy_property
+    @cached_property
     def _catches_read_errors(self) -> bool:
         return any(map(_READ_ERROR().fullmatch, self._strings.identifiers))
 

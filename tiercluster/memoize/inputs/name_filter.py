@@ -10,10 +10,9 @@ from __future__ import annotations
 import re
 import string
 from collections.abc import Iterable
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Final
 
-from tiercluster.common.lazy import lazy_property
 from tiercluster.platforms.paths import IS_WINDOWS, os_path
 
 from .folders import lowercase_names_in
@@ -37,7 +36,7 @@ class NameFilter:
     def __init__(self, directories: Iterable[str]) -> None:
         self._directories = directories
 
-    @lazy_property
+    @cached_property
     def listings(self) -> tuple[frozenset[str] | None, ...]:
         """The names in each directory. Two filters accept the same text if these are equal."""
         directories = (*self._directories, "/", os_path.expanduser("~"))
@@ -55,7 +54,7 @@ class NameFilter:
             return set()
         return {text for text in texts if self.accepts(_encode(text))}
 
-    @lazy_property
+    @cached_property
     def _clues(self) -> frozenset[bytes] | None:
         """The clues of all the directories, or None if one of them cannot be listed in full."""
         listings = [names for names in self.listings if names is not None]

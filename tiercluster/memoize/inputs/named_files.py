@@ -12,12 +12,12 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import islice, product
 from pathlib import PurePath
 from types import CodeType
 from typing import Any, Final, NamedTuple
 
-from tiercluster.common.lazy import lazy_property
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS, may_name_file
@@ -340,11 +340,11 @@ class CallStrings:
                 mentions.append(Mention(variable or "", is_literal=False))
         return mentions
 
-    @lazy_property
+    @cached_property
     def _is_only_passed_to_readers(self) -> dict[Mention, bool]:
         return find_mentions_passed_to_readers(self.code_objects)
 
-    @lazy_property
+    @cached_property
     def _literals_by_base_name(self) -> dict[str, list[str]]:
         literals = defaultdict[str, list[str]](list)
         for mention in self._is_only_passed_to_readers:
@@ -375,24 +375,24 @@ class CallStrings:
                 patterns.append(pattern)
         return max(patterns, key=len)
 
-    @lazy_property
+    @cached_property
     def _argument_base_names(self) -> set[str]:
         return set(map(_base_name, self.argument_strings))
 
-    @lazy_property
+    @cached_property
     def _code_base_names(self) -> set[str]:
         return set(map(_base_name, self.code_strings))
 
-    @lazy_property
+    @cached_property
     def _base_names_in_containers(self) -> set[str]:
         return {_base_name(text) for holder, text, _ in self.variable_strings if not holder}
 
-    @lazy_property
+    @cached_property
     def _hard_coded_segments(self) -> set[str]:
         segments = {segment for text in self.code_strings for segment in text.split("/")}
         return segments - self._argument_base_names
 
-    @lazy_property
+    @cached_property
     def _argument_stems(self) -> set[str]:
         """The parts of the arguments that may reappear in the name of an output file."""
         texts = sorted(self.argument_strings)[:MAX_SEARCHED]
@@ -401,11 +401,11 @@ class CallStrings:
         stems.discard("")
         return stems
 
-    @lazy_property
+    @cached_property
     def _directory_prefixes(self) -> tuple[str, ...]:
         return tuple(f"{os_path.abspath(directory)}/" for directory in self._data_directories)
 
-    @lazy_property
+    @cached_property
     def _template_prefixes(self) -> tuple[str, ...]:
         """The absolute directories with which the code's f-strings and glob patterns begin.
 
@@ -426,12 +426,12 @@ class CallStrings:
 
     # --- the directories in which a name may lie ------------------------------------------------
 
-    @lazy_property
+    @cached_property
     def named_directories(self) -> list[str]:
         """The existing directories that the call names, or can build from several strings."""
         return self.search_directories[1:]
 
-    @lazy_property
+    @cached_property
     def search_directories(self) -> list[str]:
         """The directories in which to look for the file names in the code and arguments.
 
@@ -503,13 +503,13 @@ class CallStrings:
 
         return sorted(filter(_may_be_directory, texts), key=sort_key)
 
-    @lazy_property
+    @cached_property
     def _top_level_arguments(self) -> set[str]:
         """The strings that are arguments themselves, rather than parts of an argument."""
         texts = {slashed(text_of(value)) for value in self.arguments.values()}
         return texts & self.argument_strings
 
-    @lazy_property
+    @cached_property
     def _data_directories(self) -> list[str]:
         """The named directories, without general ones like the project unless passed as a Path."""
         if not self.named_directories:
@@ -521,13 +521,13 @@ class CallStrings:
             if directory in path_arguments or is_specific_path(directory)
         ]
 
-    @lazy_property
+    @cached_property
     def uses_home_directory(self) -> bool:
         """Whether the call refers to the user's home, by ``~``, ``Path.home()`` or ``$HOME``."""
         has_tilde = any(text.startswith("~") for text in self.all_strings)
         return has_tilde or "home" in self.identifiers or "HOME" in self.all_strings
 
-    @lazy_property
+    @cached_property
     def _home_and_parents(self) -> list[str]:
         """The user's home and the parents of the call's paths, if the code refers to those."""
         directories = []
@@ -610,12 +610,12 @@ class CallStrings:
         roles = [use.role for use in uses if with_paths or not use.is_path]
         return max(roles, default=Role.PARTIAL)
 
-    @lazy_property
+    @cached_property
     def _plain_argument_strings(self) -> set[str]:
         """The ``argument_strings`` without `pathlib`'s paths."""
         return {text for value in self.argument_values for text in plain_strings_in(value)}
 
-    @lazy_property
+    @cached_property
     def _uses_by_name(self) -> dict[str, set[_StringUse]]:
         """How the code uses each string that may name a folder: as a whole path, or as a part.
 
@@ -662,14 +662,14 @@ class CallStrings:
                 if any(os_path.exists(path) for path in in_named_directories):
                     yield parameter
 
-    @lazy_property
+    @cached_property
     def _strings_in_arguments(self) -> set[VariableString]:
         strings = set[VariableString]()
         for parameter, value in self.arguments.items():
             strings |= variable_strings_in(parameter, value)
         return strings
 
-    @lazy_property
+    @cached_property
     def _names_in_unread_attributes(self) -> set[str]:
         """The file and folder names that occur only in attributes which the code never reads.
 
@@ -711,7 +711,7 @@ class CallStrings:
 
     # --- the names that the code may build ------------------------------------------------------
 
-    @lazy_property
+    @cached_property
     def _complete_names(self) -> list[str]:
         """The possible file names in the code and the arguments that have no unknown parts."""
         names = {text for text in self._code_names if "{}" not in text and "*" not in text}
@@ -720,7 +720,7 @@ class CallStrings:
                 names.add(text)
         return sorted(names)
 
-    @lazy_property
+    @cached_property
     def _code_names(self) -> list[str]:
         """The possible file names in the code, with ``{}`` for each part that is not known."""
         names = set[str]()

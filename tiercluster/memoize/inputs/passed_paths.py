@@ -18,9 +18,9 @@ Passed paths also reveal folders that the call does not name, such as one from a
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Any, Final
 
-from tiercluster.common.lazy import lazy_property
 from tiercluster.platforms.paths import os_path
 
 from .files import is_specific_path
@@ -117,7 +117,7 @@ class PassedPaths:
         )
         return sorted(names.difference(self.in_named_folders))
 
-    @lazy_property
+    @cached_property
     def in_named_folders(self) -> list[str]:
         """The passed paths in the named folders. One that is missing may be a glob or a prefix."""
         is_in_named_folder = self._strings.directory_above
@@ -125,7 +125,7 @@ class PassedPaths:
             name for path, name in self._spelling_by_passed_path.items() if is_in_named_folder(path)
         )
 
-    @lazy_property
+    @cached_property
     def _has_seen_all_paths(self) -> bool:
         """Whether we have seen every path that the function may have handed to native code.
 
@@ -151,11 +151,11 @@ class PassedPaths:
         missing = [name for name in self.in_named_folders if not os_path.exists(name)]
         return len(missing) <= MAX_MISSING_PATHS
 
-    @lazy_property
+    @cached_property
     def _may_read_natively(self) -> bool:
         return may_read_unseen(self._watch, self._strings)
 
-    @lazy_property
+    @cached_property
     def _spelling_by_passed_path(self) -> dict[str, str]:
         """The paths that the function may have passed to native code, each with its spelling.
 
@@ -187,7 +187,7 @@ class PassedPaths:
             if caller is Caller.LIBRARY or spelling in returned
         ]
 
-    @lazy_property
+    @cached_property
     def _used_paths(self) -> set[str]:
         """The absolute names of all paths that the run was seen to use in any way."""
         watch = self._watch

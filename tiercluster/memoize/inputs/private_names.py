@@ -7,10 +7,10 @@ code has merely tried as a path.
 from __future__ import annotations
 
 import os
+from functools import cached_property
 from itertools import islice
 from typing import Final
 
-from tiercluster.common.lazy import lazy_property
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.platforms.paths import os_path
@@ -51,7 +51,7 @@ class SecretFilter:
 
         return any(_contains_secret(missing_part, secret) for secret in self._known_secrets)
 
-    @lazy_property
+    @cached_property
     def _credential_lookalikes(self) -> tuple[str, ...]:
         """The call's strings that look like credentials, normalized as if they were paths."""
         return tuple(
@@ -60,7 +60,7 @@ class SecretFilter:
             if environment.may_be_credential(text) and not is_clearly_path(text)
         )
 
-    @lazy_property
+    @cached_property
     def _known_secrets(self) -> set[str]:
         """The values of the arguments and environment variables with names such as ``api_key``."""
         named_values = [*self._strings.arguments.items(), *os.environ.items()]

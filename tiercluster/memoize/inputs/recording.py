@@ -11,11 +11,11 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from io import IOBase
 from types import BuiltinFunctionType, CodeType
 from typing import Any, NamedTuple
 
-from tiercluster.common.lazy import lazy_property
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.digests import digest_of
@@ -305,7 +305,7 @@ class Recording:
             )
         return inputs
 
-    @lazy_property
+    @cached_property
     def _relocator(self) -> Relocator:
         return Relocator(self._watch, self._strings, self._checker)
 
@@ -529,7 +529,7 @@ class Recording:
         states = [environment.settings_digest(current), environment.settings_digest(original)]
         return _make_input(Kind.SETTINGS, name="", states=states)
 
-    @lazy_property
+    @cached_property
     def _variables(self) -> dict[str, str | None]:
         """The values of the environment variables that the result depends on.
 

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from functools import cached_property
 from os import pardir
 from typing import NamedTuple
 
-from tiercluster.common.lazy import lazy_property
 from tiercluster.memoize.code.projects import user_home_prefixes
 from tiercluster.platforms.paths import HOME_VARIABLE, os_path
 
@@ -102,7 +102,7 @@ class Relocator:
                 return path[len(prefix) :]
         return None
 
-    @lazy_property
+    @cached_property
     def uses_home(self) -> bool:
         """Whether the call has the means to build a path from the user's home directory."""
         if HOME_VARIABLE in self._watch.variables or self._strings.uses_home_directory:
@@ -110,7 +110,7 @@ class Relocator:
         # A path in the project was probably built from ``__file__``, even if it is in the home.
         return self.holds_home_itself or bool(self._paths_in_home - self._paths_in_project)
 
-    @lazy_property
+    @cached_property
     def holds_home_itself(self) -> bool:
         """Whether a variable or argument is the home directory itself, not a path below it."""
         return any(self._relative_to_home(path) == "" for path in self._paths_in_home)
@@ -188,7 +188,7 @@ class Relocator:
                 return Location(root, path[len(prefix) :])
         return Location(Root.NONE, path)
 
-    @lazy_property
+    @cached_property
     def _root_prefixes(self) -> list[tuple[Root, str]]:
         """The directories that paths may be relative to, with final slashes, best first."""
         prefixes = []
@@ -199,24 +199,24 @@ class Relocator:
         prefixes += [(Root.HOME, prefix) for prefix in self._home_prefixes]
         return prefixes
 
-    @lazy_property
+    @cached_property
     def _paths_in_project(self) -> set[str]:
         if not self._project:
             return set()
         return {path for path in self._strings.paths if f"{path}/".startswith(self._project)}
 
-    @lazy_property
+    @cached_property
     def _paths_in_home(self) -> set[str]:
         return {path for path in self._strings.paths if self._relative_to_home(path) is not None}
 
-    @lazy_property
+    @cached_property
     def _knows_project_path(self) -> bool:
         """Whether the code has an absolute path in the project to build others from."""
         if self._paths_in_project:
             return True
         return not ABSOLUTE_PATH_FUNCTIONS.isdisjoint(self._strings.identifiers)
 
-    @lazy_property
+    @cached_property
     def _hard_coded_prefixes(self) -> tuple[str, ...]:
         """The fixed beginnings of the absolute paths that the code or the arguments spell out.
 
@@ -237,13 +237,13 @@ class Relocator:
                     prefixes.append(fixed_part)
         return tuple(prefixes)
 
-    @lazy_property
+    @cached_property
     def _first_segments(self) -> set[str]:
         """The names with which the call's relative paths begin."""
         texts = (*self._strings.all_strings, *self._strings.paths)
         first_segments = {os_path.normpath(text).partition("/")[0] for text in texts}
         return first_segments - {"", pardir}
 
-    @lazy_property
+    @cached_property
     def _all_segments(self) -> set[str]:
         return {segment for text in self._strings.all_strings for segment in text.split("/")}
