@@ -11,7 +11,7 @@ from enum import CONFORM, Flag, IntFlag
 from functools import cached_property
 from ipaddress import IPv4Interface, IPv4Network, ip_address
 from itertools import product
-from pathlib import Path, PosixPath
+from pathlib import Path
 from random import Random
 from types import ModuleType
 from typing import Any
@@ -220,11 +220,6 @@ def test_a_url_that_would_come_back_changed_is_not_written() -> None:
     assert_unwritten(MaskedUrl("https://user:secret@example.org/"), "store it as a string")
     vars(with_path)["label"] = "mine"
     assert_unwritten(with_path, "has attributes")
-
-
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="pathlib was rewritten in 3.12")
-def test_a_path_that_pathlib_has_not_normalized_is_not_written() -> None:
-    assert_unwritten(PosixPath("a/..b").with_suffix(""), "store it as a string")
 
 
 @pytest.mark.parametrize("kind", [IPv4Network, IPv4Interface])

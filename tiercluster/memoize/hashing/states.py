@@ -21,7 +21,6 @@ from datetime import datetime, time
 from decimal import Decimal
 from enum import Enum
 from functools import WRAPPER_ASSIGNMENTS, lru_cache, partial
-from ipaddress import IPv6Address
 from itertools import repeat
 from operator import contains
 from pathlib import PurePath
@@ -434,8 +433,6 @@ def _is_pickle_data(part: Any) -> bool:
 
 def reducer_of(cls: type) -> Callable[[Any], Any] | None:
     """Return the function that takes the place of a class's own pickling methods, if any."""
-    if cls is IPv6Address:  # Python 3.11.2 would drop the zone of fe80::1%eth0
-        return lambda address: (type(address), (str(address),))
     return copyreg.dispatch_table.get(cls)
 
 

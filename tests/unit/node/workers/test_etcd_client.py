@@ -68,7 +68,7 @@ def test_an_error_names_the_reason_that_etcd_gave(server: HTTPServer, text: str)
 
 
 @pytest.fixture
-def secrets(server: HTTPServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def secrets(server: HTTPServer, tmp_path: Path) -> Path:
     """Trusts a CA as `openssl req -x509` makes it, which has signed the server's certificate."""
     certify(tmp_path, "authority")
     (tmp_path / "tls.crt").rename(tmp_path / "ca.crt")
@@ -82,16 +82,6 @@ def secrets(server: HTTPServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "e1.crt", tmp_path / "e1.key")
     server.socket = context.wrap_socket(server.socket, server_side=True)
-
-    # Give older versions of Python the default of 3.13.
-    create_default_context = ssl.create_default_context
-
-    def create_strict_context(cafile: Path) -> ssl.SSLContext:
-        strict_context = create_default_context(cafile=cafile)
-        strict_context.verify_flags |= ssl.VERIFY_X509_STRICT
-        return strict_context
-
-    monkeypatch.setattr(ssl, "create_default_context", create_strict_context)
     return tmp_path
 
 
