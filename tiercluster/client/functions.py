@@ -75,7 +75,7 @@ class _Unrelated:
 
 
 class _ClassMethod[**P, T](Protocol):
-    """For type checkers: a cached class method, whose helpers take the class since Python 3.13."""
+    """For type checkers: a cached class method, whose helpers take the class as an argument."""
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     def __getattr__(self, name: str) -> Any: ...
@@ -166,7 +166,7 @@ def _declare_as_class_variable(model: type, name: str, method: object) -> None:
     method, and remove a private one from the class, so that a base class's method runs instead.
     """
     setattr(model, name, method)  # older versions of pydantic have removed it already
-    with suppress(NameError):  # since Python 3.14, this evaluates forward references
+    with suppress(NameError):  # this evaluates forward references
         model.__annotations__.setdefault(name, ClassVar)
 
 

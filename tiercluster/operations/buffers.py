@@ -62,7 +62,7 @@ def _safe_getbuffer(buffer: BytesIO) -> memoryview:
     """Return a view like `BytesIO.getbuffer`, whose slices may safely stay in a traceback."""
     # Wrap the view in a ctypes array, whose finalizer keeps the BytesIO reachable until all slices
     # are gone. Otherwise the garbage collector could find the BytesIO and a view of it in an
-    # error's reference cycle, at which CPython 3.12.1 crashes, and 3.13 prints a BufferError.
+    # error's reference cycle, and CPython would print a BufferError.
     direct_view = buffer.getbuffer()
     array = (ctypes.c_char * len(direct_view)).from_buffer(direct_view)
     weakref.finalize(array, direct_view.release)

@@ -60,7 +60,7 @@ def host_name() -> str:
 def system_and_processor() -> str:
     """Return the kind of operating system and of processor, such as "darwin arm64"."""
     if sys.platform == "win32":
-        return f"win32 {sys.winver}"  # such as "3.13-arm64"; `platform.machine` would query WMI
+        return f"win32 {sys.winver}"  # such as "3.14-arm64"; `platform.machine` would query WMI
     return f"{sys.platform} {platform.machine()}"
 
 

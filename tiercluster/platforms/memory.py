@@ -69,8 +69,8 @@ def map_file(fd: int, size_bytes: int, is_writable: bool) -> tuple[memoryview, b
         access = mmap.ACCESS_COPY if is_writable else mmap.ACCESS_READ
         return memoryview(mmap.mmap(fd, size_bytes, access=access)), False, False
 
-    # Before Python 3.13 `mmap.mmap` keeps a descriptor, so a program that held a thousand results
-    # could open no more files. Hence the C library's function.
+    # Use the C library's function, because the calls below need the address of the mapping, which
+    # `mmap.mmap` does not reveal if it is read-only. No descriptor stays open for the mapping.
     libc = _libc()
     protection = mmap.PROT_READ | (mmap.PROT_WRITE if is_writable else 0)
     address = libc.mmap(None, size_bytes, protection, mmap.MAP_PRIVATE, fd, 0)

@@ -47,7 +47,7 @@ def split(path: str) -> tuple[str, str]:
 
 
 def isabs(path: str) -> bool:
-    """Return whether the path begins at a root. Unlike in Python 3.13, it needs no drive."""
+    """Return whether the path begins at a root. Unlike `ntpath.isabs`, this needs no drive."""
     return slashed(path).startswith("/") or ntpath.isabs(path)
 
 

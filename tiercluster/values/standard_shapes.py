@@ -148,8 +148,8 @@ def _lost_attributes_error(item: Any) -> TypeError:
 def _to_exact_text(item: Any) -> str:
     """Return an object as text, after checking that its class restores it from that text.
 
-    That can fail. For example, pathlib normalizes some paths only when it parses them, and a URL of
-    pydantic may exceed its length limit once it is escaped, or depend on the options of its field.
+    That can fail. For example, a URL of pydantic may exceed its length limit once it is escaped, or
+    depend on the options of its field.
 
     Raises:
         ValueError: The text gives a different object.

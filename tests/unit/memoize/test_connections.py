@@ -44,7 +44,7 @@ class Sessions:
 LIBRARY = {"driver.py": DRIVER, "driver.dist-info/RECORD": "driver.py,,"}
 
 
-# The connection is closed at once, or Python 3.13 and newer would warn of it in some later test.
+# The connection is closed at once, or Python would warn of it in some later test.
 CONNECT = """
     def connect():
         connection = sqlite3.connect(":memory:")

@@ -172,7 +172,7 @@ def test_a_class_method_without_its_class_is_refused(
     cached = cache.cached(vars(owner)["load"].__func__)
     monkeypatch.setattr(owner, "load", classmethod(cached))
     assert owner.load(1) == 1
-    # Since Python 3.13, these are what `owner.load.invalidate` and the like give.
+    # These are what `owner.load.invalidate` and the like give.
     for method in cached.invalidate, cached.refresh, cached.explain, cached.key_for:
         with pytest.raises(TypeError, match=rf"load.invalidate\({owner.__name__}, "):
             method(1)

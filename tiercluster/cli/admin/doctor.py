@@ -195,7 +195,7 @@ def _diagnose_directory(directory: Path, setting: str) -> Diagnosis:
     flag = f"--{setting.replace('_', '-')}"
     try:
         with suppress(FileNotFoundError, NotADirectoryError):
-            directory.stat()  # since Python 3.14, `exists` hides all other errors too
+            directory.stat()  # `exists` would hide all other errors too
 
         # The directory may not have been created yet, so test its nearest existing parent.
         existing = next(

@@ -121,7 +121,7 @@ class Status(IntEnum):
     PROCEED = 16  # not applied: the room that the request has asked for is reserved (see `Slow`)
 
 
-OK = Status.OK  # for the data path: on Python 3.11 the lookup of a member costs more than a call
+OK = Status.OK  # for the data path: a global is faster to look up than a member of an enum
 
 
 _CAS = int(Mode.CAS)  # avoids a slow enum lookup, like OK

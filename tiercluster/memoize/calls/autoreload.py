@@ -35,7 +35,7 @@ def add_rules() -> None:
 def _unbound(function: Any) -> Any:
     """Return the function of a bound method, and any other object as it is.
 
-    Since Python 3.13, `classmethod` binds a cached function as an ordinary method.
+    `classmethod` binds a cached function as an ordinary method.
     """
     return function.__func__ if type(function) is MethodType else function
 

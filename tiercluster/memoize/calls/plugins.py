@@ -182,7 +182,6 @@ def _strings_held_by_loader(frame: FrameType) -> list[str]:
     frames = [outer_frame for outer_frame, _ in islice(walk_stack(frame), 3)]
     loader = frames[-1]
     if is_user_frame(loader):
-        # Before Python 3.13, reading a frame's variables alters `locals()` and keeps them alive.
         return []
 
     variables = loader.f_locals

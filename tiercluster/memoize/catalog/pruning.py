@@ -113,7 +113,7 @@ class Pruning:
 def _superseded_versions(last_uses: Mapping[str, float], current: str | None) -> list[str]:
     """Return the versions of a function's code that a newer version has replaced.
 
-    Each release of Python has its own versions, so one for 3.12 does not replace one for 3.11.
+    Each release of Python has its own versions, so one for 3.15 does not replace one for 3.14.
 
     Args:
         last_uses: The time at which each version was last used.

@@ -23,7 +23,7 @@ def version_of(digest: bytes) -> str:
 
 
 def python_release_of(version: str) -> str | None:
-    """Return the Python release in a code version, such as ``3.11``; None for a custom key."""
+    """Return the Python release in a code version, such as ``3.14``; None for a custom key."""
     match = re.match("0([0-9])([0-9]{2})", version)
     if match is None:
         return None

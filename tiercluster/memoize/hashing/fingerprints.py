@@ -1720,7 +1720,7 @@ def _extra_path_attributes(path: PurePath) -> dict[str, Any]:
     # pathlib's own attributes are only caches.
     extra = {name: value for name, value in attributes(path).items() if not hasattr(Path, name)}
 
-    # In Python 3.11, some paths with different parts have the same text.
+    # The text of a subclass may not determine its parts, for example if it overrides `__str__`.
     pure_class = PureWindowsPath if isinstance(path, PureWindowsPath) else PurePath
     reparsed = pure_class(str(path))
     if (path.drive, path.parts) != (reparsed.drive, reparsed.parts):

@@ -58,7 +58,7 @@ def _definition_structure(hint: Any, enclosing_ids: tuple[int, ...]) -> tuple[An
     defining = [
         (name, getattr(hint, name))
         for name in _DEFINING_ATTRIBUTES[type_name]
-        if hasattr(hint, name)  # some exist only in newer versions of Python
+        if hasattr(hint, name)  # evaluating a lazy bound or value may raise AttributeError
     ]
     structure = type_structure(defining, (*enclosing_ids, id(hint)))
     return (type_name, module_of(hint), repr(hint), structure)

@@ -452,7 +452,7 @@ def _program_name(words: list[str]) -> str:
     """Return the name by which users know a command: "sort" for ``/bin/sh -c 'sort a.txt'``."""
     is_shell_command = words[:2] == ["/bin/sh", "-c"] and len(words) > 2
     name = os_path.basename(words[2] if is_shell_command else words[0])
-    # The interpreter's name differs between machines, as in "python3.12" or "python.exe".
+    # The interpreter's name differs between machines, as in "python3.14" or "python.exe".
     return "python" if name.startswith("python") else name
 
 

@@ -56,8 +56,8 @@ def is_generator(function: Callable[..., Any]) -> bool:
 def require_class(cached: Any, args: Sequence[Any]) -> None:
     """Check that the arguments of a cached class method begin with its class.
 
-    Since Python 3.13, ``Model.load(1)`` is given the class, but ``Model.load.invalidate(1)`` is
-    not. Without this check, it would look for the result of a call that was never made.
+    ``Model.load(1)`` is given the class, but ``Model.load.invalidate(1)`` is not. Without this
+    check, it would look for the result of a call that was never made.
 
     Raises:
         TypeError: The class is missing.

@@ -190,7 +190,7 @@ def _is_decorator_object(member: Any) -> bool:
 
 
 def annotations_of(definition: Any) -> dict[str, Any]:
-    """Return the annotations, or an empty dict if their evaluation (lazy since 3.14) fails."""
+    """Return the annotations, or an empty dict if their lazy evaluation fails."""
     try:
         return inspect.get_annotations(definition)
     except NameError, TypeError, ValueError:

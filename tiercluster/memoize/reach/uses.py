@@ -31,7 +31,7 @@ _READ_ONLY_METHODS = ("get", "items", "keys", "values", "copy", "index", "count"
 _METADATA_ATTRIBUTES = ("__name__", "__qualname__", "__module__", "__doc__", "__class__")
 _PLAIN_DATA_MODULES = ("builtins", "types", "argparse")
 _POOL_CLASSES = ("multiprocessing.pool:Pool", "concurrent.futures._base:Executor")
-_WORKER_CONTEXT = "_create_worker_context"  # since Python 3.14, a closure holds the initializer
+_WORKER_CONTEXT = "_create_worker_context"  # a thread pool's closure over its initializer
 _EVALUATING_BUILTINS = ("globals", "eval", "exec")
 _FRAME_ATTRIBUTES = frozenset(("f_locals", "f_globals", "__globals__", "__closure__"))
 _IMPORTING_NAMES = frozenset(
@@ -143,7 +143,7 @@ def input_attributes_of(value: Any, use: Use) -> list[str]:
         if static_attribute(value, (_WORKER_CONTEXT,)) is MISSING:
             names += ["_initializer", "_initargs"]
         else:
-            names.append(_WORKER_CONTEXT)  # since Python 3.14, this holds the other two
+            names.append(_WORKER_CONTEXT)  # this holds the other two
     return names
 
 

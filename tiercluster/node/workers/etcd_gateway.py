@@ -103,7 +103,7 @@ def _load_tls_context(directory: Path) -> ssl.SSLContext | None:
 
     try:
         context = ssl.create_default_context(cafile=authority)
-        # Python 3.13 began to refuse a CA without a key usage, which `openssl req -x509` creates
+        # Strict checking refuses a CA without a key usage, which `openssl req -x509` creates
         # and etcd accepts. The chain, the dates and the host name are still checked.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if certificate.exists():
