@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import UTC, date, datetime
 from fractions import Fraction
 from functools import partial
-from itertools import islice
+from itertools import batched, islice
 from typing import Any, Final
 from uuid import UUID
 
@@ -250,8 +250,7 @@ class _Converter:
         # The components of many objects may take as much memory as the objects themselves. So work
         # in batches, and check the free memory between them.
         converted: list[Any] = []
-        remaining = iter(items)
-        while batch := list(islice(remaining, MAX_UNCHECKED_ITEMS)):
+        for batch in batched(items, MAX_UNCHECKED_ITEMS, strict=False):
             is_first_batch = not converted
             if not is_first_batch:
                 require_memory(MIN_CHECKED_BYTES)

@@ -21,8 +21,9 @@ values have their own reconciler, `store/parts/replicator.py`.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
+from itertools import batched
 from math import inf
 
 from tiercluster.cluster.protocol.messages import (
@@ -68,12 +69,6 @@ from .sender import ReplicationSender
 def _number_of_row(row_id: int) -> int:
     """Return the serial number in a row's id. Rows that were written later have higher numbers."""
     return row_id & ROW_MASK
-
-
-def _in_batches(keys: list[bytes]) -> Iterator[tuple[bytes, ...]]:
-    """Split keys into batches that each fit in one message."""
-    for start in range(0, len(keys), MAX_OFFERED_ROWS):
-        yield tuple(keys[start : start + MAX_OFFERED_ROWS])
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -257,7 +252,7 @@ class Reconciler(Job):
         worth_by_key = self._add_to_hit_counts(keys_and_slots, read_counts)
 
         for node, keys in self._group_by_other_holder(keys_and_slots).items():
-            for batch in _in_batches(keys):
+            for batch in batched(keys, MAX_OFFERED_ROWS, strict=False):
                 worths = tuple([worth_by_key[key] for key in batch])
                 self._notify(node, Kind.NOTE_READS, NoteReads(self.view.node, batch, worths))
 
@@ -392,7 +387,7 @@ class Reconciler(Job):
         too.
         """
         limit_bytes, is_short = disk_state
-        for batch in _in_batches(keys):
+        for batch in batched(keys, MAX_OFFERED_ROWS, strict=False):
             self._notify(node, Kind.ROWS_EVICTED, RowsEvicted(batch, limit_bytes, is_short))
 
     def _handle_evictions(self, report: RowsEvicted, now: float) -> None:
