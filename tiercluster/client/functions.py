@@ -135,6 +135,17 @@ class _SignatureDescriptor:
         vars(cached)["__signature__"] = signature
 
 
+class _AnnotationsDescriptor:
+    """The ``__annotations__`` of a cached function, unless others were assigned to it.
+
+    `functools.update_wrapper` does not copy them, because they may name classes that are defined
+    later. Without this descriptor, Python would find the annotations of the wrapper's class.
+    """
+
+    def __get__(self, cached: _CachedBase | None, owner: type) -> Any:
+        return {} if cached is None else cached.__wrapped__.__annotations__
+
+
 def _forwarding_property(name: str) -> Any:
     """Return a property that forwards an attribute such as ``__code__`` to the wrapped function."""
 
@@ -248,6 +259,7 @@ class _CachedBase(Tracked):
                 label_script_class(owner)
 
     __signature__ = _SignatureDescriptor()
+    __annotations__ = _AnnotationsDescriptor()
     __code__ = _forwarding_property("__code__")
     __closure__ = _forwarding_property("__closure__")
     __defaults__ = _forwarding_property("__defaults__")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, get_type_hints
 
 import pydantic
 import pytest
@@ -73,3 +73,13 @@ def test_a_notebook_shows_a_client_and_a_function_without_asking_a_node() -> Non
     assert all(text in cache._repr_html_() for text in ("a:1", "&lt;shop&gt;", "cbor", "hits"))
     assert all(text in cached._repr_html_() for text in ("plain(x, y, z)", "60", "ignore", "a:1"))
     assert cache.stats().calls == 0
+
+
+def test_a_cached_function_has_the_annotations_of_the_original() -> None:
+    cached = Client("a:1").cached(plain)
+    assert get_type_hints(cached) == {"x": int, "y": int, "z": int, "return": int}
+
+    cached.__annotations__ = {"x": float}
+    assert get_type_hints(cached) == {"x": float}
+    assert get_type_hints(plain)["x"] is int
+    assert inspect.get_annotations(CachedFunction) == {}
