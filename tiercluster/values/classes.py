@@ -292,7 +292,7 @@ def derives_from(cls: type, name: str) -> bool:
 # --- Native state ---------------------------------------------------------------------------------
 
 
-@lru_cache(MAX_CLASSES)
+@lru_cache(MAX_CLASSES, typed=True)  # so that it does not call the ``__eq__`` of a metaclass
 def native_base(cls: type) -> type:
     """Return the class or its nearest base that is not known to be written in Python.
 
@@ -346,10 +346,20 @@ def _count_added_pointers(cls: type, base: type) -> int:
 # --- Reading attributes ---------------------------------------------------------------------------
 
 
+def has_instance_dict(cls: type) -> bool:
+    """Return whether `vars` works on this class's instances.
+
+    Some classes that are written in C, such as `asyncio.Future`, have a dict but do not show it.
+    """
+    if not cls.__dictoffset__:
+        return False
+    return "__dict__" in vars(cls) or any("__dict__" in vars(base) for base in cls.__mro__)
+
+
 def attributes(item: Any) -> dict[str, Any]:
     """Return a new dict of the object's attributes, from its ``__dict__`` and its slots."""
     cls: type = type(item)
-    state = dict(vars(item)) if cls.__dictoffset__ else {}
+    state = dict(vars(item)) if has_instance_dict(cls) else {}
     state.pop(ALIAS, None)  # The type arguments of a generic class are not data.
 
     for name, slot in _all_slots(cls).items():
@@ -366,8 +376,7 @@ def attributes_of_each(cls: type, items: list[Any]) -> list[dict[str, Any]]:
     The results may be the instances' own dicts, so the caller must not change them.
     """
     # Hot path: `map` keeps the loops over the items in C.
-    has_instance_dicts = cls.__dictoffset__ != 0
-    states: list[Any] = list(map(vars, items)) if has_instance_dicts else [{}] * len(items)
+    states: list[Any] = list(map(vars, items)) if has_instance_dict(cls) else [{}] * len(items)
 
     # Take the slow path if a dict has to be converted, or has an entry that must be left out.
     are_plain_dicts = set(map(type, states)) == {dict}

@@ -171,6 +171,26 @@ def test_a_result_keeps_its_type_arguments(project: Project, count: int) -> None
     assert (app.f(count)[-1].__orig_class__, app.RUNS) == (app.Box[int], [count])
 
 
+def test_a_function_may_look_at_a_future_in_a_global(project: Project) -> None:
+    """A future has an instance dict that `vars` cannot read, and so does a `TypeVar`."""
+    program = """
+        import asyncio
+        from caches import cache
+
+        LOOP = asyncio.new_event_loop()
+        READY = LOOP.create_future()
+        LOOP.close()
+
+        @cache.cached(hash_by={asyncio.Future: lambda future: future.done()})
+        def is_ready():
+            return READY.done()
+    """
+    app = project.load(program)
+    assert not app.is_ready()
+    app.READY.set_result(None)
+    assert app.is_ready()
+
+
 def test_windows_has_results_of_its_own(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     runs = []
     for is_windows in (False, True, True):

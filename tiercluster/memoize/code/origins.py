@@ -157,7 +157,7 @@ def is_user_code(thing: FunctionType | type | ModuleType) -> bool:
     return _is_user_module(vars(thing))
 
 
-@lru_cache(MAX_CLASSES)
+@lru_cache(MAX_CLASSES, typed=True)  # so that it does not call the ``__eq__`` of a metaclass
 def _is_user_class(cls: type) -> bool:
     if is_from_script(cls):
         return True

@@ -23,7 +23,7 @@ from tiercluster.memoize.code.instructions import SUBSCRIPT, instructions_of
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.code.writes import Write, checks_before_writing, writes_in
-from tiercluster.values.classes import MAX_CLASSES, package_of
+from tiercluster.values.classes import MAX_CLASSES, has_instance_dict, package_of
 from tiercluster.values.library_shapes import library_name
 
 from .bookkeeping import is_bookkeeping
@@ -392,7 +392,7 @@ def _code_objects_in(member: Any, max_depth: int) -> Iterator[CodeType]:
     if issubclass(cls, property):
         yield from _code_objects_in(member.fget, max_depth - 1)
         yield from _code_objects_in(member.fset, max_depth - 1)
-    elif hasattr(cls, "__get__") and cls.__dictoffset__:  # a descriptor with a ``__dict__``
+    elif hasattr(cls, "__get__") and has_instance_dict(cls):  # a descriptor with a ``__dict__``
         # `functools.wraps` sets ``__wrapped__``, and `functools.cached_property` sets ``func``.
         attrs = object.__getattribute__(member, "__dict__")
         yield from _code_objects_in(attrs.get("__wrapped__"), max_depth - 1)

@@ -60,6 +60,7 @@ from tiercluster.values.classes import (
     MAX_CLASSES,
     attributes,
     class_named,
+    has_instance_dict,
     module_of,
     package_of,
     register_if_copied,
@@ -1465,8 +1466,7 @@ class Hasher:
         contents = self._describe_state(value, state, self._context_inside(value), max_depth)
 
         # An instance of ``Box[int]`` keeps that type in its ``__dict__``.
-        has_dict = cls.__dictoffset__ != 0
-        type_hint = vars(value).get(ALIAS) if has_dict else None
+        type_hint = vars(value).get(ALIAS) if has_instance_dict(cls) else None
         if type_hint:
             type_hint = self.describe(type_structure(type_hint), max_depth)
 
@@ -1707,8 +1707,7 @@ def _may_be_connection(value: Any) -> bool:
 def _may_be_split(records: Column, max_length: int) -> bool:
     """Return whether instances of one data class are simple enough to be hashed in bulk."""
     cls: type = type(records[0])
-    has_dict = cls.__dictoffset__ != 0
-    if has_dict and _any_has_key(map(vars, records), ALIAS):
+    if has_instance_dict(cls) and _any_has_key(map(vars, records), ALIAS):
         return False  # an instance of ``Box[int]`` also needs its type argument hashed
 
     has_too_many_items = issubclass(cls, dict | tuple) and sum(map(len, records)) > max_length

@@ -34,6 +34,7 @@ from tiercluster.values.classes import (
     attributes_of_each,
     calendar_of,
     derives_from,
+    has_instance_dict,
     module_defining,
     module_of,
     native_base,
@@ -171,7 +172,7 @@ def _state_of_immutable(value: Any) -> State:
     out, since they follow from the arguments, or are filled in later, like a cached hash.
     """
     cls: type = type(value)
-    instance_dict = vars(value) if cls.__dictoffset__ else {}
+    instance_dict = vars(value) if has_instance_dict(cls) else {}
     attrs = {
         name: attribute
         for name, attribute in attributes(value).items()
@@ -410,7 +411,8 @@ def _split_pickled_state(state: Any, value: Any) -> tuple[dict[str, Any], Any]:
         return state, None
 
     # Cython's state is a tuple of the native fields, followed by the object's ``__dict__``.
-    if type(state) is tuple and state and type(value).__dictoffset__ and state[-1] is vars(value):
+    has_fields = type(state) is tuple and state
+    if has_fields and has_instance_dict(type(value)) and state[-1] is vars(value):
         return state[-1], state[:-1]
     return {}, state
 

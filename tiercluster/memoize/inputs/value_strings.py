@@ -24,7 +24,7 @@ from tiercluster.memoize.code.file_names import MAX_NAME_CHARS, is_fragment, may
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.hashing.bookkeeping import class_and_base_names
 from tiercluster.memoize.hashing.states import spoofs_class
-from tiercluster.values.classes import MAX_CLASSES, attributes
+from tiercluster.values.classes import MAX_CLASSES, attributes, has_instance_dict
 
 from . import databases
 
@@ -106,8 +106,7 @@ def variable_strings_in(name: str | None, value: Any) -> set[VariableString]:
 
     # 1. Strings with a name: the variable itself, and the attributes of a plain data object.
     values_by_name = {name: value}
-    has_instance_dict = type(value).__dictoffset__ != 0
-    if has_instance_dict and _is_record_class(type(value)):
+    if has_instance_dict(type(value)) and _is_record_class(type(value)):
         values_by_name.update(islice(attributes(value).items(), MAX_SEARCHED))
 
     named_strings = set()
@@ -159,7 +158,7 @@ def _members_of(value: Any) -> Iterable[Any]:
     if cls is partial:
         return value.args, value.keywords
 
-    has_attributes = cls.__dictoffset__ or "__slots__" in vars(cls)
+    has_attributes = has_instance_dict(cls) or "__slots__" in vars(cls)
     if has_attributes and _is_record_class(cls):
         return attributes(value).values()
     if _is_custom_collection(value):
@@ -170,7 +169,7 @@ def _members_of(value: Any) -> Iterable[Any]:
 def _data_locations_of(value: Any) -> list[str]:
     """Return the strings by which a library's object seems to point to its data, like ``root``."""
     cls: Any = type(value)
-    if issubclass(cls, type | ModuleType) or not cls.__dictoffset__ or spoofs_class(cls):
+    if issubclass(cls, type | ModuleType) or not has_instance_dict(cls) or spoofs_class(cls):
         return []
     return [
         attribute

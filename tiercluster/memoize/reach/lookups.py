@@ -20,7 +20,7 @@ from tiercluster.memoize.code.variable_uses import Lookup, Selector
 from tiercluster.memoize.hashing.clients import may_be_client
 from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS
 from tiercluster.memoize.hashing.states import is_proxy
-from tiercluster.values.classes import native_base, package_of
+from tiercluster.values.classes import has_instance_dict, native_base, package_of
 from tiercluster.values.shape_registry import registered_shape
 
 Accessor = Callable[[Any, Any, Any], Any]  # takes a value, a key and a default, as `getattr` does
@@ -131,8 +131,7 @@ def _is_stored_attribute(value: Any, name: str) -> bool:
         return _get_stored_attribute(value, name, default=class_member) is not class_member
 
     is_computed = hasattr(type(class_member), "__get__")  # as a property is
-    has_dict = cls.__dictoffset__ != 0
-    return not is_computed and has_dict and name in vars(value)
+    return not is_computed and has_instance_dict(cls) and name in vars(value)
 
 
 def _get_stored_attribute(value: Any, name: str, default: Any) -> Any:

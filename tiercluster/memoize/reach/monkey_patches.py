@@ -19,7 +19,7 @@ from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_code
 from tiercluster.memoize.hashing.stand_ins import StandsFor
 from tiercluster.memoize.hashing.states import peek_attribute
-from tiercluster.values.classes import SCRIPTS, module_defining
+from tiercluster.values.classes import SCRIPTS, has_instance_dict, module_defining
 
 from .class_versions import ClassVersions
 from .guards import Guards
@@ -187,7 +187,7 @@ def _wrapped_values(value: Any) -> Iterable[Any]:
     if issubclass(cls, staticmethod | classmethod):
         return [value.__func__]
 
-    is_descriptor_with_dict = hasattr(cls, "__get__") and cls.__dictoffset__
+    is_descriptor_with_dict = hasattr(cls, "__get__") and has_instance_dict(cls)
     if is_descriptor_with_dict and not issubclass(cls, type):
         # For example, a pandas accessor keeps the user's class in an attribute.
         return list(peek_attribute(value, "__dict__", {}).values())

@@ -41,7 +41,7 @@ from tiercluster.memoize.hashing.stand_ins import StandsFor
 from tiercluster.memoize.hashing.states import State, has_base, is_proxy, is_record, is_stdlib_class
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import slashed, spellings_of
-from tiercluster.values.classes import native_base
+from tiercluster.values.classes import has_instance_dict, native_base
 from tiercluster.values.library_shapes import library_name
 
 from .guards import Guards
@@ -435,8 +435,7 @@ class VariableHasher(Hasher):
             return False
 
         self.guards.expect(partial(type, value), cls)  # ``__class__`` can be assigned
-        has_dict = cls.__dictoffset__ != 0
-        if not has_dict:
+        if not has_instance_dict(cls):
             return True  # it has no attributes that could change
 
         attributes = self.guards.watch_attribute(value, "__dict__")
