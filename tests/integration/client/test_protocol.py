@@ -154,6 +154,7 @@ def test_threads_share_a_client(triple: ServedCluster, caller: Client) -> None:
     assert caller.stats().calls >= 6 * 40 * 3
 
 
+@pytest.mark.filterwarnings("ignore:.* is multi-threaded")  # The nodes are threads.
 def test_a_client_works_on_both_sides_of_a_fork(triple: ServedCluster, caller: Client) -> None:
     caller.set("k", "parent")
     read, write = os.pipe()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import io
-import os
 import pickle
+import string
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -332,10 +332,10 @@ def test_a_bare_word_is_a_directory_whose_results_are_signed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def is_cached() -> bool:
-        return bool(TierclusterMemory("cachedir").cache(os.path.basename).check_call_in_cache("a"))
+        return bool(TierclusterMemory("cachedir").cache(string.capwords).check_call_in_cache("a"))
 
     monkeypatch.chdir(tmp_path)
-    TierclusterMemory("cachedir", verbose=0).cache(os.path.basename)("a")
+    TierclusterMemory("cachedir", verbose=0).cache(string.capwords)("a")
     assert (tmp_path / "cachedir").is_dir()
     assert is_cached()
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state of another user"))
@@ -368,7 +368,7 @@ def test_with_only_a_miss_raises(memory: Any, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setenv("TIERCLUSTER_CACHED", "only")
     for run in (
         count.call,
-        lambda: memory.eval(os.path.basename, "a"),
+        lambda: memory.eval(string.capwords, "a"),
         lambda: asyncio.run(memory.cache(ask)()),
         TierclusterMemory,
     ):

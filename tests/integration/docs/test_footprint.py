@@ -14,7 +14,7 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 PROGRAM = """
-import copy, copyreg, http.cookiejar, json, signal, subprocess, sys, threading, typing
+import copy, copyreg, http.cookiejar, json, signal, subprocess, sys, threading, types, typing
 from concurrent.futures import ThreadPoolExecutor
 
 def namespaces():
@@ -31,10 +31,18 @@ def namespaces():
 def note(moment):
     changed = found[moment] = []
     for owner, held in namespaces():
-        now = {name: value for name, value in held.items() if callable(value)}
+        # On Python 3.15, a lazy import replaces itself with its target at its first use.
+        lazy.update((owner, name) for name, value in held.items() if type(value) is LazyImport)
+        now = {
+            name: value
+            for name, value in held.items()
+            if callable(value) and (owner, name) not in lazy
+        }
         old = first.setdefault(owner, now)
         changed += [f"{owner}.{name}" for name in now | old if now.get(name) is not old.get(name)]
 
+LazyImport = getattr(types, "LazyImportType", None)
+lazy = set()
 first = {}
 found = {"hooks": []}
 note("before")

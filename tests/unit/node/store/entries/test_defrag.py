@@ -56,7 +56,7 @@ def test_a_change_in_the_middle_of_a_slot_is_not_undone(is_deleted: bool) -> Non
 
 def test_no_old_object_of_an_entry_stays_behind_unless_its_value_is_large() -> None:
     world = ShardUnderTest(settings(hot=2 * MiB), is_alone=True)
-    for number in range(300):  # the numbers of the first rows exist only once
+    for number in range(1100):  # Python has only one object for each number up to 1024
         world.store(number, b"filler")
     sizes = {"small": 100, "medium": 3000, "large": MIN_UNCOPIED_BYTES}
     for name, size in sizes.items():
