@@ -23,6 +23,7 @@ from os.path import samestat
 from pathlib import Path
 from sqlite3 import Connection  # not `connect`, whose mock in a user's test would look like damage
 from typing import Any, Final
+from urllib.parse import quote
 
 from xxhash import xxh3_64_intdigest
 from zstandard import ZstdCompressor, ZstdDecompressor
@@ -335,7 +336,9 @@ def _default_size_limit(folder: Path) -> int:
 
 def _connect(path: Path) -> Connection:
     """Open an existing database file. The connection never waits for a lock."""
-    uri = f"{path.as_uri()}?mode=rw"
+    # `Path.as_uri` would import `ssl` and `http`, which takes longer than opening the cache.
+    absolute_path = "/" + path.as_posix().removeprefix("/")  # on Windows, as in "/C:/cache"
+    uri = f"file://{quote(os.fsencode(absolute_path), safe='/:')}?mode=rw"
     sql = Connection(uri, timeout=0, isolation_level=None, check_same_thread=False, uri=True)
     sql.text_factory = bytes
     return sql
