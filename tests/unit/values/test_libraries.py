@@ -197,6 +197,12 @@ def test_an_opened_image_counts_by_its_file_and_then_by_its_pixels(kind):
     assert fingerprint(one) != fingerprint(same)
 
 
+def test_an_edited_tag_of_a_tiff_counts():
+    original, edited = image_file("TIFF"), image_file("TIFF")
+    edited.tag_v2[270] = "a description"
+    assert fingerprint(image_file("TIFF")) == fingerprint(original) != fingerprint(edited)
+
+
 def test_an_image_of_several_frames_has_no_key():
     film = image_file("GIF", save_all=True, append_images=[image_file("PNG", "blue")])
     with pytest.raises(TypeError, match="several frames"):

@@ -13,7 +13,7 @@ import os
 import re
 import sys
 import weakref
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from copy import copy
 from functools import cache, lru_cache
 from importlib import import_module
@@ -55,6 +55,7 @@ _TOKENIZER_SOURCES = (
 )
 _WORD_FLAG_IDS = range(64)  # spaCy numbers the other attributes of a word from there on
 _IMAGE_INTERNALS = ("fp", "_fp", "png", "map", "_decoder", "_im", "_exif")
+_TIFF_TAG_TABLES = ("tag_v2", "tag", "ifd")
 
 # In Protocol Buffers, as ONNX writes it: the length of the name of a file with further weights.
 _WEIGHTS_FILE = re.compile(rb"\n\x08location\x12([\x80-\xff]?[\x00-\x7f])")
@@ -449,6 +450,10 @@ def _image_file_state(image: Any) -> State:
     attrs = _sorted_without(attributes(image), _IMAGE_INTERNALS)
     # Hash the name as bytes, since a str that names a file would make that file an input too.
     attrs["filename"] = os.fsencode(image.filename)
+    # Hash only the contents of a TIFF's tables of tags, since Pillow numbers each table.
+    for name in attrs.keys() & _TIFF_TAG_TABLES:
+        if isinstance(attrs[name], Mapping):
+            attrs[name] = sorted(attrs[name].items())
 
     are_pixels_loaded = image._im is not None
     if not are_pixels_loaded:  # hash the file
