@@ -35,6 +35,7 @@ from tiercluster.cluster.protocol.messages import (
     Prefix,
     Reply,
     Request,
+    Selector,
     Store,
     Ttl,
     Use,
@@ -78,6 +79,7 @@ EDGES: dict[Any, tuple[Any, ...]] = {
     str: ("", "n1", "n2", "n9", "cold", "hot", "a#1", "#", "\0", "é" * 3000),
     bytes: (b"", b"\0", b"\1", b"\xff", b"12345678", bytes(20), *seeds.commands()[-1:]),
     Prefix: (b"\0", b"\0a", b"\0{a}", b"\6\0lock:", b"\0" + b"k" * 1024),
+    Selector: (b"\0", b"\0a", b"\0{a}", b"\6\0lock:", b"\0" + b"k" * 1024),
     EncodedKey: KEYS,
 }
 

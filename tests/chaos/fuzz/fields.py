@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from types import NoneType
 from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
-from tiercluster.cluster.protocol.messages import EncodedKey, Int32, Prefix, Ttl
+from tiercluster.cluster.protocol.messages import EncodedKey, Int32, Prefix, Selector, Ttl
 from tiercluster.common.codec import Range, Unsigned, annotations_of
 
-_NAMED = (Int32, Prefix, Ttl, Unsigned, EncodedKey)  # they have values of their own in the tests
+# These have values of their own in the tests.
+_NAMED = (Int32, Prefix, Selector, Ttl, Unsigned, EncodedKey)
 
 
 class Field(NamedTuple):

@@ -33,6 +33,7 @@ from tiercluster.cluster.protocol.messages import (
     Replicate,
     Reply,
     Request,
+    Selector,
     SlotHistory,
     Slowness,
     Status,
@@ -130,6 +131,7 @@ SAMPLES: dict[Any, Any] = {
     EncodedKey: b"\x00key",
     Ttl: 1.5,
     Prefix: b"\x00k",
+    Selector: b"\x00k",
     Int32: 3,
 }
 _MANIFEST = Manifest(0, 3, PIECE_BYTES, bytes(16))

@@ -453,7 +453,7 @@ preprocessor = ColumnTransformer([
     ("num", make_pipeline(SimpleImputer(strategy="median"), StandardScaler()), NUMERIC),
     ("cat", OneHotEncoder(handle_unknown="ignore"), ["sex"]),
 ])
-param_grid = {"classifier__C": [0.1, 1.0]}
+param_grid = {"classifier__alpha": [0.1, 1.0]}
 cv = StratifiedKFold(2, shuffle=True, random_state=0)
 
 @cache.cached

@@ -18,6 +18,7 @@ import sys
 import time
 from collections.abc import Callable
 from functools import wraps
+from sys import _getframe
 from types import FrameType, ModuleType
 from typing import Any
 
@@ -89,15 +90,12 @@ class System(ModuleType):
     def __new__(cls, name: str) -> ModuleType:
         return ModuleType(name)  # importlib makes every module with `type(sys)`
 
-    @property
-    def platform(self) -> str:
-        actual = vars(self)["platform"]
-        caller = sys._getframe(1)  # noqa: SLF001 (`inspect` is slow to import)
-        return "darwin" if actual == "linux" and package_of(caller) in OUR_PACKAGES else actual
-
-    @platform.setter
-    def platform(self, name: str) -> None:
-        vars(self)["platform"] = name
+    def __getattribute__(self, name: str) -> Any:
+        # A property would not do: in code that has run often, Python reads a module's dict itself.
+        value = super().__getattribute__(name)
+        if name != "platform" or value != "linux":
+            return value
+        return "darwin" if package_of(_getframe(1)) in OUR_PACKAGES else value
 
 
 # --- files ----------------------------------------------------------------------------------------
@@ -120,7 +118,7 @@ def check_path(path: object) -> None:
     """Raise FileNotFoundError if our code asks for a path that only Linux has."""
     if not isinstance(path, str | os.PathLike) or not f"{path}/".startswith(MISSING_PATHS):
         return
-    caller = sys._getframe(2)  # noqa: SLF001 (`inspect` is slow to import)
+    caller = _getframe(2)
     while caller.f_back and package_of(caller) in sys.stdlib_module_names:
         caller = caller.f_back
     if package_of(caller) in OUR_PACKAGES:
