@@ -7,10 +7,12 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import subprocess
 import sys
+import warnings
 from collections.abc import Iterator
 from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, OutputChecker
 from pathlib import Path
@@ -129,7 +131,11 @@ def test_the_examples_of_any_other_page_are_true_on_a_new_cluster(
 ) -> None:
     with ClusterUnderTest(tmp_path) as cluster:
         cluster.wait_until_stable()
-        run(page, cluster)
+        # Like any script, an example leaves its connections open. They must not fail a later test.
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "unclosed database", ResourceWarning)
+            run(page, cluster).clear()
+            gc.collect()
 
 
 def test_each_call_of_the_migration_page_returns_what_the_page_says(
