@@ -18,10 +18,12 @@ MISSES = {
     "closeness_centrality": "NetworkX replaces the function's code in its first call",
     "compare_means": "its result holds a module, which cannot be pickled",
     "complaints": "a global holds a hash map, whose order differs in each process",
+    "expand": "SymPy's globals hold mpmath's contexts, which cannot be hashed",
     "gnm_random_graph": "NetworkX replaces the function's code in its first call",
     "highlight": "it changes its formatter",
     "parse_amount": "it changes its global registry of units",
     "parse_sentence": "its key differs in each process",
+    "primefactors": "SymPy's globals hold mpmath's contexts, which cannot be hashed",
     "propagate": "the state of its argument is in the order of a set",
 }
 
