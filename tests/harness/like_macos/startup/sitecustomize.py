@@ -59,6 +59,7 @@ def remove_names() -> None:
     for module, names in MISSING_NAMES.items():
         for name in names.split():
             vars(module).pop(name, None)
+    os.process_cpu_count = os.cpu_count  # Linux's version needs `sched_getaffinity`
 
 
 def spawn_by_default() -> None:
