@@ -9,8 +9,8 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
 from dataclasses import replace
 from types import MethodType
 from typing import (
@@ -122,9 +122,10 @@ class _SignatureDescriptor:
         # For a bound method, let `inspect` drop the ``self`` parameter as it normally does.
         if cached._bound_args:
             unbound: Any = cached._make_view(bound_args=())
-            return inspect.signature(MethodType(unbound, *cached._bound_args))
+            method = MethodType(unbound, *cached._bound_args)
+            return inspect.signature(method, annotation_format=Format.FORWARDREF)
         if inspect.ismethod(cached.__wrapped__):
-            return inspect.signature(cached.__wrapped__)
+            return inspect.signature(cached.__wrapped__, annotation_format=Format.FORWARDREF)
 
         # Unless a signature was assigned, `inspect` should fall back to ``__wrapped__``.
         if "__signature__" not in vars(cached):
@@ -177,8 +178,10 @@ def _declare_as_class_variable(model: type, name: str, method: object) -> None:
     method, and remove a private one from the class, so that a base class's method runs instead.
     """
     setattr(model, name, method)  # older versions of pydantic have removed it already
-    with suppress(NameError):  # this evaluates forward references
-        model.__annotations__.setdefault(name, ClassVar)
+    # The model's own name is not defined yet, so pydantic will resolve such references later.
+    hints = get_annotations(model, format=Format.FORWARDREF)
+    hints.setdefault(name, ClassVar)
+    model.__annotations__ = hints
 
 
 class _CachedBase(Tracked):

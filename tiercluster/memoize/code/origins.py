@@ -10,6 +10,7 @@ import inspect
 import os
 import re
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -96,11 +97,36 @@ def innermost(function: Any) -> Any:
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
-    """Return a function's signature, or ``(*args, **kwargs)`` if it cannot be inspected."""
+    """Return a function's signature, or ``(*args, **kwargs)`` if it cannot be inspected.
+
+    It may lack the annotations, whose evaluation could fail, or import a module.
+    """
     try:
-        return inspect.signature(function, follow_wrapped=follow_wrapped)
+        if follow_wrapped:
+            function = inspect.unwrap(function, stop=_has_own_signature)
+        if type(function) is FunctionType:
+            function = _without_annotations(function)
+        return inspect.signature(
+            function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
+        )
     except ValueError:  # not written in Python
         return inspect.signature(lambda *args, **kwargs: None)
+
+
+def _has_own_signature(wrapper: Any) -> bool:
+    return hasattr(wrapper, "__signature__") or inspect.ismethod(wrapper)
+
+
+def _without_annotations(function: FunctionType) -> FunctionType:
+    bare = FunctionType(
+        function.__code__,
+        function.__globals__,
+        argdefs=function.__defaults__,
+        closure=function.__closure__,
+        kwdefaults=function.__kwdefaults__,
+    )
+    vars(bare).update(vars(function))
+    return bare
 
 
 def _globals_of(function: Any) -> Mapping[str, Any]:

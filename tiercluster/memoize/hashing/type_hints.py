@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from annotationlib import Format, call_evaluate_function
 from typing import Any, Final, get_args, get_origin
 
 from tiercluster.values.classes import attributes, module_of
@@ -55,13 +56,21 @@ def type_structure(hint: Any, enclosing_ids: tuple[int, ...] = ()) -> Any:
 def _definition_structure(hint: Any, enclosing_ids: tuple[int, ...]) -> tuple[Any, ...]:
     """Break down a named definition, such as a `TypeVar`, a `NewType` or a type alias."""
     type_name = type(hint).__name__
-    defining = [
-        (name, getattr(hint, name))
-        for name in _DEFINING_ATTRIBUTES[type_name]
-        if hasattr(hint, name)  # evaluating a lazy bound or value may raise AttributeError
-    ]
+    defining = [(name, _evaluate(hint, name)) for name in _DEFINING_ATTRIBUTES[type_name]]
     structure = type_structure(defining, (*enclosing_ids, id(hint)))
-    return (type_name, module_of(hint), repr(hint), structure)
+
+    # The text of a `ForwardRef` shows its owner, and with it a function's address or a file's path.
+    has_stable_text = isinstance(getattr(hint, "__owner__", None), type | None)
+    return (type_name, module_of(hint), repr(hint) if has_stable_text else "", structure)
+
+
+def _evaluate(hint: Any, attribute: str) -> Any:
+    """Return an attribute such as an alias's ``__value__``, even if it names what is undefined."""
+    try:
+        return getattr(hint, attribute)
+    except NameError, AttributeError, ImportError:
+        evaluate = getattr(hint, f"evaluate_{attribute.strip('_')}")
+        return call_evaluate_function(evaluate, Format.FORWARDREF)
 
 
 def _pydantic_structure(hint: Any) -> Any:

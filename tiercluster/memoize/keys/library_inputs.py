@@ -22,7 +22,11 @@ from tiercluster.memoize.code.libraries import is_library
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.inputs.library_variables import KeyVariables
 from tiercluster.memoize.reach import global_settings
-from tiercluster.memoize.reach.docstrings import docstring_of, may_read_docstrings
+from tiercluster.memoize.reach.docstrings import (
+    annotations_digest_of,
+    docstring_of,
+    may_read_docstrings,
+)
 from tiercluster.memoize.reach.extension_modules import hash_extension_modules
 from tiercluster.memoize.reach.findings import LibraryUse
 from tiercluster.memoize.reach.guards import Guards
@@ -46,7 +50,7 @@ MAX_CHECKLISTS: Final = 64  # combinations of libraries that one function rememb
 # Many libraries return objects of these, whose accessors a function can use without importing them.
 _ACCESSOR_LIBRARIES = ("pandas", "polars", "xarray")
 _PATCH_CODE = Symbol(SymbolKind.OTHER, "the members that were added to libraries' classes")
-_DOCSTRINGS = Symbol(SymbolKind.OTHER, "docstrings that a library may read")
+_DOCSTRINGS = Symbol(SymbolKind.OTHER, "docstrings or annotations that a library may read")
 
 
 class _Checklist:
@@ -163,7 +167,7 @@ class LibraryInputs:
         if changed_settings:
             digests |= self._hash_settings(changed_settings)
 
-        # Docstrings matter only if a library may read them, for example to build a prompt.
+        # Docstrings and annotations matter only if a library may read them, as to build a prompt.
         if checklist.has_docstring_reader:
             docstrings = _docstrings_in(call.reachable_code)
             if docstrings:
@@ -299,7 +303,7 @@ def _docstrings_in(reaches: Sequence[Reach]) -> list[tuple[str, str]]:
     docstrings = set()
     for code in reaches:
         for definition in code.exposed_definitions:
-            text = docstring_of(definition)
-            if text is not None:
-                docstrings.add((definition.__name__, text))
+            for text in docstring_of(definition), annotations_digest_of(definition):
+                if text is not None:
+                    docstrings.add((definition.__name__, text))
     return sorted(docstrings)

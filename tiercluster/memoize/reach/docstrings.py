@@ -2,6 +2,7 @@
 
 A client for a language model sends the docstring of a tool or a schema as part of the prompt. So a
 docstring goes into the key if its definition is *exposed*: handed to a library, not merely called.
+So do the annotations of an exposed function, from which such a client builds the tool's schema.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from functools import lru_cache
 from types import CodeType, FunctionType
 from typing import Any
 
+from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.instructions import MAX_CODES
 from tiercluster.memoize.code.libraries import is_library
 from tiercluster.memoize.code.origins import is_user_code, module_name
@@ -49,6 +51,12 @@ def docstring_of(definition: Any) -> str | None:
     # A data class or a named tuple gets its signature, which may show addresses.
     is_written = type(text) is str and not text.startswith(f"{definition.__name__}(")
     return text if is_written else None
+
+
+def annotations_digest_of(definition: Any) -> str | None:
+    """Return a hash of a function's annotations as they are written, without evaluating them."""
+    annotate = definition.__annotate__ if type(definition) is FunctionType else None
+    return analyze(annotate.__code__).digest.hex() if type(annotate) is FunctionType else None
 
 
 def find_exposed_definitions(findings: Findings) -> list[Any]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import sys
+from annotationlib import Format, get_annotations
 from contextlib import suppress
 from enum import Enum
 from functools import cached_property, partialmethod, singledispatchmethod
@@ -190,9 +190,9 @@ def _is_decorator_object(member: Any) -> bool:
 
 
 def annotations_of(definition: Any) -> dict[str, Any]:
-    """Return the annotations, or an empty dict if their lazy evaluation fails."""
+    """Return the annotations, with a `ForwardRef` for each name that is not defined."""
     try:
-        return inspect.get_annotations(definition)
+        return get_annotations(definition, format=Format.FORWARDREF)
     except NameError, TypeError, ValueError:
         return {}
 

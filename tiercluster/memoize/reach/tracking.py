@@ -18,7 +18,10 @@ from tiercluster.values.classes import module_of
 # listed names. Otherwise, editing a docstring would invalidate results.
 INTROSPECTED: Final = {
     "__doc__": ("getdoc", "model_json_schema"),
-    "__annotations__": ("get_type_hints", "get_annotations", "annotation"),
+    "__annotations__": (
+        *("get_type_hints", "get_annotations", "annotation", "__annotate__"),
+        *("signature", "getfullargspec", "validate_call", "TypeAdapter"),
+    ),
     "__subclasses__": (),
 }
 

@@ -9,6 +9,7 @@ from typing import Any, get_args
 
 from tiercluster.memoize.code.origins import module_name
 from tiercluster.memoize.hashing.fingerprints import Hasher
+from tiercluster.memoize.hashing.type_hints import type_structure
 from tiercluster.memoize.reach.findings import VariableRef
 from tiercluster.memoize.reach.members import annotations_of
 from tiercluster.memoize.reach.string_references import globals_in_quoted_hints
@@ -19,6 +20,13 @@ from tiercluster.memoize.symbols import Symbol, SymbolKind
 from .references import ReferenceResolver
 from .state import QueuedDefinition, WalkState
 from .variables import VariableCollector
+
+
+def _read_metadata(definition: Any, name: str) -> Any:
+    try:
+        return getattr(definition, name, None)
+    except NameError, ImportError:  # An annotation names what exists only for type checkers.
+        return type_structure(list(annotations_of(definition).items()))
 
 
 class Introspection:
@@ -32,7 +40,7 @@ class Introspection:
         self._references = references
 
     def add_metadata_if_read(self, label: str, definition: Any, context: Context) -> None:
-        """Add the docstring and annotations of a function or class to the key, if code reads them.
+        """Add the docstring and annotations of a definition to the key, if code reads them.
 
         Normally, editing a docstring must not invalidate results. It has to if some code reads
         ``__doc__``, for example to build a prompt. We will know that only once all the code is
@@ -41,7 +49,7 @@ class Introspection:
         for name in ("__doc__", "__annotations__"):
             attribute = VariableRef(
                 symbol=Symbol(SymbolKind.OTHER, f"{name} of {label}"),
-                getter=partial(getattr, definition, name, None),
+                getter=partial(_read_metadata, definition, name),
                 context=context.reporting_if_unhashable(),
                 owner=definition,
                 name=name,

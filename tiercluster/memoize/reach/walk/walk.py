@@ -56,6 +56,7 @@ class Walk:
 
         # These analyze classes and functions, and pass the variables in them to the above.
         introspection = Introspection(state, self._variables, self._references)
+        self._introspection = introspection
         self._classes = ClassAnalyzer(state, self._variables, introspection)
         self._functions = FunctionAnalyzer(
             state=state,
@@ -218,7 +219,7 @@ class Walk:
         if type(definition) is LRU_CACHE_WRAPPER:  # a function under `functools.cache`
             self._record_memoized_helper(definition, context)
             return None  # the function inside it is queued separately
-        return self._analyze_module(definition, context)  # no other kind of definition is queued
+        return self._analyze_module(label, definition, context)  # no other kind is queued
 
     def _record_memoized_helper(self, helper: Any, context: Context) -> None:
         """Record a function under `functools.cache`, whose cached values may become outdated."""
@@ -231,9 +232,10 @@ class Walk:
             function_name=self._state.origin.tracking.function_name,
         )
 
-    def _analyze_module(self, module: Any, context: Context) -> list[str | None]:
+    def _analyze_module(self, label: str, module: Any, context: Context) -> list[str | None]:
         """Add all globals of a module that is passed around as a value, or given to `getattr`."""
         namespace = globals_in(module)
         self._state.guards.watch_contents(namespace)
+        self._introspection.add_metadata_if_read(label, module, context)
         names = sorted(name for name in namespace if not is_special(name))
         return [self._references.add_whole_global(namespace, name, context) for name in names]

@@ -1,0 +1,136 @@
+"""Annotations are evaluated on demand, may name what is undefined, and count if they are read."""
+
+from __future__ import annotations
+
+import inspect
+from annotationlib import Format
+
+import pytest
+
+from tests.harness.projects import Project
+
+TOOL_KIT = {
+    "kit.py": "def schema(tool): return repr(tool.__annotations__)",
+    "kit.dist-info/RECORD": "kit.py,,",
+}
+
+
+@pytest.mark.parametrize("hint", ["Node", "Decimal", "Prices", "T"])
+def test_an_annotation_may_name_what_is_undefined(project: Project, hint: str) -> None:
+    program = """
+        from typing import TYPE_CHECKING
+        from caches import RUNS, cache
+
+        if TYPE_CHECKING:
+            from decimal import Decimal
+
+        type Prices = list[Decimal]
+
+        class Node[T: Decimal]:
+            child: $hint
+
+            @cache.cached
+            def depth(self, below: $hint = None) -> $hint:
+                RUNS.append("run")
+                return 1
+    """
+    app = project.load(program, hint=hint)
+
+    assert [app.Node().depth(), app.Node().depth()] == [1, 1]
+    assert app.RUNS == ["run"]
+    signature = inspect.signature(app.Node().depth, annotation_format=Format.FORWARDREF)
+    assert list(signature.parameters) == ["below"]
+
+
+def test_caching_a_function_does_not_evaluate_its_annotations(project: Project) -> None:
+    program = """
+        from caches import RUNS, cache
+
+        @cache.cached
+        def double(number: RUNS.append("evaluated")):
+            return 2 * number
+    """
+    app = project.load(program)
+
+    assert (app.double(1), app.double(number=1), app.RUNS) == (2, 2, [])
+
+
+@pytest.mark.parametrize("name", ["total", "_total"])
+def test_a_pydantic_model_that_refers_to_itself_may_cache_a_method(
+    project: Project, name: str
+) -> None:
+    program = """
+        from pydantic import BaseModel
+        from caches import RUNS, cache
+
+        class Tree(BaseModel):
+            size: int
+            child: Tree | None = None
+
+            @cache.cached
+            def $name(self):
+                RUNS.append("run")
+                return self.size + self.child.size
+    """
+    app = project.load(program, name=name)
+    tree = app.Tree(size=1, child={"size": "2"})
+
+    assert [getattr(tree, name)(), getattr(tree, name)()] == [3, 3]
+    assert app.RUNS == ["run"]
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        "str(inspect.signature(convert))",
+        "str(inspect.getfullargspec(convert))",
+        "pydantic.validate_call(convert)('1')",
+        "typing.get_type_hints(settings)",
+        "annotationlib.get_annotations(partly, format=annotationlib.Format.FORWARDREF)['x']",
+    ],
+)
+def test_an_annotation_that_is_read_indirectly_counts(project: Project, expression: str) -> None:
+    program = """
+        import annotationlib, inspect, typing
+        import pydantic
+        import settings
+        from caches import RUNS, cache
+
+        Number = $kind
+
+        def convert(x: Number):
+            return x
+
+        def partly(x: Number, y: Undefined):
+            pass
+
+        @cache.cached
+        def f():
+            RUNS.append("run")
+            return repr($expression)
+    """
+    others = {"settings.py": "x: $kind = 1"}
+    results = []
+    for kind, runs in ("int", ["run"]), ("float", ["run"]), ("int", []):
+        app = project.load(program, others, kind=kind, expression=expression)
+        results.append(app.f())
+        assert runs == app.RUNS
+
+    assert results[0] == results[2] != results[1]
+
+
+def test_the_annotations_of_a_function_that_a_library_gets_count(project: Project) -> None:
+    program = """
+        import kit
+        from caches import cache
+
+        def get_weather(day: $kind):
+            pass
+
+        @cache.cached
+        def f():
+            return kit.schema(get_weather)
+    """
+    schemas = [project.load(program, TOOL_KIT, kind=kind).f() for kind in ("int", "str")]
+
+    assert schemas == ["{'day': <class 'int'>}", "{'day': <class 'str'>}"]
