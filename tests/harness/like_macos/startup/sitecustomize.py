@@ -53,6 +53,8 @@ def imitate() -> None:
     os.readlink = with_missing_paths(os.readlink)
     sys.addaudithook(audit)
     sys.__class__ = System
+    # In code that has run often, Python would take the name from the dict, and skip the property.
+    sys.platform = vars(sys).pop("platform")
 
 
 def remove_names() -> None:
@@ -91,12 +93,15 @@ class System(ModuleType):
     def __new__(cls, name: str) -> ModuleType:
         return ModuleType(name)  # importlib makes every module with `type(sys)`
 
-    def __getattribute__(self, name: str) -> Any:
-        # A property would not do: in code that has run often, Python reads a module's dict itself.
-        value = super().__getattribute__(name)
-        if name != "platform" or value != "linux":
-            return value
-        return "darwin" if package_of(_getframe(1)) in OUR_PACKAGES else value
+    @property
+    def platform(self) -> str:
+        actual = vars(self)["actual_platform"]
+        is_our_code = package_of(_getframe(1)) in OUR_PACKAGES
+        return "darwin" if actual == "linux" and is_our_code else actual
+
+    @platform.setter
+    def platform(self, name: str) -> None:
+        vars(self)["actual_platform"] = name
 
 
 # --- files ----------------------------------------------------------------------------------------
