@@ -90,6 +90,8 @@ def package_of(frame: FrameType) -> str:
 class System(ModuleType):
     """The module `sys`, whose platform depends on who asks."""
 
+    __module__ = "builtins"  # or cached functions would take `sys` for an object of the user's
+
     def __new__(cls, name: str) -> ModuleType:
         return ModuleType(name)  # importlib makes every module with `type(sys)`
 
