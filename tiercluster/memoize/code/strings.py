@@ -1,16 +1,28 @@
-"""Finds the strings in bytecode, and turns an f-string into a template such as ``{}.csv``."""
+"""Finds the strings in bytecode, and turns f-strings and t-strings into templates: ``{}.csv``."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Sequence
 from types import CodeType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from .instructions import Instruction, names_and_arguments, operand_spans, unassigned_parameters
 
 PARAMETER: Final = "\x01"  # precedes a parameter's name in a field of an f-string template
 _FILE_NAME_ENDING = re.compile(r"([._-][\w.-]+)?\.\w+")  # ``.csv``, ``_mask.png``
+
+
+class _TStringText(NamedTuple):
+    """The literal pieces of a t-string, and the indexes of the instructions that load them.
+
+    Attributes:
+        is_certain: False if a jump hides whether this is the t-string's tuple or another one.
+    """
+
+    pieces: list[str]
+    indexes: range
+    is_certain: bool
 
 
 def find_strings(code: CodeType, instructions: Sequence[Instruction]) -> Iterator[str]:
@@ -27,6 +39,8 @@ def find_strings(code: CodeType, instructions: Sequence[Instruction]) -> Iterato
             yield from _strings_in_constant(instruction.argument)
         elif instruction.name == "BUILD_STRING":  # an f-string
             yield _f_string_template(instructions, index, parameters)
+        elif instruction.name == "BUILD_TEMPLATE":  # a t-string
+            yield from _t_string_templates(instructions, index, parameters)
         elif instruction.matches("BINARY_OP", "+"):
             file_name = _concatenated_file_name(instructions, index, parameters)
             if file_name is not None:
@@ -34,12 +48,16 @@ def find_strings(code: CodeType, instructions: Sequence[Instruction]) -> Iterato
 
 
 def indexes_of_f_string_text(instructions: Sequence[Instruction]) -> Iterator[int]:
-    """Yield the index of each instruction that loads a literal piece of an f-string."""
+    """Yield the index of each instruction that loads literal text of an f-string or t-string."""
     for index, instruction in enumerate(instructions):
         if instruction.name == "BUILD_STRING":
             for start, end in operand_spans(instructions, index, count=instruction.argument):
                 if end - start == 1:  # a ``{field}`` takes at least two instructions
                     yield start
+        elif instruction.name == "BUILD_TEMPLATE":
+            for text in _t_string_texts(instructions, index):
+                if text.is_certain:
+                    yield from text.indexes
 
 
 def _f_string_template(
@@ -49,6 +67,74 @@ def _f_string_template(
     spans = operand_spans(instructions, index, count=instructions[index].argument)
     pieces = [_template_piece(instructions[start:end], parameters) for start, end in spans]
     return "".join(reversed(pieces))  # the spans come last first
+
+
+def _t_string_templates(
+    instructions: Sequence[Instruction], index: int, parameters: Collection[str]
+) -> Iterator[str]:
+    """Yield the template of the t-string that the BUILD_TEMPLATE at ``index`` creates."""
+    for text in _t_string_texts(instructions, index):
+        first_piece, *other_pieces = text.pieces
+        if text.is_certain:
+            spans = operand_spans(instructions, index - 1, count=len(other_pieces))
+            fields = [_t_string_field(instructions[start:end], parameters) for start, end in spans]
+        else:
+            fields = ["{}"] * len(other_pieces)
+
+        pairs = zip(reversed(fields), other_pieces, strict=True)  # the spans come last first
+        yield first_piece + "".join(field + piece for field, piece in pairs)
+
+
+def _t_string_texts(instructions: Sequence[Instruction], index: int) -> Iterator[_TStringText]:
+    """Yield the literal text for the BUILD_TEMPLATE at ``index``, or all candidates for it.
+
+    The code creates a tuple of the literal pieces, and then a tuple of the fields between them.
+    """
+    fields = instructions[index - 1]
+    field_count = fields.argument if fields.name == "BUILD_TUPLE" else 0
+
+    values_added = 0
+    has_jumps = False
+    for position in reversed(range(index)):
+        instruction = instructions[position]
+        if instruction.name in ("LOAD_CONST", "BUILD_TUPLE") and (has_jumps or values_added == 1):
+            start, pieces = _literal_strings_ending_at(instructions, position)
+            if len(pieces) == field_count + 1:
+                yield _TStringText(pieces, range(start, position + 1), is_certain=not has_jumps)
+                if not has_jumps:
+                    return
+
+        # After a jump, as in ``{a if b else c}``, the depth of the stack is unknown.
+        has_jumps = has_jumps or instruction.is_jump
+        values_added += instruction.stack_effect or 0
+
+
+def _literal_strings_ending_at(
+    instructions: Sequence[Instruction], index: int
+) -> tuple[int, list[str]]:
+    """Return where the code for the tuple at ``index`` starts, and the tuple's literal strings."""
+    instruction = instructions[index]
+    if instruction.name == "LOAD_CONST":
+        is_tuple = type(instruction.argument) is tuple
+        return index, _strings_in_constant(instruction.argument) if is_tuple else []
+
+    # The compiler does not turn a long tuple into one constant.
+    start = max(index - instruction.argument, 0)
+    constants = [item.argument for item in instructions[start:index] if item.name == "LOAD_CONST"]
+    return start, _strings_in_constant(tuple(constants))
+
+
+def _t_string_field(instructions: Sequence[Instruction], parameters: Collection[str]) -> str:
+    """Convert the instructions for one field of a t-string to text, like `_template_piece`."""
+    # The first constant is the field's source. The arguments 2 and 3 mean that it has no ``!r``.
+    match names_and_arguments(instructions):
+        case [("LOAD_FAST" | "LOAD_DEREF", name), _, ("BUILD_INTERPOLATION", 2)]:
+            if name in parameters:  # ``{day}``
+                return _parameter_field(name)
+        case [(load, name), _, ("LOAD_CONST", str(spec)), ("BUILD_INTERPOLATION", 3)]:
+            if load in ("LOAD_FAST", "LOAD_DEREF") and name in parameters:  # ``{day:02d}``
+                return _parameter_field(name, spec)
+    return "{}"
 
 
 def _strings_in_constant(constant: Any) -> list[str]:

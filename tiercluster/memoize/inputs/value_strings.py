@@ -13,9 +13,12 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableSequence, Sequence
+from contextlib import suppress
+from datetime import date, datetime
 from functools import lru_cache, partial
 from itertools import chain, filterfalse, islice
 from pathlib import PurePath
+from string.templatelib import Interpolation, Template, convert
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
@@ -38,6 +41,7 @@ _LOCATION_WORDS = frozenset(("root", "path", "dir", "directory", "folder", "loca
 _OUTPUT_WORDS = frozenset(("cache", "out", "output", "save", "log", "logging", "tmp", "temp"))
 _NAMESPACE_CLASSES = ("Namespace", "SimpleNamespace")
 _CONTAINERS: tuple[Any, ...] = (list, tuple, set, frozenset, deque)
+_FORMATTED_TYPES = (str, int, float, bool, date, datetime)  # formatting them runs no user code
 _Selection = Callable[[set[str]], set[str]]
 
 
@@ -157,6 +161,9 @@ def _members_of(value: Any) -> Iterable[Any]:
 
     if cls is partial:
         return value.args, value.keywords
+    if cls is Template:
+        # Its consumer may join the parts as an f-string would, or treat each value on its own.
+        return _render(value), *value.values
 
     has_attributes = has_instance_dict(cls) or "__slots__" in vars(cls)
     if has_attributes and _is_record_class(cls):
@@ -164,6 +171,27 @@ def _members_of(value: Any) -> Iterable[Any]:
     if _is_custom_collection(value):
         return _entries_of_custom_collection(value)
     return databases.files_behind(value) or _data_locations_of(value)
+
+
+def _render(template: Template) -> str:
+    """Return the text that a t-string would have as an f-string."""
+    return "".join(part if isinstance(part, str) else _render_field(part) for part in template)
+
+
+def _render_field(field: Interpolation[Any]) -> str:
+    """Return the text of a t-string's field, or ``{}`` if only the user's code could tell it."""
+    value = field.value
+    if type(value) is Template:
+        return _render(value)
+
+    if issubclass(type(value), (str, PurePath)):
+        value = text_of(value)
+    if type(value) not in _FORMATTED_TYPES:
+        return "{}"
+
+    with suppress(ValueError, OverflowError):  # a consumer may define formats such as ``{name:id}``
+        return format(convert(value, field.conversion), field.format_spec)
+    return text_of(value) or "{}"
 
 
 def _data_locations_of(value: Any) -> list[str]:
@@ -298,7 +326,7 @@ def _may_hold_data(cls: type) -> bool:
     """Return whether a class is a container, a record, or a library's class like them."""
     if issubclass(cls, (*_SCALARS, PurePath, type(os.environ))):
         return False
-    if issubclass(cls, (dict, *_CONTAINERS, partial)) or _is_record_class(cls):
+    if issubclass(cls, (dict, *_CONTAINERS, partial, Template)) or _is_record_class(cls):
         return True
     if not _TEXT_COLUMN_GETTERS.keys().isdisjoint(class_and_base_names(cls)):
         return True
@@ -321,7 +349,7 @@ def _columns_of(container: Any) -> Iterable[Sequence[Any]]:
         if class_name in _TEXT_COLUMN_GETTERS:
             return _TEXT_COLUMN_GETTERS[class_name](container)
 
-    if issubclass(cls, (*_CONTAINERS, partial)):
+    if issubclass(cls, (*_CONTAINERS, partial, Template)):
         return [list(_members_of(container))]
     return [list(attributes(container).values())]
 
