@@ -14,6 +14,7 @@ libraries      the version of an installed library
 memo_tables    whether a dict only remembers what was computed
 origins        whether code is the user's or a library's
 projects       the project that a script belongs to
-pythons        the versions of Python that we can analyze, and their lazy imports
+pythons        the versions of Python that we can analyze
+lazy_imports   what a ``lazy import`` of Python 3.15 refers to, without importing it
 writes         what a function writes to, and whether it checks first
 """

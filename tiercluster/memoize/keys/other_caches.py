@@ -14,6 +14,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.lazy_imports import read_global
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.hashing.states import peek_attribute
 from tiercluster.memoize.hidden_inputs import HiddenInput
@@ -67,7 +68,7 @@ def _values_around(function: FunctionType) -> Iterator[Any]:
     for use in analyze(function.__code__).uses:
         variables = function.__globals__ if use.is_global else closure
         if use.name in variables:
-            yield static_attribute(variables[use.name], use.attribute_path)
+            yield static_attribute(read_global(variables, use.name), use.attribute_path)
 
 
 def _describe_if_cached(value: Any) -> HiddenInput | None:

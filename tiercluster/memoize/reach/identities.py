@@ -22,6 +22,7 @@ from tiercluster.memoize.code.instructions import (
     Instruction,
     instructions_of,
 )
+from tiercluster.memoize.code.lazy_imports import read_global
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.memoize.hashing.constants import DECLARED_CONSTANTS
@@ -205,7 +206,7 @@ def _uses_is_or_id(function: FunctionType) -> bool:
 def _may_have_copies(dotted_name: Sequence[str], namespace: dict[str, Any]) -> bool:
     """Return whether another object may have the same hash as a global like ``config.DEFAULT``."""
     name, *attribute_path = dotted_name
-    global_value = namespace.get(name, vars(builtins).get(name, MISSING))
+    global_value = read_global(namespace, name, vars(builtins).get(name, MISSING))
 
     is_library = type(global_value) is ModuleType and not is_user_code(global_value)
     is_enum = issubclass(type(global_value), type) and issubclass(global_value, Enum)

@@ -10,7 +10,8 @@ The bytecode tells what every call imports (`import_ahead`). Other imports, such
 2. Another process misses with the same inputs, and finds the note. So its call would import that
    module, too. It does so now, and derives the key again, with the module's code and variables.
 
-An attribute that a module's ``__getattr__`` loads on first use is treated like such a module.
+An attribute that a module's ``__getattr__`` loads on first use is treated like such a module. The
+first use of a global that a ``lazy import`` has assigned is treated like an import statement.
 
 Hashing the module's source instead would overlook what it reads while it is imported. For that
 reason no result is stored if such an import has failed, or may have happened in a worker.
@@ -33,12 +34,14 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 from tiercluster.memoize.code.bytecode import Import, analyze
+from tiercluster.memoize.code.lazy_imports import is_lazy, look_through, read_global
 from tiercluster.memoize.code.libraries import read_or_empty
 from tiercluster.memoize.code.origins import (
     file_of,
     globals_in,
     is_user_code,
     is_user_package,
+    module_name,
 )
 from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.values.classes import SCRIPT
@@ -124,9 +127,9 @@ def split_at_loaded_module(qualified_name: str) -> tuple[Any, list[str]]:
     """
     parts = qualified_name.split(".")
     for length in reversed(range(1, len(parts))):
-        module_name = ".".join(parts[:length])
-        if module_name in sys.modules:
-            return sys.modules.get(module_name), parts[length:]
+        module = ".".join(parts[:length])
+        if module in sys.modules:
+            return sys.modules.get(module), parts[length:]
     return None, [qualified_name]
 
 
@@ -195,9 +198,15 @@ def may_affect_later_imports(function: FunctionType) -> bool:
 
     for use in analysis.uses:
         variables = function.__globals__ if use.is_global else local_values
-        if _may_affect_imports(variables.get(use.name), use):
+        if _may_affect_imports(_value_or_unknown_module(variables, use.name), use):
             return True
     return False
+
+
+def _value_or_unknown_module(variables: dict[str, Any], name: str) -> Any:
+    """Return a variable's value, or a stand-in for a module if it is a pending lazy import."""
+    value = read_global(variables, name)
+    return _UNKNOWN_MODULE if is_lazy(value) else value
 
 
 def _guess_imported_value(statement: Import) -> Any:
@@ -271,8 +280,18 @@ class _EarlyImporter:
                 )
             else:
                 variables = function.__globals__ if event.is_global else local_values
-                value = variables.get(event.name)  # it may be a helper, with imports of its own
+                if always_happens:
+                    self._resolve_if_lazy(variables, event.name)
+                value = _value_or_unknown_module(variables, event.name)  # it may be a helper
                 self._search_use(event, value, remaining_depth, always_happens=always_happens)
+
+    def _resolve_if_lazy(self, namespace: dict[str, Any], name: str) -> None:
+        """Carry out the ``lazy import`` of a global that every call uses, as that use would."""
+        if not is_lazy(namespace.get(name)):
+            return
+        if not self._is_untracked(f"{module_name(namespace)}.{name}", name):
+            with suppress(Exception):  # The function will get the same error when it runs.
+                namespace[name] = namespace[name].resolve()
 
     def _search_use(
         self, use: Use, value: Any, remaining_depth: int, *, always_happens: bool
@@ -347,7 +366,7 @@ def _follow_attributes(value: Any, names: tuple[str, ...], *, load_lazy_modules:
         if load_lazy_modules and issubclass(type(value), ModuleType) and is_user_code(value):
             with suppress(Exception):  # If this fails, the function will raise the error itself.
                 getattr(value, name)
-        value = inspect.getattr_static(value, name, None)
+        value = look_through(inspect.getattr_static(value, name, None))
     return value
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import analyze, statements_of
 from tiercluster.memoize.code.flows import only_pauses_or_prints
+from tiercluster.memoize.code.lazy_imports import read_global
 from tiercluster.memoize.code.origins import innermost, is_user_code
 from tiercluster.memoize.code.variable_uses import Use
 from tiercluster.memoize.inputs.generators import OPAQUE_GENERATORS
@@ -145,7 +146,7 @@ def _library_calls_through(
     calls. For any other call we yield None, because we cannot tell what it does. Reading plain data
     yields nothing.
     """
-    global_value = function.__globals__.get(use.name) if use.is_global else None
+    global_value = read_global(function.__globals__, use.name) if use.is_global else None
     callee = static_attribute(global_value, use.attribute_path)
     may_call_method_of_local = bool(use.attribute_path) and not use.is_global  # ``model.fit``
 

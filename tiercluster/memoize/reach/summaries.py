@@ -37,8 +37,13 @@ from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.file_names import may_name_file
+from tiercluster.memoize.code.lazy_imports import (
+    is_lazy,
+    look_through,
+    pending_import_of,
+    read_global,
+)
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_package, module_name
-from tiercluster.memoize.code.pythons import resolve_lazy_imports
 from tiercluster.memoize.hashing.callables import is_library_closure
 from tiercluster.memoize.hashing.columns import PRIMITIVES, SCALARS
 from tiercluster.memoize.hashing.fingerprints import only_logs_or_schedules
@@ -196,10 +201,9 @@ class _Summarizer:
     def _watch_global(self, variable: Global) -> Any:
         """Return a global's value, and remember it so that an assignment is noticed."""
         namespace, name, _ = variable
-        resolve_lazy_imports(namespace, [name])
         value = namespace.get(name)
         self._summary.bindings[id(namespace), name] = Binding(namespace, name, value)
-        return value
+        return _read_and_watch_if_lazy(namespace, name, self._guards)
 
     def _describe(self, name: str, value: Any, max_depth: int) -> Any:
         """Convert a value to something that can be hashed: a primitive, or else a digest.
@@ -758,13 +762,13 @@ def find_all_globals(namespace: dict[str, Any], guards: Guards) -> dict[str, Glo
 
     while queue:
         module_globals = queue.popleft()
-        resolve_lazy_imports(module_globals, list(module_globals))
         guards.watch_contents(module_globals)
         module = module_name(module_globals)
-        for name, value in list(module_globals.items()):
+        for name in list(module_globals):
             if name.endswith("__"):  # such as ``__doc__``
                 continue
 
+            value = _read_and_watch_if_lazy(module_globals, name, guards)
             if not _is_user_module(value):
                 variables[f"{module}.{name}"] = Global(module_globals, name, module)
                 continue
@@ -773,7 +777,7 @@ def find_all_globals(namespace: dict[str, Any], guards: Guards) -> dict[str, Glo
             other_globals = globals_in(value)
             if id(other_globals) not in visited_ids:
                 visited_ids.add(id(other_globals))
-                guards.expect(partial(module_globals.get, name), value)
+                guards.expect(partial(read_global, module_globals, name), value)
                 queue.append(other_globals)
     return variables
 
@@ -809,7 +813,7 @@ def find_globals(
             other_namespace = globals_in(value)
             if name in names and id(other_namespace) not in visited_ids:
                 visited_ids.add(id(other_namespace))
-                guards.expect(partial(module.namespace.get, name), value)
+                guards.expect(partial(read_global, module.namespace, name), value)
                 may_read_all = _may_read_all_of(other_namespace, names)
                 queue.append(_ModuleToSearch(other_namespace, may_read_all))
     return variables
@@ -838,12 +842,12 @@ def _readable_globals(
     """
     namespace = module.namespace
     if module.may_read_all:
-        resolve_lazy_imports(namespace, list(namespace))
         guards.watch_contents(namespace)
         candidates: Collection[str] = list(namespace)
     else:
-        resolve_lazy_imports(namespace, names)
-        candidates = namespace.keys() & names
+        candidates = [
+            name for name in names if name in namespace or pending_import_of(namespace, name)
+        ]
 
     is_package = "__path__" in namespace
     for name in candidates:
@@ -851,10 +855,19 @@ def _readable_globals(
             continue
 
         # A package exports very many functions, so take only those that the code names.
-        value = namespace.get(name)
+        value = _read_and_watch_if_lazy(namespace, name, guards)
         if is_package and callable(value) and name not in names:
             continue
         yield name, value
+
+
+def _read_and_watch_if_lazy(namespace: dict[str, Any], name: str, guards: Guards) -> Any:
+    """Return a global's value. For a ``lazy import``, check later that it still gives that."""
+    value = namespace.get(name)
+    if is_lazy(value) or pending_import_of(namespace, name):
+        value = look_through(value)
+        guards.expect(partial(read_global, namespace, name), value)
+    return value
 
 
 # --- heuristics ---------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ from typing import Any
 
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.instructions import SUBSCRIPT, loads_literal
+from tiercluster.memoize.code.lazy_imports import read_global
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.code.writes import WRITE_ONLY_METHODS
@@ -138,7 +139,7 @@ def _is_harmless(use: Use, method: FunctionType) -> bool:
         # Assigning a local variable is harmless, unlike assigning a global, attribute or item.
         return not use.is_global and not use.assigned_part
     if use.is_global:
-        return _is_harmless_global(method.__globals__.get(use.name, MISSING), use)
+        return _is_harmless_global(read_global(method.__globals__, use.name, MISSING), use)
 
     # This is an argument or another local variable. Reading it is harmless, but calling one of its
     # methods may change it, unless that is only ``x[key]`` or ``x.get(key)``.

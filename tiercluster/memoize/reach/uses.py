@@ -14,6 +14,7 @@ from typing import Any
 
 from tiercluster.memoize.code.bytecode import CodeAnalysis, analyze
 from tiercluster.memoize.code.instructions import SUBSCRIPT
+from tiercluster.memoize.code.lazy_imports import look_through
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_user_code
 from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.code.writes import WRITE_ONLY_METHODS
@@ -54,7 +55,7 @@ _IMPORTING_NAMES = frozenset(
 def static_attribute(value: Any, path: Sequence[str]) -> Any:
     """Follow a chain of attributes without running any code. Return `MISSING` if that fails."""
     for name in path:
-        value = inspect.getattr_static(value, name, MISSING)
+        value = look_through(inspect.getattr_static(value, name, MISSING))
     return value
 
 

@@ -18,7 +18,6 @@ from tiercluster.memoize.code.origins import (
     module_name,
     portable_path,
 )
-from tiercluster.memoize.code.pythons import resolve_lazy_imports
 from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.code.writes import MUTATING_METHODS
 from tiercluster.memoize.hashing.states import peek_attribute
@@ -140,8 +139,6 @@ class FunctionAnalyzer:
         is only incremented is a counter, and stays out.
         """
         global_names = [use.name for use in analysis.uses if use.is_global]
-        resolve_lazy_imports(function.__globals__, global_names)
-
         names = analysis.possible_attribute_names.union(global_names)
         self._record_names(analysis, names)
         self._record_assignments(label, analysis)

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any
 
+from tiercluster.memoize.code.lazy_imports import pending_import_of
 from tiercluster.memoize.code.origins import file_of, globals_in
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.reach.findings import HashedVariable, VariableId
@@ -99,8 +100,10 @@ class LargePackages:
         if symbol in self._findings.summarized_globals:
             return {}  # it is already hashed
 
-        if variable.package not in self._large_packages:
-            # This global is outside the large packages, so it gets the normal, full analysis.
+        is_pending = pending_import_of(variable.namespace, variable.name) is not None
+        if is_pending or variable.package not in self._large_packages:
+            # A global outside the large packages gets the normal, full analysis. So does a lazy
+            # import that has no value to summarize yet.
             self._references.add_whole_global(variable.namespace, variable.name, context)
             return {}
 

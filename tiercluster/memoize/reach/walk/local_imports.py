@@ -10,7 +10,7 @@ from typing import Any
 from tiercluster.memoize.code.bytecode import CodeAnalysis, Import
 from tiercluster.memoize.code.origins import globals_in, is_user_package
 from tiercluster.memoize.code.variable_uses import Use
-from tiercluster.memoize.reach.imports import absolute_name, first_unimported_module, source_files
+from tiercluster.memoize.reach.imports import absolute_name, first_unimported_module
 from tiercluster.memoize.reach.tracking import Context
 from tiercluster.memoize.reach.uses import leads_to_program_input
 from tiercluster.values.classes import SCRIPT
@@ -82,7 +82,9 @@ class LocalImports:
         if pending_module:
             # Any code but the cached function's own body may run in a worker process.
             is_in_own_body = self._is_in_cached_function(function, analysis, statement)
-            self._record_pending_import(pending_module, may_run_in_worker=not is_in_own_body)
+            self._references.record_pending_import(
+                pending_module, may_run_in_worker=not is_in_own_body
+            )
             return []
 
         package = name.partition(".")[0]
@@ -121,26 +123,6 @@ class LocalImports:
         if function is not self._state.cached_function:
             return False
         return any(event is statement for event, _ in analysis.events)
-
-    def _record_pending_import(self, module: str, *, may_run_in_worker: bool) -> None:
-        """Record that the current function may import a user's module that is not loaded yet.
-
-        We cannot hash the module's code and variables until it is loaded, so the key has to be
-        derived again then. ``may_run_in_worker`` says that the import may happen in a worker
-        process, where we would not see it.
-        """
-        # This check fails as soon as the module is loaded.
-        self._state.guards.expect(partial(sys.modules.get, module), None)
-
-        findings = self._state.findings
-        findings.imports.modules.add(module)
-        findings.imports.importers.add(self._state.current_symbol)
-        if may_run_in_worker:
-            findings.imports.possibly_in_workers.add(module)
-
-        # Meanwhile, hash the module's file, since a worker on another machine may import it.
-        findings.imports.source_files.update(source_files(module))
-        findings.files.paths |= findings.imports.source_files
 
     def _watch_module(self, name: str) -> None:
         """Notice if a module is replaced, or appears because the function extends `sys.path`."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from types import FunctionType
 
 from tiercluster.memoize.code.bytecode import analyze
+from tiercluster.memoize.code.lazy_imports import read_global
 from tiercluster.memoize.code.variable_uses import Use
 from tiercluster.memoize.inputs.value_strings import strings_in
 from tiercluster.memoize.reach import messages
@@ -59,7 +60,7 @@ class QueryStrings:
         namespace = function.__globals__
         strings = set(analyze(function.__code__).strings)
         for name in names:
-            strings.update(strings_in(namespace.get(name)))
+            strings.update(strings_in(read_global(namespace, name)))
 
         symbol = self._state.current_symbol
         self._strings_by_function.append(_FunctionStrings(symbol, function, strings, context))

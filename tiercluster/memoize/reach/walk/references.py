@@ -3,26 +3,34 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from tiercluster.memoize.code.lazy_imports import (
+    PendingImport,
+    is_lazy,
+    pending_import_of,
+    read_global,
+)
 from tiercluster.memoize.code.origins import (
     file_of,
     globals_in,
     is_script,
     is_user_code,
+    is_user_package,
     module_name,
 )
-from tiercluster.memoize.code.pythons import resolve_lazy_imports
 from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.reach import messages
 from tiercluster.memoize.reach.findings import VariableRef
-from tiercluster.memoize.reach.imports import globals_named_by_script
+from tiercluster.memoize.reach.imports import globals_named_by_script, source_files
 from tiercluster.memoize.reach.lookups import find_plain_lookup
 from tiercluster.memoize.reach.trackers import bookkeeping_attributes, methods_called_by
 from tiercluster.memoize.reach.tracking import Context, IfUnhashable, Tracking
@@ -89,11 +97,17 @@ class ReferenceResolver:
         if use.name in _MODULE_METADATA:  # such as ``__name__``
             return None
 
-        resolve_lazy_imports(namespace, [use.name])
         qualified_name = f"{module_name(namespace)}.{use.name}"
         getter = partial(namespace.get, use.name, MISSING)
+        if is_lazy(getter()):
+            getter = partial(read_global, namespace, use.name, MISSING)
         if context.tracking.is_variable_untracked(qualified_name, getter()):
             return None  # the user has excluded it
+
+        pending = pending_import_of(namespace, use.name)
+        if pending:
+            self._guards.expect(getter, getter())  # fails once the import has happened
+            return self._add_lazy_import(pending, context)
         self.report_if_computed_name(namespace, getter(), use, context)  # such as `eval`
 
         is_assigned_by_code = use.name in self._findings.writes.functions_assigning
@@ -111,6 +125,49 @@ class ReferenceResolver:
             name=use.name,
         )
         return self.add_use(variable, use)
+
+    def _add_lazy_import(self, pending: PendingImport, context: Context) -> str | None:
+        """Treat a ``lazy import`` that has not happened yet like an import inside the function.
+
+        Returns:
+            The label that stands for the imported value until it is loaded.
+        """
+        if context.tracking.is_variable_untracked(pending.target):
+            return None
+        package = pending.module.partition(".")[0]
+        self._state.labels.modules.add(package)
+
+        if is_user_package(package):
+            self.record_pending_import(pending.module, may_run_in_worker=True)
+            return f"lazy import of {pending.target}"
+
+        # A library's code is not hashed, but the global will be in the key once it is loaded.
+        self._guards.expect(partial(sys.modules.get, pending.module), None)
+        if package not in sys.modules and find_spec(package) is None:
+            return f"lazy import of {pending.target}, which is missing"
+        self._findings.imports.modules.add(pending.module)
+        self._findings.imports.importers.add(self._state.current_symbol)
+        return f"lazy import of {pending.target}"
+
+    def record_pending_import(self, module: str, *, may_run_in_worker: bool) -> None:
+        """Record that the current function may import a user's module that is not loaded yet.
+
+        We cannot hash the module's code and variables until it is loaded, so the key has to be
+        derived again then. ``may_run_in_worker`` says that the import may happen in a worker
+        process, where we would not see it.
+        """
+        # This check fails as soon as the module is loaded.
+        self._guards.expect(partial(sys.modules.get, module), None)
+
+        findings = self._findings
+        findings.imports.modules.add(module)
+        findings.imports.importers.add(self._state.current_symbol)
+        if may_run_in_worker:
+            findings.imports.possibly_in_workers.add(module)
+
+        # Meanwhile, hash the module's file, since a worker on another machine may import it.
+        findings.imports.source_files.update(source_files(module))
+        findings.files.paths |= findings.imports.source_files
 
     def _record_module_access(self, namespace: dict[str, Any], name: str) -> None:
         if is_script(namespace):
