@@ -53,6 +53,7 @@ from tiercluster.memoize.code.origins import (
     module_name,
     portable_path,
 )
+from tiercluster.memoize.code.pythons import SENTINEL
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.platforms.paths import POSIX_NAMES, slashed
 from tiercluster.values.classes import (
@@ -87,6 +88,7 @@ from .states import (
     find_singletons,
     has_base,
     is_compared_by_identity,
+    is_named_sentinel,
     is_record,
     is_sentinel_class,
     is_stdlib_class,
@@ -1528,8 +1530,11 @@ class Hasher:
 
         state = model_state(value) or state_of(value)
         is_empty = state.is_read_directly and not state.attrs
-        if is_empty and is_sentinel_class(type(value)):
-            return self._sentinel_state(value)
+        if is_empty and is_sentinel_class(type(value)) and not is_named_sentinel(value):
+            identity = self._sentinel_state(value)
+            if type(value) is SENTINEL:  # unlike ``object()``, it has a name that code can read
+                return identity._replace(extras=(*identity.extras, *state.extras))
+            return identity
         return state
 
     def _read_stream_state(self, stream: Any) -> State:

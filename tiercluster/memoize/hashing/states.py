@@ -28,6 +28,7 @@ from types import FunctionType, MappingProxyType, MethodType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.origins import globals_in, is_user_code
+from tiercluster.memoize.code.pythons import SENTINEL
 from tiercluster.values.classes import (
     MAX_CLASSES,
     attributes,
@@ -94,6 +95,8 @@ def state_of(value: Any) -> State:
         return State(attrs, extras=(contents,), is_read_directly=True)
     if hasattr(base, "__next__"):
         raise TypeError(f"a {cls.__qualname__} cannot be read without consuming it")
+    if cls is SENTINEL:
+        return State({}, (value.__module__, value.__name__, repr(value)), is_read_directly=True)
 
     if base is object and is_user_code(cls) and _is_immutable_class(cls):
         return _state_of_immutable(value)
@@ -224,7 +227,7 @@ def is_connection_class(cls: type) -> bool:
 
 
 def is_compared_by_identity(cls: Any) -> bool:
-    return cls.__eq__ is object.__eq__
+    return cls.__eq__ is object.__eq__ or cls is SENTINEL
 
 
 def is_sentinel_class(cls: type) -> bool:
@@ -232,6 +235,13 @@ def is_sentinel_class(cls: type) -> bool:
     names = [name for base in cls.__mro__[:-1] for name in vars(base)]
     has_behavior = any(name == "__call__" or not name.startswith("__") for name in names)
     return is_compared_by_identity(cls) and not has_behavior
+
+
+def is_named_sentinel(value: Any) -> bool:
+    """Return whether a value is a built-in ``sentinel`` that its module holds under its name."""
+    if type(value) is not SENTINEL:
+        return False
+    return globals_in(sys.modules.get(value.__module__)).get(value.__name__) is value
 
 
 def is_proxy(cls: type) -> bool:

@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.origins import globals_in, is_user_code
+from tiercluster.memoize.code.pythons import SENTINEL
 from tiercluster.values.classes import (
     SCRIPT,
     attributes,
@@ -73,7 +74,7 @@ class SentinelFinder:
         cls: Any = type(item)
         if id(item) not in self._global_ids:
             return None  # no global refers to it
-        if cls.__eq__ is not object.__eq__:
+        if cls.__eq__ is not object.__eq__ and cls is not SENTINEL:
             return None  # it is compared by value, so a copy will do
 
         attribute_types = {type(value) for value in attributes(item).values()}
@@ -154,7 +155,7 @@ def _is_constant(item: Any, name: GlobalName) -> bool:
         return True
 
     cls: type = type(item)
-    if native_base(cls) is not object:
+    if native_base(cls) not in (object, SENTINEL):
         return False  # it extends a built-in type, whose contents we cannot see
 
     has_upper_case_name = name.path.rpartition(".")[2].isupper()

@@ -21,6 +21,7 @@ from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.instructions import instructions_of
 from tiercluster.memoize.code.memo_tables import is_memo_table
 from tiercluster.memoize.code.origins import is_user_code
+from tiercluster.memoize.code.pythons import SENTINEL
 from tiercluster.memoize.code.writes import Write, checks_before_writing, writes_in
 from tiercluster.memoize.hashing.columns import PRIMITIVES
 from tiercluster.values.classes import attributes
@@ -90,7 +91,8 @@ def take_snapshots(value: Any) -> Snapshots:
 
 
 def _snapshot_of(value: Any, property_function: Any = None) -> Snapshot:
-    is_placeholder = value is None or value is False or value is MISSING or type(value) is object
+    is_sentinel = type(value) in (object, SENTINEL)
+    is_placeholder = value is None or value is False or value is MISSING or is_sentinel
     return Snapshot(id(value), is_placeholder, _count_loaded_objects(value), property_function)
 
 

@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from tiercluster.memoize.code.digests import digest_of
 from tiercluster.memoize.code.origins import is_user_code, portable_directories, portable_path
+from tiercluster.memoize.code.pythons import SENTINEL
 from tiercluster.memoize.hashing import secrets
 from tiercluster.memoize.hashing.cache_attributes import AttributeRole
 from tiercluster.memoize.hashing.changes import Fingerprint
@@ -58,6 +59,7 @@ _REPORTING_CLASSES = (
 # Native classes with no state that can change, apart from the objects that they refer to.
 _IMMUTABLE_BASES = PRIMITIVES | {
     object,
+    SENTINEL,
     SimpleNamespace,
     tuple,
     frozenset,
@@ -332,7 +334,7 @@ class VariableHasher(Hasher):
 
     def _sentinel_state(self, value: Any) -> State:
         """Describe a marker object by a label, which tells it from other markers of its class."""
-        if self._is_strict and type(value) is object:
+        if self._is_strict and type(value) in (object, SENTINEL):
             return super()._sentinel_state(value)
         symbol = self._labels.label_for(value, Symbol(SymbolKind.OTHER, type(value).__name__))
         return State({}, (str(symbol),), is_read_directly=True)
