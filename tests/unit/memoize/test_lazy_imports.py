@@ -99,13 +99,22 @@ if sys.version_info >= (3, 15):
             assert (app.f(), len(app.RUNS)) == (0, runs)
         assert project.load(program, {"optional.py": "RATE = 2"}).f() == 2
 
-    @pytest.mark.usefixtures("lenient")
+    @pytest.mark.parametrize(
+        ("statement", "expression"),
+        [
+            ("lazy from colorsys import rgb_to_hsv", "rgb_to_hsv(x, x, x)[2]"),
+            ("lazy import colorsys", "colorsys.rgb_to_hsv(x, x, x)[2]"),
+            (
+                "lazy import colorsys\nimport os",
+                "colorsys.rgb_to_hsv(x, x, x)[2] or os.chdir(x)",
+            ),
+        ],
+    )
     def test_a_library_is_imported_only_by_the_calls_that_use_it(
-        project: Project, monkeypatch: pytest.MonkeyPatch
+        project: Project, monkeypatch: pytest.MonkeyPatch, statement: str, expression: str
     ) -> None:
-        statement = "lazy from colorsys import rgb_to_hsv"
-        program = fill(BRANCH, statement=statement, expression="rgb_to_hsv(x, x, x)[2]")
-        for _ in range(3):
+        program = fill(BRANCH, statement=statement, expression=expression)
+        for _ in range(2):
             monkeypatch.delitem(sys.modules, "colorsys", raising=False)
             app = project.load(program)
             assert app.f(0) == 0

@@ -290,12 +290,14 @@ class PendingImports:
             body. Such code may run in a worker process, where the import cannot be observed.
         source_files: The files of the modules. They are also among the `FileHints.paths`.
         importers: The functions that contain the import statements.
+        lazy_globals: The globals that a ``lazy import`` has yet to give their values.
     """
 
     modules: set[str] = field(default_factory=set)
     possibly_in_workers: set[str] = field(default_factory=set)
     source_files: set[str] = field(default_factory=set)
     importers: set[str] = field(default_factory=set)
+    lazy_globals: set[VariableId] = field(default_factory=set)
 
 
 def _sets_by_name() -> defaultdict[str, set[str]]:

@@ -280,16 +280,20 @@ class Reach(Findings):
             old_modules: The ids of the globals of all modules that were loaded before the run.
         """
         old_variable_ids = set[VariableId]()
+        lazy_globals = set[VariableId]()
         old_paths = set[str]()
         old_depends_on = set[Any]()
         for before in earlier:
             old_variable_ids.update(variable.id for variable in before.variables.values())
+            lazy_globals.update(before.imports.lazy_globals)
             old_paths.update(before.files.paths)
             old_depends_on.update(before.dependencies)
 
         for variable in self.variables.values():
             is_new = variable.id not in old_variable_ids
-            if is_new and self._may_have_changed(variable, old_modules):
+            # A global that the run has imported lazily is as new as the imported module.
+            owners_before = () if variable.id in lazy_globals else old_modules
+            if is_new and self._may_have_changed(variable, owners_before):
                 return False
 
         # Data files and ``depends_on`` values can change at any time, so there must be no new ones.

@@ -16,7 +16,7 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final, get_args
 
 from tiercluster.memoize.code.bytecode import Import, analyze
-from tiercluster.memoize.code.lazy_imports import read_global
+from tiercluster.memoize.code.lazy_imports import pending_import_of, read_global
 from tiercluster.memoize.code.libraries import locations_of
 from tiercluster.memoize.code.origins import globals_in, is_user_code, is_user_package, module_name
 from tiercluster.memoize.code.variable_uses import Use
@@ -177,6 +177,9 @@ def library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
     for use in analysis.uses:
         if use.is_global:
             full_name = _library_name_of(read_global(function.__globals__, use.name))
+            pending = pending_import_of(function.__globals__, use.name)
+            if pending:
+                full_name = pending.target
         else:
             full_name = library_names_by_local.get(use.name)
         if full_name:

@@ -29,7 +29,7 @@ from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hidden_inputs import HiddenInput
 from tiercluster.memoize.reach import messages
-from tiercluster.memoize.reach.findings import VariableRef
+from tiercluster.memoize.reach.findings import VariableId, VariableRef
 from tiercluster.memoize.reach.imports import globals_named_by_script, source_files
 from tiercluster.memoize.reach.lookups import find_plain_lookup
 from tiercluster.memoize.reach.trackers import bookkeeping_attributes, methods_called_by
@@ -107,7 +107,15 @@ class ReferenceResolver:
         pending = pending_import_of(namespace, use.name)
         if pending:
             self._guards.expect(getter, getter())  # fails once the import has happened
-            return self._add_lazy_import(pending, context)
+            self._findings.imports.lazy_globals.add(VariableId(id(namespace), use.name))
+            label = self._add_lazy_import(pending, context)
+
+            # A library is hashed by its name, so an empty stand-in gives the key that the real
+            # module will give. A hit then does not have to import the library.
+            stand_in = _stand_in_for_library(pending.target)
+            if stand_in is None:
+                return label
+            getter = partial({use.name: stand_in}.get, use.name, MISSING)
         self.report_if_computed_name(namespace, getter(), use, context)  # such as `eval`
 
         is_assigned_by_code = use.name in self._findings.writes.functions_assigning
@@ -417,6 +425,19 @@ class ReferenceResolver:
             name=name,
         )
         self.add_use(variable, Use(name, is_global=True))
+
+
+def _stand_in_for_library(name: str) -> ModuleType | None:
+    """Return an empty module like the top-level library of this name, or None if there is none."""
+    if "." in name or name in sys.modules:
+        return None
+    spec = find_spec(name)
+    if spec is None:
+        return None
+
+    stand_in = ModuleType(name)
+    stand_in.__file__ = spec.origin if spec.has_location else None
+    return None if is_user_code(stand_in) else stand_in
 
 
 def _secret_variable_behind(namespace: dict[str, Any], name: str, value: Any) -> str | None:
