@@ -113,7 +113,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
           securityContext: *confined
-          resources:  # at least 235 MiB + 1.15 x (hot + warm); the node uses the rest for buffers
+          resources:  # at least 250 MiB + 1.15 x (hot + warm); the node uses the rest for buffers
             requests: {cpu: 500m, memory: 1Gi}
             limits: {memory: 1Gi}
           volumeMounts:
