@@ -74,6 +74,21 @@ if sys.version_info >= (3, 15):
                 assert app.f("te") == rate
             assert not app.RUNS
 
+    def test_the_function_gets_the_error_of_an_import_that_fails(project: Project) -> None:
+        program = """
+            lazy import driver
+            from caches import RUNS, cache
+
+            @cache.cached
+            def f():
+                RUNS.append(0)
+                return driver.VERSION
+        """
+        app = project.load(program, {"driver.py": "raise OSError('no device')"})
+        with pytest.raises(OSError, match="no device"):
+            app.f()
+        assert app.RUNS == [0]
+
     def test_a_missing_module_does_not_prevent_caching(project: Project) -> None:
         program = fill(BRANCH, statement="lazy import absent", expression="absent.rate()")
         for runs in (1, 0):

@@ -70,3 +70,19 @@ def test_an_edit_of_a_file_in_a_template_string_is_noticed(
         app = project.load(PROGRAM, constant=constant, query=query, argument=argument)
         outcomes.append((app.main(), len(app.RUNS)))
     assert outcomes == [(1, 1), (22, 1), (22, 0)]
+
+
+def test_a_field_may_have_a_format_that_only_its_consumer_knows(project: Project) -> None:
+    program = """
+        from caches import RUNS, cache
+
+        @cache.cached
+        def format_of(template):
+            RUNS.append(0)
+            return template.interpolations[0].format_spec
+    """
+    app = project.load(program)
+    query = t"select * from {'orders':identifier}"
+
+    assert [app.format_of(query), app.format_of(query)] == ["identifier", "identifier"]
+    assert app.RUNS == [0]
