@@ -55,15 +55,14 @@ class Walk:
         self._large_packages = LargePackages(state, self._variables, self._references)
 
         # These analyze classes and functions, and pass the variables in them to the above.
-        introspection = Introspection(state, self._variables, self._references)
-        self._introspection = introspection
-        self._classes = ClassAnalyzer(state, self._variables, introspection)
+        self._introspection = Introspection(state, self._variables, self._references)
+        self._classes = ClassAnalyzer(state, self._variables, self._introspection)
         self._functions = FunctionAnalyzer(
             state=state,
             variables=self._variables,
             partial_reads=self._partial_reads,
             references=self._references,
-            introspection=introspection,
+            introspection=self._introspection,
             queries=self._queries,
             local_imports=LocalImports(state, self._references),
         )
