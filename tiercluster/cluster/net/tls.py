@@ -11,10 +11,10 @@ import _socket
 import hashlib
 import os
 import ssl
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from tiercluster.platforms.sockets import AT_ONCE
 
@@ -220,6 +220,37 @@ class PinnedStream(TlsStream):
         return False
 
 
+def _clearing_error_queue(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a method of a TLS socket, so that its failure leaves no error in OpenSSL's queue."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return method(*args, **kwargs)
+        except OSError:
+            # Python has no function that clears the queue, but does so for each new connection.
+            client_context().wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO())
+            raise
+
+    return call
+
+
+class IsolatedSocket(ssl.SSLSocket):
+    """A TLS socket whose failure cannot break the thread's other TLS connections.
+
+    OpenSSL has one queue of errors for each thread, and Python leaves the error of a failed system
+    call in it (https://github.com/python/cpython/issues/148594). With a plain `ssl.SSLSocket`:
+
+    1. A node hangs up on one of our connections, and a call on that socket raises OSError.
+    2. The thread reads from a healthy connection, ours or the user's, that has no data yet.
+    3. OpenSSL finds the old error in the queue, and so that read fails too, instead of waiting.
+    """
+
+    # All other methods that use the connection call one of these.
+    do_handshake = _clearing_error_queue(ssl.SSLSocket.do_handshake)
+    read = _clearing_error_queue(ssl.SSLSocket.read)
+    send = _clearing_error_queue(ssl.SSLSocket.send)
+
+
 def restrict(context: ssl.SSLContext) -> ssl.SSLContext:
     """Limit the context to TLS 1.3 and one curve, and return it.
 
@@ -236,6 +267,7 @@ def client_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
+    context.sslsocket_class = IsolatedSocket
     return restrict(context)
 
 
@@ -250,6 +282,7 @@ def server_context(identity: bytes) -> ssl.SSLContext:
     """
     context = restrict(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
     context.num_tickets = 0  # no session is ever resumed
+    context.sslsocket_class = IsolatedSocket
     with _as_file(identity) as public, _as_file(identity) as secret:
         context.load_cert_chain(public, secret)
     return context

@@ -13,6 +13,7 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any
 
+from tiercluster.cluster.net.tls import IsolatedSocket
 from tiercluster.common.addresses import join, split
 from tiercluster.common.clock import monotonic
 from tiercluster.common.setting_text import split_items
@@ -103,6 +104,7 @@ def _load_tls_context(directory: Path) -> ssl.SSLContext | None:
 
     try:
         context = ssl.create_default_context(cafile=authority)
+        context.sslsocket_class = IsolatedSocket
         # Strict checking refuses a CA without a key usage, which `openssl req -x509` creates
         # and etcd accepts. The chain, the dates and the host name are still checked.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT

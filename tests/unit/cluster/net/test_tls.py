@@ -1,4 +1,4 @@
-"""What a peer can make a TLS stream hold."""
+"""What a peer can make a TLS stream hold, and what its hanging up does to other connections."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ import socket
 import ssl
 import struct
 from collections.abc import Iterator
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from tiercluster.cluster.net.tls import TlsStream, server_context
+from tiercluster.cluster.net.tls import TlsStream, client_context, server_context
 from tiercluster.node.workers.certificate import new_certificate
 
 HANDSHAKE = b"\x16\x03\x03"  # how such a record begins
@@ -66,3 +67,29 @@ def test_a_peer_that_provokes_alerts_and_reads_none_is_hung_up_on(tmp_path: Path
 
         with pytest.raises(ConnectionError, match="is not reading"):
             flood()
+
+
+@contextmanager
+def connected_pair() -> Iterator[tuple[ssl.SSLSocket, ssl.SSLSocket]]:
+    """The client's end and the server's."""
+    left, right = socket.socketpair()
+    context = server_context(new_certificate()[0])
+    with ThreadPoolExecutor(1) as pool:
+        accepted = pool.submit(context.wrap_socket, right, server_side=True)
+        with client_context().wrap_socket(left) as client, accepted.result() as server:
+            yield client, server
+
+
+@pytest.mark.parametrize("side", [0, 1], ids=["client", "server"])
+@pytest.mark.parametrize("call", ["recv_into", "sendall"])
+def test_a_broken_connection_does_not_break_the_next_read_of_a_healthy_one(
+    side: int, call: str
+) -> None:
+    with connected_pair() as broken, connected_pair() as (healthy, _):
+        broken[1 - side].close()
+        with suppress(OSError):
+            getattr(broken[side], call)(bytearray(1))
+
+        healthy.setblocking(False)
+        with pytest.raises(ssl.SSLWantReadError):
+            healthy.recv(1)
