@@ -31,6 +31,7 @@ from tiercluster.node.store.ledger.suspended import Baseline, ChangedKeys
 from tiercluster.node.store.parts.part_table import LargeValue, PartTable
 from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES, KeyHashes
 from tiercluster.node.store.tables.log_table import LogTable
+from tiercluster.node.store.tables.stem_filters import StemFilters
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import UNCHECKED, Entry
 from tiercluster.node.store.tiers.eviction import MAX_READ_COUNT
@@ -833,6 +834,7 @@ class EntryStore(Job):
             # A key that is new in the hot tier may have an older entry in a compressed block.
             if not old_position:
                 positions[key] = position
+                hot_index.stems.add(key, slot)
                 if packed.index.count:
                     packed.forget(key, slot)
             elif old_position in hot.policy.pinned:
@@ -1120,14 +1122,16 @@ class HotIndex:
 
     Attributes:
         positions: For each slot, a dict from its keys to their positions in the hot tier's arrays.
+        stems: Has the stem of each key in ``positions``.
     """
 
-    __slots__ = ("_hot", "_ledger_index", "positions")
+    __slots__ = ("_hot", "_ledger_index", "positions", "stems")
 
     def __init__(self, hot: HotTier, ledger: LedgerTable) -> None:
         self._hot = hot
         self._ledger_index = ledger
         self.positions: list[dict[bytes, int]] = [{} for _ in range(SLOTS)]
+        self.stems = StemFilters()
 
     @property
     def count(self) -> int:

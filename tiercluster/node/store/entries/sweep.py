@@ -40,6 +40,8 @@ LEAF_COST = 25  # looking at a leaf costs as much as scanning this many index en
 REMOVAL_COST = 10  # and so does removing an index entry
 TIDY_INTERVAL_S = 0.1  # between two looks at the sizes of all slots
 STEPS_BETWEEN_ROUNDS = 10  # between two rounds of the index
+# Of so many slots in a row, one has its stem filter rebuilt. An odd number gives each slot a turn.
+SLOTS_PER_FILTER_REBUILD = 7
 
 STEP_ENTRIES = 2000  # released in one turn
 KEYS_PER_PURGE_PAGE = 256  # in a page, of which one turn may have several
@@ -55,6 +57,7 @@ class ExpirySweep(Job):
     def __init__(self, store: EntryStore) -> None:
         self._store = store
         self._slot = -1
+        self._visited_slots = 0
         self._unswept_keys = list[bytes]()
         self._next_sweep_at = 0.0
         self._next_prune_at = 0.0
@@ -101,6 +104,7 @@ class ExpirySweep(Job):
         if not self._unswept_keys:  # go on to the next slot
             self._slot = (self._slot + 1) % SLOTS
             self._unswept_keys = list(store.hot_index.positions[self._slot])
+            self._rebuild_stem_filter_if_due()
             if not self._unswept_keys:
                 return 0
 
@@ -118,6 +122,13 @@ class ExpirySweep(Job):
                 if was_removed:
                     self.swept += 1
         return len(keys)
+
+    def _rebuild_stem_filter_if_due(self) -> None:
+        """Let walks pass over the current slot again, if its keys with their stem have gone."""
+        self._visited_slots += 1
+        is_due = self._visited_slots % SLOTS_PER_FILTER_REBUILD == 0
+        if is_due and len(self._unswept_keys) <= KEYS_PER_SWEEP:
+            self._store.hot_index.stems.rebuild(self._slot, self._unswept_keys)
 
     def _release_discarded_leaf(self) -> int:
         """Free the space of some entries of discarded slots, by marking them as dead.

@@ -12,7 +12,7 @@ only those with its stem if it has one (`operations/stems.py`).
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from heapq import merge, nsmallest
@@ -38,10 +38,13 @@ from .lookup import MAX_ROUNDS, Listed, Replicas
 END_OF_SCAN = 1 << 80  # the position after all slots
 PAGE_ENTRIES = 1000  # entries; a page also ends at BYTES_PER_TURN to read
 PAGE_CHECKS = 20_000  # keys whose prefix or stem is checked; a page completes its last bucket
+SKIPPED_PER_CHECK = 16  # ruling out the stems of so many index entries takes as long as one check
 
 # A key hash; then either a key of the hot tier and 0.0, or an entry's address and its expiry.
 _Candidate = tuple[int, bytes | int, float]
 _Page = tuple[list[bytes], int]  # the keys, and the position at which the page ends
+
+_NO_POSITIONS: Mapping[bytes, int] = {}
 
 
 @dataclass(slots=True)
@@ -175,7 +178,9 @@ class Walk:
         # A backfill's page is limited by its values, which the owner is about to ask for.
         counts_keys_only = listing.metadata_only and bool(prefix)
         enough_entries = min(listing.target_entries, listing.max_entries)
+        stem = stem_of(prefix)
         stems = listing.stem_filter()
+        slots_in_hot = range(SLOTS) if stem is None else store.hot_index.stems.slots_with(stem)
 
         hot_positions: list[int] = []
         listing.hot_slots = []
@@ -191,7 +196,7 @@ class Walk:
         hot_slots = listing.hot_slots
         first_index = bisect_left(listing.slots, listing.first >> KEY_HASH_BITS)
         for slot in listing.slots[first_index:]:
-            positions = store.hot_index.positions[slot]
+            positions = store.hot_index.positions[slot] if slot in slots_in_hot else _NO_POSITIONS
 
             # The order of keys does not matter in a slot that is sure to be on the page as a whole.
             if (
@@ -233,6 +238,10 @@ class Walk:
             if is_unloaded:
                 listing.unloaded_slots.append(slot)
 
+            if stem is not None and not positions and not self._may_be_in_lower_tiers(slot, stem):
+                checked_key_count += self._count_in_lower_tiers(slot) // SKIPPED_PER_CHECK
+                continue
+
             bucket, covered_hashes = bucket_of(
                 store.hot_index.positions, slot, unlisted_hashes, store.hashes.hash_of
             )
@@ -248,8 +257,7 @@ class Walk:
             if is_in_lower_tiers:
                 in_lower_tiers = self._lower_tier_candidates(listing, slot, covered_hashes, stems)
                 if stems is not None:
-                    checked_key_count += store.packed.index.count_in(slot)
-                    checked_key_count += ledger.index.count_in(slot)
+                    checked_key_count += self._count_in_lower_tiers(slot)
 
             previous_hash = -1
             in_hot = self._first_hot_candidates(listing, hot_keys, unlisted_hashes.start)
@@ -282,6 +290,14 @@ class Walk:
                 listing.end = slot_start + covered_hashes.stop
                 break
         return hot_positions
+
+    def _may_be_in_lower_tiers(self, slot: int, stem: bytes) -> bool:
+        indexes = self._store.packed.index, self._store.ledger_index.index
+        return any(index.may_have_stem(slot, stem) for index in indexes)
+
+    def _count_in_lower_tiers(self, slot: int) -> int:
+        store = self._store
+        return store.packed.index.count_in(slot) + store.ledger_index.index.count_in(slot)
 
     def _slots_to_sort(self, listing: Listing) -> Container[int]:
         """Return the slots whose keys must be sorted in order to choose a page of a scan.

@@ -29,6 +29,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import compress
 from operator import attrgetter
+from struct import Struct
 from typing import Any, NamedTuple
 
 from tiercluster.node.common.blocks import MAX_ENTRIES
@@ -47,6 +48,8 @@ BYTES_BY_SIZE_CLASS = tuple(2 ** (size_class / SIZES_PER_DOUBLING) for size_clas
 
 _ADDRESS_MASK = (1 << ADDRESS_BITS) - 1
 _UNKNOWN_STEM = 0
+_STEM_HASH = Struct("I")  # an item of `Leaf.stems`
+_PACKED_UNKNOWN_STEM = _STEM_HASH.pack(_UNKNOWN_STEM)
 _first_hash_of = attrgetter("first")
 
 StemFilter = Callable[[int], bool]  # tells by the hash of its stem whether an entry may be wanted
@@ -258,6 +261,15 @@ class PackedIndex:
 
     def count_in(self, slot: int) -> int:
         return sum([len(leaf.stems) for leaf in self.leaves.get(slot, ())])
+
+    def may_have_stem(self, slot: int, stem: bytes) -> bool:
+        """Return False if no entry in the slot has this stem, far faster than `entries` could."""
+        wanted = _STEM_HASH.pack(_hash_stem(stem))
+        for leaf in self.leaves.get(slot, ()):
+            stem_hashes = leaf.stems.tobytes()
+            if wanted in stem_hashes or _PACKED_UNKNOWN_STEM in stem_hashes:
+                return True
+        return False
 
     def remove(self, key: bytes, slot: int) -> int:
         """Remove the key's index entry and return its address; 0 if there is none."""

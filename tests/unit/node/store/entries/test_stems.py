@@ -9,11 +9,15 @@ import pytest
 from tests.harness.seeds import seeds
 from tests.unit.node.shard_world import ShardUnderTest, key, only
 from tiercluster.cluster.protocol.messages import Count, DeletePrefix, Page, Scan
+from tiercluster.node.store.entries import walk
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
+from tiercluster.node.store.entries.sweep import SLOTS_PER_FILTER_REBUILD, ExpirySweep
 from tiercluster.node.store.tables import packed_index
 from tiercluster.node.store.tables.key_hashes import ALL_KEY_HASHES, KeyHashes
 from tiercluster.node.store.tables.packed_index import PackedIndex, has_stem
+from tiercluster.node.store.tables.stem_filters import StemFilters
 from tiercluster.node.store.tiers.warm import Numbers
+from tiercluster.operations.key_slots import SLOTS
 from tiercluster.operations.stems import stem_of
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import CATALOG, namespaced_key
@@ -87,6 +91,47 @@ def test_a_prefix_delete_reads_no_entry_with_another_stem(
     assert len(scan(world, key(""))) == 200
 
 
+@pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM])
+def test_a_scan_takes_no_more_pages_beside_many_keys_with_another_stem(
+    tier: Tier, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(walk, "PAGE_CHECKS", 50)
+    world = only(tier)
+    for number in range(300):
+        world.store(f"busy:{number}", b"v")
+    world.store("rare:0", b"v")
+
+    assert world.ask(Scan(key("rare:"), 0, 1000, ())) == Page(keys=(RARE[0],), cursor=-1)
+
+
+def test_the_sweep_forgets_only_the_stems_that_have_left_the_hot_tier() -> None:
+    world = only(Tier.HOT)
+    for name in "gone:{x}", "kept:{x}":
+        world.store(name, b"v")
+    world.delete("gone:{x}")
+
+    sweep = ExpirySweep(world.shard.store)
+    for _ in range(SLOTS * SLOTS_PER_FILTER_REBUILD):
+        sweep.sweep_slot(world.now)
+
+    assert world.shard.store.hot_index.stems.slots_with(key("gone:")) == set()
+    assert scan(world, key("kept:")) == [key("kept:{x}")]
+
+
+@pytest.mark.parametrize("seed", seeds(3, 30))
+def test_a_filter_has_the_stem_of_each_key_in_its_slot(seed: int) -> None:
+    chance = Random(seed)
+    filters = StemFilters()
+    for _ in range(200):
+        namespace = chance.choice([b"", b"a:{b", CATALOG])
+        added = namespaced_key(namespace, bytes(chance.choices(b"a:{", k=4)))
+        slot = chance.randrange(SLOTS)
+        filters.add(added, slot)
+
+        stem = stem_of(added)
+        assert stem is None or slot in filters.slots_with(stem)
+
+
 def test_stems_are_learned_again_after_a_restart(
     world: ShardUnderTest, reads: list[object]
 ) -> None:
@@ -131,6 +176,8 @@ def test_stems_stay_with_their_entries(seed: int, monkeypatch: pytest.MonkeyPatc
             index.prune(0, chance.choice(index.leaves[0]), 2.0, range(1001), lambda _: False)
 
         addresses = [address for _, address, _ in index.entries(0, ALL_KEY_HASHES)]
+        has_a = any(keys_by_address[address].startswith(key("a:")) for address in addresses)
+        assert index.may_have_stem(0, key("a:")) == has_a
         picked = index.entries(0, ALL_KEY_HASHES, has_stem(key("a:")))
         assert [address for _, address, _ in picked] == [
             address for address in addresses if keys_by_address[address].startswith(key("a:"))
