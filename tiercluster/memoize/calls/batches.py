@@ -134,7 +134,9 @@ class _CallState:
     Attributes:
         mode: Whether caching is on or refreshing.
         missing_keys: The keys under which the items have missed, in the order of the batches.
-        started_item_count: How many of these items belong to the current batch or an earlier one.
+        claiming: Runs the requests for early claims.
+        storing: Runs the batches, each of which ends by storing its rows.
+        started_item_count: How many missing items belong to the current batch or an earlier one.
         may_claim_ahead: Whether the keys of later batches may be claimed early. That is so if the
             latest batch has run for less than QUICK_BATCH_S, and its keys had not changed.
         sampled_kind: The shared key and the persistence of the last quick rows that got records.
@@ -144,15 +146,12 @@ class _CallState:
     mode: str
     missing_keys: list[Key]
     early_claims: EarlyClaims
-    overlap: Overlap
+    claiming: Overlap
+    storing: Overlap
     started_item_count: int = 0
     may_claim_ahead: bool = False
     sampled_kind: tuple[Key, bool] | None = None
     sampled_at: float = -inf
-
-    @property
-    def has_more_batches(self) -> bool:
-        return self.started_item_count < len(self.missing_keys)
 
     def forget_sample_if_lost(
         self, outcomes: Sequence[Outcome], sampled_indexes: Sequence[int]
@@ -663,7 +662,13 @@ class BatchedCalls(CachedCalls):
         if mode == switches.ON:
             self._api.lookups.hits += len(keys) - len(missing_indexes)
 
-        call_state = _CallState(mode, missing_keys, EarlyClaims(self._api), Overlap(self.caveats))
+        call_state = _CallState(
+            mode,
+            missing_keys,
+            EarlyClaims(self._api),
+            claiming=Overlap(self.caveats),
+            storing=Overlap(self.caveats),
+        )
 
         def compute_batches() -> Procedure[None]:
             new_rows = yield from self._fill_batches(batch, lookup, missing_indexes, call_state)
@@ -696,18 +701,14 @@ class BatchedCalls(CachedCalls):
         self, compute_batches: Procedure[None], call_state: _CallState
     ) -> Procedure[None]:
         """Run all batches of a call, and leave nothing unfinished, even if one of them raises."""
-        # Each batch is stored while the next one runs, so wait for the last store at the end.
-        compute_and_finish_storing = call_state.overlap.finish_after(compute_batches)
+        # Requests are under way while the batches run, so wait for their replies at the end.
+        compute_and_store = call_state.storing.finish_after(compute_batches)
+        compute_and_finish = call_state.claiming.finish_after(compute_and_store)
 
         # Keys are reserved (claimed) ahead of their batches. Release those that were not used.
         early_claims = call_state.early_claims
-        yield from claims.withdraw_on_error(early_claims.unused, compute_and_finish_storing)
+        yield from claims.withdraw_on_error(early_claims.unused, compute_and_finish)
         yield from ignoring_bugs(early_claims.withdraw(), self.caveats)
-
-    def _prepare_next_batch(self, call_state: _CallState) -> Procedure[None]:
-        """Before a quick batch is stored, take the claims that would have to wait for that."""
-        if call_state.may_claim_ahead and call_state.has_more_batches:
-            yield from ignoring_bugs(self._claim_keys_ahead(call_state), self.caveats)
 
     def _claim_keys_ahead(self, call_state: _CallState) -> Procedure[None]:
         """Reserve (claim) the keys of the next several batches in one request.
@@ -717,25 +718,28 @@ class BatchedCalls(CachedCalls):
         together. A slow batch claims its own keys when it starts.
         """
         early_claims = call_state.early_claims
-        if not call_state.may_claim_ahead:
-            # The last batch was slow, or its keys changed. Release the claims that we took ahead,
-            # since they might expire before they are used.
-            yield from early_claims.withdraw()
-            return
+        yield from call_state.claiming.finish()  # the request that ran beside the previous batch
 
+        # Claims that were taken ahead might expire before a slow batch has ended, and are useless
+        # if the keys have changed since.
         start = call_state.started_item_count  # the index of the next batch's first item
-        next_key = call_state.missing_keys[start]
-        if early_claims.unused and early_claims.unused[0].key == next_key:
-            return  # An earlier request has claimed the next batch's keys.
+        unused = early_claims.unused
+        have_keys_changed = bool(unused) and unused[0].key != call_state.missing_keys[start]
+        if have_keys_changed or not call_state.may_claim_ahead:
+            yield from early_claims.withdraw()
 
-        # Any leftover claims are for keys that have changed since, and so are useless.
-        yield from early_claims.withdraw()
-
+        # Ask for more when only the next batch has claims left, so that the node takes the new
+        # claims while that batch runs.
         batch_size = self._batching.batch_size
         batches_per_request = MAX_BULK_KEYS // batch_size
-        if batches_per_request > 1:
-            end = start + batches_per_request * batch_size
-            yield from early_claims.take(call_state.missing_keys[start:end])
+        needs_more = len(early_claims.unused) in (0, batch_size)
+        if not (call_state.may_claim_ahead and needs_more and batches_per_request > 1):
+            return
+
+        first = start + len(early_claims.unused)
+        keys = call_state.missing_keys[first : first + batches_per_request * batch_size]
+        if keys:
+            yield from call_state.claiming.run(early_claims.take(keys))
 
     def _in_batches(self, indexes: Sequence[int]) -> Iterator[Sequence[int]]:
         batch_size = self._batching.batch_size
@@ -1070,7 +1074,7 @@ class BatchedCalls(CachedCalls):
             self._ttl_s,
             existing_claims=call_state.early_claims.hand_over(keys),
             mode=mode,
-            before_store=partial(self._prepare_next_batch, call_state),
+            may_suspend=True,
         )
 
         def compute_and_store() -> Procedure[None]:
@@ -1081,7 +1085,7 @@ class BatchedCalls(CachedCalls):
             if mode == switches.REFRESH:
                 yield from self._delete_unreplaced(item_calls, outcomes)
 
-        yield from call_state.overlap.run(compute_and_store())
+        yield from call_state.storing.run(compute_and_store())
         return result_rows
 
     def _run_batch(

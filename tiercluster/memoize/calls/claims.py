@@ -262,10 +262,27 @@ class EarlyClaims:
         self.unused: list[Claim] = []
 
     def take(self, keys: Sequence[Key]) -> Procedure[None]:
-        """Claim further keys, which the batches will ask for in this order."""
+        """Claim up to `MAX_BULK_KEYS` further keys, which the batches will ask for in this order.
+
+        If there are unused claims, the procedure may be suspended while their batch runs. It must
+        be finished before any of the new claims is handed over or withdrawn. A claim that it fails
+        to take is left to its batch.
+        """
+        may_suspend = bool(self.unused)
         claims = new_claims(self._api, keys)
         self.unused += claims
-        yield from take(self._api, claims)
+
+        _set_state(State.REQUESTED, claims)
+        taking = self._take_requested(claims, may_suspend=may_suspend)
+        yield from self._api.errors.best_effort(taking, fallback=None)
+        _set_state(State.UNCLAIMED, _in_state(State.REQUESTED, claims))
+
+    def _take_requested(self, claims: Sequence[Claim], *, may_suspend: bool) -> Procedure[None]:
+        # The two steps must not share one timeout, because a slow batch may run between them.
+        yield from _write_claim_entries(Mode.ADD, claims, may_suspend=may_suspend)
+        with_existing_entry = _in_state(State.REQUESTED, claims)
+        if with_existing_entry:
+            yield from _claim_existing_entries(self._api, with_existing_entry)
 
     def hand_over(self, keys: Sequence[Key]) -> list[Claim]:
         """Return a claim for each key of the next batch, using those taken in advance if possible.
@@ -355,16 +372,27 @@ def _build_claim_write(mode: Mode, claims: Sequence[Claim], ttl_s: float) -> Onc
     return write
 
 
-def _write_claim_entries(mode: Mode, claims: Sequence[Claim]) -> Procedure[None]:
+def _write_claim_entries(
+    mode: Mode, claims: Sequence[Claim], *, may_suspend: bool = False
+) -> Procedure[None]:
     """Write a claim entry under each key, by add or compare-and-set (``mode``).
 
     A claim whose conditional write is refused stays in the state REQUESTED.
     """
     write = _build_claim_write(mode, claims, CLAIM_S)
+    write.may_return_early = may_suspend
     try:
-        yield write
+        yield from _carry_out(write)
     finally:  # one node's failure does not undo what the others have acknowledged
         _record_claimed_versions(claims, write, write.versions)
+
+
+def _carry_out(write: Operation) -> Procedure[None]:
+    """Carry out a write. If it returns early, let the caller compute before its reply is read."""
+    yield write
+    if write.in_flight is not None:
+        yield Suspend(0.0)
+        yield write  # Yielding the same write again reads the reply.
 
 
 def _record_claimed_versions(
@@ -595,12 +623,7 @@ def _send_results(write: FillOp, claims: Sequence[Claim]) -> Procedure[None]:
     """Send a write of results, and mark each of their claims as stored or rejected."""
     have_all_nodes_answered = False
     try:
-        yield write
-        if write.in_flight is not None:
-            # The request is sent, but its reply is unread. Suspend, so that the caller can compute
-            # its next batch of results meanwhile.
-            yield Suspend(0.0)
-            yield write  # Yielding the same write again reads the reply.
+        yield from _carry_out(write)
         have_all_nodes_answered = True
     finally:
         # Even if one node fails, the others may have stored their entries.

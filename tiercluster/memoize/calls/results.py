@@ -152,8 +152,7 @@ class CacheFill:
         ttl_s: The TTL of the results.
         existing_claims: The claims of the calls, if their reads have made any.
         mode: See `switches.mode`. A refresh must replace the first variant, and takes no other.
-        before_store: Is run between the function and the store. If it is given, the fill may be
-            suspended while it waits for the store; see `overlap`.
+        may_suspend: Whether the fill may be suspended while it waits for the store; see `overlap`.
     """
 
     def __init__(
@@ -165,7 +164,7 @@ class CacheFill:
         *,
         existing_claims: Sequence[Claim] = (),
         mode: str = switches.ON,
-        before_store: Callable[[], Procedure[None]] | None = None,
+        may_suspend: bool = False,
     ) -> None:
         """Prepare to compute and store the results of these calls. Nothing happens until `run`."""
         self._context = context
@@ -174,7 +173,7 @@ class CacheFill:
         self._lock_state = lock_state
         self._ttl_s = ttl_s
         self._is_miss = mode == switches.ON  # as opposed to a refresh
-        self._before_store = before_store
+        self._may_suspend = may_suspend
 
         self._claims = list(existing_claims) or [Claim(context.api, call.key) for call in calls]
 
@@ -220,8 +219,6 @@ class CacheFill:
         results = yield from self._compute(partial(self._compute_and_inherit, compute), metadata)
 
         writes, outcomes = yield from self._encode_all(results)
-        if self._before_store is not None:
-            yield from self._before_store()
         for positions in claims.group_into_requests([write.entry for write in writes]):
             outcomes |= yield from self._store([writes[each] for each in positions], results)
         return [outcomes[index] for index in range(len(results))]
@@ -704,10 +701,9 @@ class CacheFill:
 
     def _may_read_reply_later(self, writes: Sequence[EncodedResult], results: RunResults) -> bool:
         """Return whether the next batch may run before the reply to these writes has been read."""
-        can_overlap_batches = self._before_store is not None
         is_only_request = len(writes) == len(results)  # a further request would be held up
         has_records = writes[0].record is not None  # the next batch must know if they were stored
-        return can_overlap_batches and is_only_request and not has_records
+        return self._may_suspend and is_only_request and not has_records
 
     def _handle_failed_store(
         self,
