@@ -349,6 +349,7 @@ class ShardEngine:
             sender=self.sender,
             outbox=self.outbox,
             read_counts=self.read_counts,
+            may_decline_recomputed_values=self.ledger_writer.may_decline_recomputed_values,
             declines_recomputed_value=self.ledger_writer.declines_recomputed_value,
         )
 

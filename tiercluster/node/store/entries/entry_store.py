@@ -423,15 +423,13 @@ class EntryStore(Job):
 
         # Hot path: this runs twice for each new result of a batch.
         positions = self.hot_index.positions
-        may_be_missing_entries = self.completeness.may_be_missing_entries
-        indexes = [index for index in (self.packed.index, self.ledger_index.index) if index.count]
+        doubtful_slots = {*self.completeness.incomplete, *self.completeness.partly_stored}
         for key, slot in keys:
-            if key in positions[slot] or may_be_missing_entries(slot):
+            if key in positions[slot] or slot in doubtful_slots:
                 return False
-            for index in indexes:
-                if index.find(key, slot):
-                    return False
-        return True
+
+        indexes = self.packed.index, self.ledger_index.index
+        return not any(index.count and index.has_any(keys) for index in indexes)
 
     def _find_in_tiers(
         self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool
@@ -809,26 +807,17 @@ class EntryStore(Job):
         hot_index = self.hot_index
         ledger = self.ledger_index
 
-        slots, keys, versions, flags, expiries, values = batch
-        failure = hot.check_write(values)
+        failure = hot.check_write(batch.values)
         if failure:
             return failure
 
         stamp = hot.stamp(self.epoch, self.tier_health.generation(HOT))
-        for index, key in enumerate(keys):
-            slot = slots[index]
+        for slot, key, version, flags, expires, value in zip(*batch):  # noqa: B905 - it is slow
             positions = hot_index.positions[slot]
             old_position = positions.get(key, 0)
             # Hot path: positional arguments are faster.
             position = hot.put(
-                old_position,
-                key,
-                versions[index],
-                flags[index],
-                expiries[index],
-                values[index],
-                stamp,
-                is_promotion,
+                old_position, key, version, flags, expires, value, stamp, is_promotion
             )
 
             # A key that is new in the hot tier may have an older entry in a compressed block.
@@ -843,11 +832,11 @@ class EntryStore(Job):
             # A write makes the key's old row outdated, and a persistent entry needs a new one.
             if ledger.is_used and not is_promotion:
                 ledger.forget(key, slot)
-            if flags[index] >= PERSISTENT:  # that is the highest bit
-                record = _new(Record, (key, versions[index], flags[index], values[index]))
+            if flags >= PERSISTENT:  # that is the highest bit
+                record = _new(Record, (key, version, flags, value))
                 is_in_hot = True
-                ledger.persist(record, slot, expiries[index], is_in_hot, is_promotion)
-            elif flags[index] & COST and not is_promotion:
+                ledger.persist(record, slot, expires, is_in_hot, is_promotion)
+            elif flags & COST and not is_promotion:
                 hot.policy.hit(position)  # count a costly value as read, so a full disk admits it
 
         if self.accounts:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import compress
+from typing import cast
 
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
@@ -129,6 +130,7 @@ class Verbs:
     """Executes the data requests on this node's entries.
 
     Args:
+        may_decline_recomputed_values: Tells whether the following must be asked at all.
         declines_recomputed_value: Tells whether a recomputed value must leave the old entry of a
             key and slot.
 
@@ -145,6 +147,7 @@ class Verbs:
     sender: Replication
     outbox: Outbox
     read_counts: ReadCounts
+    may_decline_recomputed_values: Callable[[], bool]
     declines_recomputed_value: Callable[[bytes, int], bool]
 
     def __post_init__(self) -> None:
@@ -554,9 +557,9 @@ class Verbs:
         """
         allowed_indexes = []
         versions_by_key = [NOT_STORED] * len(old_entries)
-        for index, old_entry in enumerate(old_entries):
-            key = batch.keys[index]
-            slot = batch.slots[index]
+        may_decline = args.is_fill and self.may_decline_recomputed_values()
+        rows = zip(batch.keys, batch.slots, old_entries, strict=True)
+        for index, (key, slot, old_entry) in enumerate(rows):
             is_absent = old_entry is None
             # Each tag has a token entry, and a new token invalidates all values with that tag.
             # So do not create a token while the old one may be on an unavailable node or tier.
@@ -564,10 +567,8 @@ class Verbs:
                 continue
 
             # A cached function's result (`is_fill`) must not replace an entry on a failing disk.
-            is_declined = args.is_fill and (
-                old_entry is _UNREADABLE or self.declines_recomputed_value(key, slot)
-            )
-            if is_declined:
+            is_unreadable = old_entry is _UNREADABLE and args.is_fill
+            if is_unreadable or (may_decline and self.declines_recomputed_value(key, slot)):
                 versions_by_key[index] = UNSTORED
             elif _is_allowed(args, index, old_entry):
                 allowed_indexes.append(index)
@@ -754,14 +755,15 @@ class Verbs:
 
         def apply_change(outcomes: list[Outcome], now: float) -> Answer | None:
             """Apply the change, or ask the client to retry if it needs an unreadable entry."""
+            if Unknown not in map(type, outcomes):
+                return change(cast("list[Found | None]", outcomes), now)
+
             entries = [
                 _UNREADABLE if isinstance(outcome, Unknown) else outcome for outcome in outcomes
             ]
             unreadable_keys = [
                 key for key, entry in zip(keys, entries, strict=True) if entry is _UNREADABLE
             ]
-            if not unreadable_keys:
-                return change(entries, now)
             if needs_only_existence and self._are_all_in_some_tier(unreadable_keys, now):
                 return change(entries, now)
             return RETRY_LATER_ANSWER

@@ -410,6 +410,10 @@ class LedgerWriter(Job):
         """Whether the answers of a key's owner are waiting for a commit of this replica."""
         return self._table.awaited_commit > self._table.durable_commit
 
+    def may_decline_recomputed_values(self) -> bool:
+        """Return False if `declines_recomputed_value` is false for every key."""
+        return self._is_failing or self.store.parts.are_reads_failing
+
     def declines_recomputed_value(self, key: bytes, slot: int) -> bool:
         """Return whether to refuse a recomputed value, to protect last copies on a failing disk.
 

@@ -27,6 +27,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import compress
 from operator import attrgetter
 from struct import Struct
@@ -74,6 +75,7 @@ def _unknown_stems(count: int) -> array[int]:
     return array("I", [_UNKNOWN_STEM]) * count
 
 
+@lru_cache(maxsize=1024)  # Hot path: a new row asks three times, and a batch's rows are alike.
 def size_class_of(size_bytes: int) -> int:
     """Return the size class of an entry: the index of the nearest size in BYTES_BY_SIZE_CLASS."""
     return round(SIZES_PER_DOUBLING * math.log2(size_bytes))
@@ -219,6 +221,15 @@ class PackedIndex:
         if not exists:
             return None
         return self.address(leaf.locations[position]), leaf.expiries[position] + self.shift_s
+
+    def has_any(self, keys: Iterable[tuple[bytes, int]]) -> bool:
+        """Return whether any of these keys, each with its slot, is indexed."""
+        leaves_by_slot = self.leaves
+        for key, slot in keys:
+            leaves = leaves_by_slot.get(slot)
+            if leaves and self._search(leaves, key)[-1]:
+                return True
+        return False
 
     def put(self, key: bytes, slot: int, address: int, expires: float, size_bytes: int = 1) -> None:
         """Add the key to the index, or change its address and its expiry.
