@@ -14,7 +14,8 @@ from tiercluster import Client
 from tiercluster.cluster.session.session import Session
 from tiercluster.memoize.calls import batches, results
 from tiercluster.memoize.catalog.records import MAX_UNSAMPLED_ROWS
-from tiercluster.operations.operations import Operation
+from tiercluster.operations.operations import FillOp, Operation, PeekOp
+from tiercluster.values.keys import namespaced_key
 
 BATCH_SIZE = MAX_UNSAMPLED_ROWS + 8
 ITEMS = list(range(6 * BATCH_SIZE))
@@ -48,6 +49,8 @@ def cached(client: Client, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(batches, "is_sampled", lambda *_: True)
     monkeypatch.setattr(batches, "QUICK_BATCH_S", 60.0)
     monkeypatch.setattr(results, "COSTLY_S", 60.0)
+    # The second to fourth batch are claimed together, and the rest while the fourth runs.
+    monkeypatch.setattr(batches, "MAX_BULK_KEYS", 3 * BATCH_SIZE)
 
     Script.computed = []
     Script.before_fourth_batch = lambda: None
@@ -73,7 +76,7 @@ def test_the_reply_to_a_batch_is_read_after_the_next_has_run(
     run = Session.run
 
     def record_late_reads(session: Session, operation: Operation, timeout: float) -> Any:
-        if operation.in_flight is not None:
+        if operation.in_flight is not None and isinstance(operation, FillOp):
             computed_counts.append(len(Script.computed))
         return run(session, operation, timeout)
 
@@ -82,6 +85,44 @@ def test_the_reply_to_a_batch_is_read_after_the_next_has_run(
 
     assert FOURTH_BATCH + BATCH_SIZE in computed_counts
     assert recomputed(cached) == []
+
+
+def count_entries(client: Client, cached: Any, items: list[int]) -> int:
+    """Return how many of the items have a result or a claim."""
+    peek = PeekOp([namespaced_key(b"", cached.key_for([item]).encode()) for item in items])
+    client._execute_step(peek)  # noqa: SLF001 - no public call shows a claim
+    return sum(version > 0 for version in peek.versions)
+
+
+def test_later_batches_are_claimed_while_a_batch_runs(
+    client: Client, cached: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    computed_counts = []
+    run = Session.run
+
+    def record_late_claims(session: Session, operation: Operation, timeout: float) -> Any:
+        if operation.in_flight is not None and not isinstance(operation, FillOp):
+            computed_counts.append(len(Script.computed))
+        return run(session, operation, timeout)
+
+    def await_claims() -> None:
+        wait_until(lambda: count_entries(client, cached, ITEMS[-1:]), "the last claim")
+
+    monkeypatch.setattr(Session, "run", record_late_claims)
+    Script.before_fourth_batch = await_claims
+    assert cached(ITEMS) == [2 * item for item in ITEMS]
+
+    assert computed_counts == [FOURTH_BATCH + BATCH_SIZE]
+    assert recomputed(cached) == []
+
+
+def test_an_exception_leaves_none_of_the_claims_that_were_under_way(
+    client: Client, cached: Any
+) -> None:
+    Script.before_fourth_batch = lambda: 1 / 0
+    with pytest.raises(ZeroDivisionError):
+        cached(ITEMS)
+    assert count_entries(client, cached, ITEMS) == FOURTH_BATCH
 
 
 def test_a_batch_is_stored_while_the_next_is_still_running(client: Client, cached: Any) -> None:
