@@ -10,7 +10,12 @@ import pytest
 from tests.harness.projects import Project
 
 TOOL_KIT = {
-    "kit.py": "def schema(tool): return repr(tool.__annotations__)",
+    "kit.py": """
+        import typing
+
+        def schema(tool): return repr(tool.__annotations__)
+        def hints(tool): return typing.get_type_hints(tool)
+    """,
     "kit.dist-info/RECORD": "kit.py,,",
 }
 
@@ -134,3 +139,83 @@ def test_the_annotations_of_a_function_that_a_library_gets_count(project: Projec
     schemas = [project.load(program, TOOL_KIT, kind=kind).f() for kind in ("int", "str")]
 
     assert schemas == ["{'day': <class 'int'>}", "{'day': <class 'str'>}"]
+
+
+@pytest.mark.parametrize("header", ["", "from __future__ import annotations"])
+@pytest.mark.parametrize(
+    "expression",
+    [
+        "typing.get_type_hints(by_constant, include_extras=True)",
+        "pydantic.TypeAdapter(by_constant).json_schema()",
+        "pydantic.TypeAdapter(Limited).json_schema()",
+        "pydantic.TypeAdapter(by_alias).json_schema()",
+        "pydantic.validate_call(by_validator)(100)",
+        "kit.hints(by_constant)",
+        "kit.hints(by_class)['x'].limit",
+    ],
+)
+def test_what_an_annotation_names_counts_if_the_annotation_does(
+    project: Project, header: str, expression: str
+) -> None:
+    program = """
+        $header
+        import dataclasses, typing
+        from typing import Annotated, Literal
+        import kit, pydantic
+        from caches import RUNS, cache
+
+        LIMIT = $limit
+        type Size = Literal[$limit]
+
+        def clip(x):
+            return min(x, $limit)
+
+        class Box:
+            limit = $limit
+
+        @dataclasses.dataclass
+        class Limited:
+            x: Annotated[int, pydantic.Field(gt=LIMIT)]
+
+        def by_constant(x: Literal[LIMIT]): ...
+        def by_alias(x: Size): ...
+        def by_class(x: Box): ...
+        def by_validator(x: Annotated[int, pydantic.AfterValidator(clip)]):
+            return x
+
+        @cache.cached
+        def f():
+            RUNS.append("run")
+            return repr($expression)
+    """
+    results = []
+    for limit, runs in (1, ["run"]), (2, ["run"]), (1, []):
+        app = project.load(program, TOOL_KIT, header=header, limit=limit, expression=expression)
+        results.append(app.f())
+        assert runs == app.RUNS
+
+    assert results[0] == results[2] != results[1]
+
+
+def test_other_words_in_a_quoted_annotation_do_not_count(project: Project) -> None:
+    program = """
+        from __future__ import annotations
+        import dataclasses
+        from typing import Annotated
+        import pydantic
+        from caches import RUNS, cache
+
+        gt = price = $number
+
+        @dataclasses.dataclass
+        class Item:
+            x: Annotated[int, pydantic.Field(gt=0, description="the price")]
+
+        @cache.cached
+        def f():
+            RUNS.append("run")
+            return Item(1).x
+    """
+    for number, runs in (1, ["run"]), (2, []):
+        app = project.load(program, number=number)
+        assert (app.f(), app.RUNS) == (1, runs)

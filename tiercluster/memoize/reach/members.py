@@ -189,10 +189,10 @@ def _is_decorator_object(member: Any) -> bool:
 # --- fields -------------------------------------------------------------------------------------
 
 
-def annotations_of(definition: Any) -> dict[str, Any]:
-    """Return the annotations, with a `ForwardRef` for each name that is not defined."""
+def annotations_of(definition: Any, form: Format = Format.FORWARDREF) -> dict[str, Any]:
+    """Return the annotations; by default with a `ForwardRef` for each name that is not defined."""
     try:
-        return get_annotations(definition, format=Format.FORWARDREF)
+        return get_annotations(definition, format=form)
     except NameError, TypeError, ValueError:
         return {}
 

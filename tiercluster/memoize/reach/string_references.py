@@ -6,6 +6,7 @@ here by mistake can only make the function recompute too often.
 
 from __future__ import annotations
 
+import ast
 import re
 import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -229,6 +230,32 @@ def globals_in_quoted_hints(hints: Iterable[Any]) -> list[Use]:
             without_literals = _LITERAL_TYPE.sub("", text)
             names.update(_DOTTED_NAME.findall(without_literals))
     return _as_global_uses(names)
+
+
+def globals_evaluated_in(hints: Iterable[Any]) -> list[Use]:
+    """Return the globals that evaluating the quoted parts of annotations would read.
+
+    Unlike `globals_in_quoted_hints`, this finds the ``SIZE`` in ``"Literal[SIZE]"``, and ignores
+    keywords and the words in nested strings.
+    """
+    names = set[str]()
+    for hint in hints:
+        for text in _quoted_parts_of(hint):
+            with suppress(SyntaxError, ValueError):  # An annotation may be any text.
+                names.update(_dotted_names_in(ast.parse(text.strip(), mode="eval")))
+    return _as_global_uses(names)
+
+
+def _dotted_names_in(node: ast.AST) -> Iterator[str]:
+    root = node
+    while isinstance(root, ast.Attribute):
+        root = root.value
+
+    if isinstance(root, ast.Name):
+        yield ast.unparse(node)
+        return
+    for child in ast.iter_child_nodes(root):
+        yield from _dotted_names_in(child)
 
 
 def _quoted_parts_of(hint: Any) -> Iterator[str]:

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from annotationlib import Format
+from collections.abc import Collection
 from functools import partial
-from types import FunctionType
-from typing import Any, get_args
+from types import BuiltinFunctionType, FunctionType, ModuleType
+from typing import Any, NewType, TypeAliasType, get_args
 
-from tiercluster.memoize.code.origins import module_name
+from tiercluster.memoize.code.lazy_imports import is_lazy
+from tiercluster.memoize.code.origins import is_user_code, is_user_package, module_name
 from tiercluster.memoize.hashing.fingerprints import Hasher
-from tiercluster.memoize.hashing.type_hints import type_structure
+from tiercluster.memoize.hashing.type_hints import TYPING_MODULES, type_structure
+from tiercluster.memoize.reach.docstrings import find_exposed_definitions, may_read_docstrings
 from tiercluster.memoize.reach.findings import VariableRef
 from tiercluster.memoize.reach.members import annotations_of
-from tiercluster.memoize.reach.string_references import globals_in_quoted_hints
+from tiercluster.memoize.reach.string_references import (
+    globals_evaluated_in,
+    globals_in_quoted_hints,
+)
 from tiercluster.memoize.reach.tracking import Context
 from tiercluster.memoize.reach.uses import static_attribute
+from tiercluster.memoize.reach.variables import MISSING
 from tiercluster.memoize.symbols import Symbol, SymbolKind
+from tiercluster.values.classes import module_of
 
 from .references import ReferenceResolver
 from .state import QueuedDefinition, WalkState
@@ -29,6 +37,23 @@ def _read_metadata(definition: Any, name: str) -> Any:
         return type_structure(list(annotations_of(definition).items()))
 
 
+def _is_users_value(value: Any) -> bool:
+    """Return whether what an annotation names is the user's constant, function or `type` alias.
+
+    That excludes classes, other aliases, and the building blocks that libraries supply.
+    """
+    cls = type(value)
+    if value is MISSING or is_lazy(value) or get_args(value):
+        return False
+    if cls is FunctionType:
+        return is_user_code(value)
+    if cls in (TypeAliasType, NewType):
+        return is_user_package(str(value.__module__).partition(".")[0])
+
+    is_building_block = module_of(cls) in TYPING_MODULES
+    return not (is_building_block or issubclass(cls, (type, ModuleType, BuiltinFunctionType)))
+
+
 class Introspection:
     """Adds the docstrings and annotations of functions and classes to the findings of a walk."""
 
@@ -38,6 +63,7 @@ class Introspection:
         self._state = state
         self._variables = variables
         self._references = references
+        self._unexposed_functions: dict[FunctionType, Context] = {}  # as far as we know yet
 
     def add_metadata_if_read(self, label: str, definition: Any, context: Context) -> None:
         """Add the docstring and annotations of a definition to the key, if code reads them.
@@ -60,6 +86,22 @@ class Introspection:
         if type(definition) is FunctionType:
             add_quoted_types = partial(self._add_quoted_types_of, definition, context)
             self._state.defer_until_read("__annotations__", add_quoted_types)
+            self._unexposed_functions[definition] = context
+
+    def add_types_of_exposed_functions(self) -> None:
+        """Add what a function's annotations name, if a library gets the function and may read them.
+
+        The annotations themselves enter the key with the docstring; see `docstrings`.
+        """
+        packages = {module.partition(".")[0] for module in self._state.labels.modules}
+        if not (self._unexposed_functions and any(map(may_read_docstrings, packages))):
+            return
+
+        for definition in find_exposed_definitions(self._state.findings):
+            if type(definition) is FunctionType and definition in self._unexposed_functions:
+                context = self._unexposed_functions.pop(definition)
+                hints = annotations_of(definition, Format.STRING).values()
+                self.add_quoted_types(definition.__globals__, hints, context)
 
     def add_wrapped_annotations(
         self, label: str, wrapper: FunctionType, wrapped: Any, context: Context
@@ -79,9 +121,9 @@ class Introspection:
         self.add_quoted_types(function.__globals__, annotations_of(function).values(), context)
 
     def add_quoted_types(
-        self, namespace: dict[str, Any], hints: Iterable[Any], context: Context
+        self, namespace: dict[str, Any], hints: Collection[Any], context: Context
     ) -> None:
-        """Add the types that quoted annotations such as ``"list[Order]"`` name to the cache key.
+        """Add the types and values that quoted annotations such as ``"list[Order]"`` name.
 
         Args:
             namespace: The globals in which to look the names up.
@@ -102,6 +144,12 @@ class Introspection:
                 self._state.guards.expect(partial(namespace.get, use.name), global_value)
                 self._queue_class(named_type, context)
             elif get_args(named_type):  # an alias, such as ``Orders = list[Order]``
+                self._references.add_global(namespace, use, context)
+
+        # An annotation may also name values, as in "Annotated[int, Field(gt=LIMIT)]".
+        for use in globals_evaluated_in(hints):
+            global_value = namespace.get(use.name, MISSING)
+            if _is_users_value(static_attribute(global_value, use.attribute_path)):
                 self._references.add_global(namespace, use, context)
 
     def _queue_class(self, cls: type, context: Context) -> None:

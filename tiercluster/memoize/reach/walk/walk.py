@@ -183,6 +183,7 @@ class Walk:
         """Add the inputs that can only be decided on when no code is waiting to be analyzed."""
         self._queries.add_named_globals()
         self._state.add_deferred_attributes()
+        self._introspection.add_types_of_exposed_functions()
         if not self._state.queue:
             self._partial_reads.hash_deferred()
 
