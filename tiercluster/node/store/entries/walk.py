@@ -180,7 +180,11 @@ class Walk:
         enough_entries = min(listing.target_entries, listing.max_entries)
         stem = stem_of(prefix)
         stems = listing.stem_filter()
-        slots_in_hot = range(SLOTS) if stem is None else store.hot_index.stems.slots_with(stem)
+
+        slots = listing.slots[bisect_left(listing.slots, listing.first >> KEY_HASH_BITS) :]
+        slots_in_hot: Container[int] = range(SLOTS)
+        if stem is not None:
+            slots_in_hot = store.hot_index.stems.select_slots(stem, slots)
 
         hot_positions: list[int] = []
         listing.hot_slots = []
@@ -194,8 +198,7 @@ class Walk:
         # Hot path: these loops run for every slot and entry of a scan, so they make few calls.
         slots_to_sort = self._slots_to_sort(listing)
         hot_slots = listing.hot_slots
-        first_index = bisect_left(listing.slots, listing.first >> KEY_HASH_BITS)
-        for slot in listing.slots[first_index:]:
+        for slot in slots:
             positions = store.hot_index.positions[slot] if slot in slots_in_hot else _NO_POSITIONS
 
             # The order of keys does not matter in a slot that is sure to be on the page as a whole.

@@ -42,10 +42,10 @@ class StemFilters:
         for key in keys:
             self.add(key, slot)
 
-    def slots_with(self, stem: bytes) -> set[int]:
-        """Return the slots that may have a key with this stem."""
+    def select_slots(self, stem: bytes, slots: Iterable[int]) -> set[int]:
+        """Return those of the slots that may have a key with this stem."""
         bits = _bits_of(stem)
-        return {slot for slot, slot_bits in enumerate(self._filters) if slot_bits & bits == bits}
+        return {slot for slot in slots if self._filters[slot] & bits == bits}
 
 
 def _bits_of(stem: bytes) -> int:

@@ -114,7 +114,7 @@ def test_the_sweep_forgets_only_the_stems_that_have_left_the_hot_tier() -> None:
     for _ in range(SLOTS * SLOTS_PER_FILTER_REBUILD):
         sweep.sweep_slot(world.now)
 
-    assert world.shard.store.hot_index.stems.slots_with(key("gone:")) == set()
+    assert world.shard.store.hot_index.stems.select_slots(key("gone:"), range(SLOTS)) == set()
     assert scan(world, key("kept:")) == [key("kept:{x}")]
 
 
@@ -129,7 +129,7 @@ def test_a_filter_has_the_stem_of_each_key_in_its_slot(seed: int) -> None:
         filters.add(added, slot)
 
         stem = stem_of(added)
-        assert stem is None or slot in filters.slots_with(stem)
+        assert stem is None or filters.select_slots(stem, [slot]) == {slot}
 
 
 def test_stems_are_learned_again_after_a_restart(
