@@ -23,6 +23,7 @@ from .handlers import handle_operation
 from .transaction import Transaction
 
 MIN_LOCK_TIMEOUT_S: Final = 0.25  # long enough for another process to finish a short change
+MIN_LARGE_BATCH_KEYS: Final = 64  # each adds about a page of the index to the write-ahead log
 
 
 class SizeLimit:
@@ -114,7 +115,10 @@ class EmbeddedConnection:
         self._counts.calls += operation.calls
 
     def _sync_in_background(self, write: StoreOp, timeout_s: float) -> None:
-        if any(flags & PERSISTENT for flags in write.flags):
+        # SQLite syncs its whole log before a checkpoint, in the thread of the call that causes it.
+        # Large batches fill the log quickly, and would spend a tenth of their time waiting there.
+        is_large_batch = len(write.keys) >= MIN_LARGE_BATCH_KEYS
+        if is_large_batch or any(flags & PERSISTENT for flags in write.flags):
             folders = self._engine.folders(timeout_s)
             self._engine.background_sync.add(folders, _persistent_large_values(write))
 

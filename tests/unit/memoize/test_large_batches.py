@@ -339,6 +339,17 @@ def test_a_local_cache_syncs_the_rows_only_of_a_costly_call(
         assert bool(syncs) is is_synced
 
 
+def test_a_local_cache_syncs_a_large_batch_in_the_background_even_if_it_is_cheap(
+    tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock.step_s = COSTLY_S / 100
+    syncs = []
+    monkeypatch.setattr(BackgroundSync, "add", lambda *args: syncs.append(args))
+    with tiercluster.local(tmp_path / "cache") as local:
+        local.batched(batch_size=256)(scale)(range(2 * 256))
+    assert len(syncs) == 2
+
+
 @pytest.mark.parametrize("dtype", ["f2", "f4", "i8", "u1", "?", "c16", ">f4", "U3", "M8[s]"])
 @pytest.mark.parametrize("shape", [(1,), (3,), (3, 10), (3, 2, 5), (3, 0)])
 @pytest.mark.parametrize("order", ["C", "F"])
