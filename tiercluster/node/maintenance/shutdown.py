@@ -189,8 +189,7 @@ class Shutdown(Job):
 
     def _incomplete_slots(self) -> frozenset[int]:
         """Return the slots in which this node may be missing entries."""
-        completeness = self.store.completeness
-        return frozenset(slot for slot in range(SLOTS) if completeness.may_be_missing_entries(slot))
+        return frozenset(self.store.completeness.slots_that_may_miss_entries())
 
     def unfreeze(self) -> None:
         """Unfreeze the store, because the cluster resumes while this process is still running.

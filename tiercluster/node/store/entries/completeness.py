@@ -128,6 +128,10 @@ class Completeness:
         """Return whether another holder may have entries of the slot that this node is missing."""
         return slot in self.incomplete or slot in self.partly_stored
 
+    def slots_that_may_miss_entries(self) -> set[int]:
+        """Return all slots for which `may_be_missing_entries` is true."""
+        return {*self.incomplete, *self.partly_stored}
+
     def _record_loss(self, slots: Iterable[int], tier_index: TierIndex) -> dict[int, int]:
         """Record a new loss in these slots, and return the loss's number for each of them."""
         self.loss_number += 1

@@ -423,7 +423,7 @@ class EntryStore(Job):
 
         # Hot path: this runs twice for each new result of a batch.
         positions = self.hot_index.positions
-        doubtful_slots = {*self.completeness.incomplete, *self.completeness.partly_stored}
+        doubtful_slots = self.completeness.slots_that_may_miss_entries()
         for key, slot in keys:
             if key in positions[slot] or slot in doubtful_slots:
                 return False
