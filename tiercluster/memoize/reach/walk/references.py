@@ -150,11 +150,10 @@ class ReferenceResolver:
             return f"lazy import of {pending.target}"
 
         # A library's code is not hashed, but the global will be in the key once it is loaded.
-        self._guards.expect(partial(sys.modules.get, pending.module), None)
+        self._expect_unloaded(pending.module)
         if package not in sys.modules and find_spec(package) is None:
             return f"lazy import of {pending.target}, which is missing"
-        self._findings.imports.modules.add(pending.module)
-        self._findings.imports.importers.add(self._state.current_symbol)
+        self._record_import(pending.module)
         return f"lazy import of {pending.target}"
 
     def record_pending_import(self, module: str, *, may_run_in_worker: bool) -> None:
@@ -164,18 +163,24 @@ class ReferenceResolver:
         derived again then. ``may_run_in_worker`` says that the import may happen in a worker
         process, where we would not see it.
         """
-        # This check fails as soon as the module is loaded.
-        self._guards.expect(partial(sys.modules.get, module), None)
+        self._expect_unloaded(module)
+        self._record_import(module)
 
         findings = self._findings
-        findings.imports.modules.add(module)
-        findings.imports.importers.add(self._state.current_symbol)
         if may_run_in_worker:
             findings.imports.possibly_in_workers.add(module)
 
         # Meanwhile, hash the module's file, since a worker on another machine may import it.
         findings.imports.source_files.update(source_files(module))
         findings.files.paths |= findings.imports.source_files
+
+    def _expect_unloaded(self, module: str) -> None:
+        """Add a guard that fails as soon as the module is loaded."""
+        self._guards.expect(partial(sys.modules.get, module), None)
+
+    def _record_import(self, module: str) -> None:
+        self._findings.imports.modules.add(module)
+        self._findings.imports.importers.add(self._state.current_symbol)
 
     def _record_module_access(self, namespace: dict[str, Any], name: str) -> None:
         if is_script(namespace):
