@@ -219,3 +219,22 @@ def test_other_words_in_a_quoted_annotation_do_not_count(project: Project) -> No
     for number, runs in (1, ["run"]), (2, []):
         app = project.load(program, number=number)
         assert (app.f(), app.RUNS) == (1, runs)
+
+
+def test_an_annotation_may_be_free_text(project: Project) -> None:
+    program = """
+        import dataclasses
+        from caches import RUNS, cache
+
+        @dataclasses.dataclass
+        class Item:
+            price: "the price, in cents (never < 0"
+
+        @cache.cached
+        def f():
+            RUNS.append("run")
+            return Item(1).price
+    """
+    for runs in ["run"], []:
+        app = project.load(program)
+        assert (app.f(), app.RUNS) == (1, runs)
