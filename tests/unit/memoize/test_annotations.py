@@ -15,6 +15,9 @@ TOOL_KIT = {
 
         def schema(tool): return repr(tool.__annotations__)
         def hints(tool): return typing.get_type_hints(tool)
+
+        class Agent:
+            def hints(self, tool): return hints(tool)
     """,
     "kit.dist-info/RECORD": "kit.py,,",
 }
@@ -195,6 +198,78 @@ def test_what_an_annotation_names_counts_if_the_annotation_does(
         assert runs == app.RUNS
 
     assert results[0] == results[2] != results[1]
+
+
+@pytest.mark.parametrize("header", ["", "from __future__ import annotations"])
+@pytest.mark.parametrize(
+    "call",
+    [
+        "with_agent(kit.Agent())",
+        "with_tool(tool)",
+        "with_both(kit.Agent(), tool)",
+        "for_items(['a'], kit.Agent())[0]",
+    ],
+)
+def test_what_an_annotation_names_counts_if_an_argument_brings_the_tool_or_its_reader(
+    project: Project, header: str, call: str
+) -> None:
+    program = """
+        $header
+        from typing import Literal
+        import kit
+        from caches import RUNS, cache
+
+        LIMIT = $limit
+
+        def tool(x: Literal[LIMIT]): ...
+
+        def describe(hints):
+            RUNS.append("run")
+            return str(hints["x"])
+
+        @cache.cached
+        def with_agent(agent):
+            return describe(agent.hints(tool))
+
+        @cache.cached
+        def with_tool(any_tool):
+            return describe(kit.hints(any_tool))
+
+        @cache.cached
+        def with_both(agent, any_tool):
+            return describe(agent.hints(any_tool))
+
+        @cache.batched
+        def for_items(items, agent):
+            return [describe(agent.hints(tool)) for _ in items]
+
+        def main():
+            return $call
+    """
+    for limit, runs in (1, ["run"]), (2, ["run"]), (1, []):
+        app = project.load(program, TOOL_KIT, header=header, limit=limit, call=call)
+        assert [app.main(), app.main()] == [f"typing.Literal[{limit}]"] * 2
+        assert runs == app.RUNS
+
+
+def test_a_constant_in_an_annotation_may_change_while_the_program_runs(project: Project) -> None:
+    program = """
+        from __future__ import annotations
+        from typing import Literal
+        import kit
+        from caches import cache
+
+        def tool(x: Literal[LIMIT]): ...
+
+        @cache.cached
+        def f(agent):
+            return str(agent.hints(tool)["x"])
+    """
+    app = project.load(program, TOOL_KIT)
+
+    for limit in 1, 2:
+        app.LIMIT = limit
+        assert app.f(app.kit.Agent()) == f"typing.Literal[{limit}]"
 
 
 def test_other_words_in_a_quoted_annotation_do_not_count(project: Project) -> None:

@@ -179,6 +179,17 @@ class CodeHasher:
             digests[Symbol(SymbolKind.CODE, symbol)] = digest_of([code_digest, names_in_code])
         return all_code, digests
 
+    def analyze_annotations(self, code_so_far: Sequence[Reach]) -> list[Reach]:
+        """Return the further analyses that a key needs if a library may read annotations."""
+        try:
+            added = [wider for code in code_so_far if (wider := code.with_docstring_reader())]
+        except UnhashableVariable as error:
+            raise self._no_key_error(error) from error
+
+        for code in added:
+            self.check_fully_hashed(code)
+        return added
+
     def _analyze_passed_code(self, definition: Any, code_so_far: Sequence[Reach]) -> Reach:
         """Analyze and hash a class or function in an argument, or reuse an earlier analysis.
 

@@ -51,6 +51,7 @@ MAX_CHECKLISTS: Final = 64  # combinations of libraries that one function rememb
 _ACCESSOR_LIBRARIES = ("pandas", "polars", "xarray")
 _PATCH_CODE = Symbol(SymbolKind.OTHER, "the members that were added to libraries' classes")
 _DOCSTRINGS = Symbol(SymbolKind.OTHER, "docstrings or annotations that a library may read")
+_NAMED_IN_ANNOTATIONS = Symbol(SymbolKind.OTHER, "what the annotations of a function name")
 
 
 class _Checklist:
@@ -150,6 +151,10 @@ class LibraryInputs:
         if checklist.patch_code:  # A patch may use more libraries, which extends the checklist.
             digests, checklist = self._hash_patches(call, checklist)
 
+        # Docstrings and annotations matter only if a library may read them, as to build a prompt.
+        if checklist.has_docstring_reader:
+            digests |= self._hash_docstrings_and_annotations(call)
+
         if checklist.extension_digests:  # of compiled extension modules
             digests |= checklist.extension_digests
 
@@ -166,12 +171,19 @@ class LibraryInputs:
                 changed_settings |= on_demand_modules.read_changed(code.origin.large_packages)
         if changed_settings:
             digests |= self._hash_settings(changed_settings)
+        return digests
 
-        # Docstrings and annotations matter only if a library may read them, as to build a prompt.
-        if checklist.has_docstring_reader:
-            docstrings = _docstrings_in(call.reachable_code)
-            if docstrings:
-                digests[_DOCSTRINGS] = digest_of(docstrings)
+    def _hash_docstrings_and_annotations(self, call: Call) -> dict[Symbol, bytes]:
+        """Hash those of the exposed definitions, and add the code that they name to the call."""
+        digests = {}
+        added_code = self._code.analyze_annotations(call.reachable_code)
+        if added_code:
+            call.reachable_code = [*call.reachable_code, *added_code]
+            digests[_NAMED_IN_ANNOTATIONS] = digest_of([code.digest for code in added_code])
+
+        docstrings = _docstrings_in(call.reachable_code)
+        if docstrings:
+            digests[_DOCSTRINGS] = digest_of(docstrings)
         return digests
 
     def _hash_patches(

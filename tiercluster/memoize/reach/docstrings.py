@@ -41,6 +41,12 @@ def may_read_docstrings(package: str) -> bool:
     return package not in _IGNORE_DOCSTRINGS and is_library(package)
 
 
+def knows_docstring_reader(findings: Findings) -> bool:
+    """Return whether a walk has met, or was told of, a library that may read docstrings."""
+    packages = {module.partition(".")[0] for module in findings.labels.modules}
+    return findings.origin.has_docstring_reader or any(map(may_read_docstrings, packages))
+
+
 def docstring_of(definition: Any) -> str | None:
     """Return the docstring that the user has written for a function or class, if any."""
     if type(definition) is FunctionType:

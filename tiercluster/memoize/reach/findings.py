@@ -188,6 +188,8 @@ class Origin(NamedTuple):
         known_parameters: The root's parameters that may serve as keys, as in ``rates[country]``.
         extension: What to add after everything that the root refers to.
         single_item: If given, only the result of this lookup is hashed, instead of the root.
+        has_docstring_reader: Whether another part of the key, such as an argument, brings a library
+            that may read docstrings and annotations.
     """
 
     root: Any
@@ -200,6 +202,7 @@ class Origin(NamedTuple):
     known_parameters: frozenset[str]
     extension: Extension | None = None
     single_item: ArgumentLookup | None = None
+    has_docstring_reader: bool = False
 
 
 # --- what a walk finds --------------------------------------------------------------------------

@@ -30,7 +30,7 @@ from tiercluster.memoize.reach.findings import HashedVariable
 from tiercluster.memoize.symbols import Symbol, SymbolKind
 from tiercluster.values.classes import named_classes
 
-from .docstrings import find_exposed_definitions
+from .docstrings import find_exposed_definitions, knows_docstring_reader
 from .findings import (
     ArgumentLookup,
     Extension,
@@ -157,6 +157,7 @@ class Reach(Findings):
         self.digest = b""
         self.work = 0
         self._loader_digests: dict[str, set[bytes]] = {}
+        self._with_reader: Reach | None = None
 
     def is_current(self) -> bool:
         """Return whether the code and the variables are unchanged since the walk."""
@@ -217,6 +218,31 @@ class Reach(Findings):
         """Return a new reach that also covers these definitions, and all of these variables."""
         extension = Extension(self.digests_by_symbol, definitions, whole_variables)
         return _build_ignoring_harmless_changes(self.origin._replace(extension=extension))
+
+    def with_docstring_reader(self) -> Reach | None:
+        """Return a reach that also covers what the annotations of the exposed functions name.
+
+        That is needed if the walk could not know that a library gets those functions, as when the
+        library's client is an argument. Return None if nothing would be added.
+        """
+        if self._covers_annotations:
+            return None
+
+        wider = self._with_reader
+        if wider is None or not wider.is_current():
+            origin = self.origin._replace(has_docstring_reader=True)
+            wider = _build_ignoring_harmless_changes(origin)
+
+        if wider.digest == self.digest:  # The annotations name nothing of the user's.
+            self._covers_annotations = True
+            return None
+        self._with_reader = wider
+        return wider
+
+    @cached_property
+    def _covers_annotations(self) -> bool:
+        functions = [each for each in self.exposed_definitions if type(each) is FunctionType]
+        return knows_docstring_reader(self) or not any(each.__annotate__ for each in functions)
 
     def hash_globals_in_query(self, query: str) -> Iterator[tuple[Symbol, bytes]]:
         """Yield the name and the hash of each global that a string argument may refer to.

@@ -12,7 +12,7 @@ from tiercluster.memoize.code.lazy_imports import is_lazy
 from tiercluster.memoize.code.origins import is_user_code, is_user_package, module_name
 from tiercluster.memoize.hashing.fingerprints import Hasher
 from tiercluster.memoize.hashing.type_hints import TYPING_MODULES, type_structure
-from tiercluster.memoize.reach.docstrings import find_exposed_definitions, may_read_docstrings
+from tiercluster.memoize.reach.docstrings import find_exposed_definitions, knows_docstring_reader
 from tiercluster.memoize.reach.findings import VariableRef
 from tiercluster.memoize.reach.members import annotations_of
 from tiercluster.memoize.reach.string_references import (
@@ -93,8 +93,7 @@ class Introspection:
 
         The annotations themselves enter the key with the docstring; see `docstrings`.
         """
-        packages = {module.partition(".")[0] for module in self._state.labels.modules}
-        if not (self._unexposed_functions and any(map(may_read_docstrings, packages))):
+        if not (self._unexposed_functions and knows_docstring_reader(self._state.findings)):
             return
 
         for definition in find_exposed_definitions(self._state.findings):
