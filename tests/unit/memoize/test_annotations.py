@@ -154,6 +154,7 @@ def test_the_annotations_of_a_function_that_a_library_gets_count(project: Projec
         "pydantic.TypeAdapter(by_alias).json_schema()",
         "pydantic.validate_call(by_validator)(100)",
         "kit.hints(by_constant)",
+        "kit.hints(by_star)",
         "kit.hints(by_class)['x'].limit",
     ],
 )
@@ -181,6 +182,7 @@ def test_what_an_annotation_names_counts_if_the_annotation_does(
             x: Annotated[int, pydantic.Field(gt=LIMIT)]
 
         def by_constant(x: Literal[LIMIT]): ...
+        def by_star(*x: *tuple[Literal[LIMIT], ...]): ...
         def by_alias(x: Size): ...
         def by_class(x: Box): ...
         def by_validator(x: Annotated[int, pydantic.AfterValidator(clip)]):
@@ -198,6 +200,109 @@ def test_what_an_annotation_names_counts_if_the_annotation_does(
         assert runs == app.RUNS
 
     assert results[0] == results[2] != results[1]
+
+
+@pytest.mark.parametrize("header", ["", "from __future__ import annotations"])
+@pytest.mark.parametrize("place", ["field", "local_field", "local_parameter"])
+@pytest.mark.parametrize(
+    "hint",
+    [
+        "list[Annotated[int, Field(le=LIMIT)]]",
+        "list['Annotated[int, Field(le=LIMIT)]']",
+        "'list[Annotated[int, Field(le=LIMIT)]]'",
+        "list[Item]",
+        "list['Item']",
+        "'Item | None'",
+        "Items",
+        "PlainItems",
+        "Tree",
+        "aliases.Boxes",
+    ],
+)
+def test_quotes_aliases_and_local_definitions_do_not_hide_what_an_annotation_names(
+    project: Project, header: str, place: str, hint: str
+) -> None:
+    program = """
+        $header
+        import dataclasses, typing
+        from typing import Annotated
+        from pydantic import BaseModel, Field, TypeAdapter
+        import aliases
+        from caches import RUNS, cache
+
+        LIMIT = $limit
+        type Items = list["Item"]
+        type Tree = list["Tree | Item"]
+        PlainItems = list["Item"]
+
+        @dataclasses.dataclass
+        class Item:
+            size: int = $limit
+
+        @dataclasses.dataclass
+        class Order:
+            x: $hint
+
+        @cache.cached
+        def field():
+            RUNS.append("run")
+            return TypeAdapter(Order).json_schema()
+
+        @cache.cached
+        def local_field():
+            class LocalOrder(BaseModel):
+                x: $hint
+
+            RUNS.append("run")
+            return LocalOrder.model_json_schema()
+
+        @cache.cached
+        def local_parameter():
+            def tool(x: $hint): ...
+
+            RUNS.append("run")
+            return TypeAdapter(tool).json_schema()
+    """
+    aliases = """
+        import dataclasses
+
+        type Boxes = list["Box"]
+
+        @dataclasses.dataclass
+        class Box:
+            size: int = $limit
+    """
+    results = []
+    for limit, runs in (1, ["run"]), (2, ["run"]), (1, []):
+        app = project.load(program, {"aliases.py": aliases}, header=header, limit=limit, hint=hint)
+        results.append(getattr(app, place)())
+        assert runs == app.RUNS
+
+    assert results[0] == results[2] != results[1]
+
+
+@pytest.mark.parametrize("header", ["", "from __future__ import annotations"])
+def test_the_other_strings_of_a_local_definition_do_not_count(
+    project: Project, header: str
+) -> None:
+    program = """
+        $header
+        from typing import Literal
+        from caches import RUNS, cache
+
+        split = train = $number
+
+        @cache.cached
+        def f():
+            def load(split: Literal["train"]):
+                return split
+
+            RUNS.append("run")
+            return load("all")
+    """
+    for number, runs in (1, ["run"]), (2, []):
+        app = project.load(program, header=header, number=number)
+        assert (app.f(), app.RUNS) == ("all", runs)
 
 
 @pytest.mark.parametrize("header", ["", "from __future__ import annotations"])

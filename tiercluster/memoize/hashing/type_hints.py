@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 from annotationlib import Format, call_evaluate_function
-from typing import Any, Final, get_args, get_origin
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, TypeAliasType, get_args, get_origin
 
 from tiercluster.values.classes import attributes, module_of
 
@@ -62,6 +63,20 @@ def _definition_structure(hint: Any, enclosing_ids: tuple[int, ...]) -> tuple[An
     # The text of a `ForwardRef` shows its owner, and with it a function's address or a file's path.
     has_stable_text = isinstance(getattr(hint, "__owner__", None), type | None)
     return (type_name, module_of(hint), repr(hint) if has_stable_text else "", structure)
+
+
+def aliases_in(hints: Iterable[Any]) -> Iterator[TypeAliasType]:
+    """Yield the aliases from `type` statements that some hints use, without expanding them."""
+    for hint in hints:
+        if type(hint) is TypeAliasType:
+            yield hint
+        elif get_args(hint):
+            yield from aliases_in([get_origin(hint), *get_args(hint)])
+
+
+def value_of_alias(alias: TypeAliasType) -> Any:
+    """Return what an alias stands for, with a `ForwardRef` for each name that is not defined."""
+    return _evaluate(alias, "__value__")
 
 
 def _evaluate(hint: Any, attribute: str) -> Any:

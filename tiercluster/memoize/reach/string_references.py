@@ -12,11 +12,14 @@ import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
+from functools import lru_cache
+from itertools import pairwise
 from pathlib import Path
-from types import FunctionType, MethodType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, get_args
 
 from tiercluster.memoize.code.bytecode import Import, analyze
+from tiercluster.memoize.code.instructions import MAX_CODES, instructions_of
 from tiercluster.memoize.code.lazy_imports import pending_import_of, read_global
 from tiercluster.memoize.code.libraries import locations_of
 from tiercluster.memoize.code.origins import globals_in, is_user_code, is_user_package, module_name
@@ -236,26 +239,66 @@ def globals_evaluated_in(hints: Iterable[Any]) -> list[Use]:
     """Return the globals that evaluating the quoted parts of annotations would read.
 
     Unlike `globals_in_quoted_hints`, this finds the ``SIZE`` in ``"Literal[SIZE]"``, and ignores
-    keywords and the words in nested strings.
+    keywords and the words in strings that are values.
     """
-    names = set[str]()
-    for hint in hints:
-        for text in _quoted_parts_of(hint):
-            with suppress(SyntaxError, ValueError):  # An annotation may be any text.
-                names.update(_dotted_names_in(ast.parse(text.strip(), mode="eval")))
-    return _as_global_uses(names)
+    texts = (text for hint in hints for text in _quoted_parts_of(hint))
+    return _as_global_uses({name for text in texts for name in _dotted_names_in_text(text)})
 
 
-def _dotted_names_in(node: ast.AST) -> Iterator[str]:
+def _dotted_names_in_text(annotation: str) -> Iterator[str]:
+    try:
+        tree = ast.parse(f"({annotation},)", mode="eval")  # Only a tuple may hold ``*Shape``.
+    except SyntaxError, ValueError:  # An annotation may be any text.
+        return
+    yield from _dotted_names_in(tree, is_type=True)
+
+
+def _dotted_names_in(node: ast.AST, *, is_type: bool) -> Iterator[str]:
+    """Yield the names in an expression. If it ``is_type``, a string in it is a quoted type."""
     root = node
     while isinstance(root, ast.Attribute):
         root = root.value
 
-    if isinstance(root, ast.Name):
-        yield ast.unparse(node)
-        return
-    for child in ast.iter_child_nodes(root):
-        yield from _dotted_names_in(child)
+    match root:
+        case ast.Name():
+            yield ast.unparse(node)
+        case ast.Constant(str(text)) if is_type:
+            yield from _dotted_names_in_text(text)
+        case ast.Subscript(form, ast.Tuple([annotated_type, *_])) if _is_named(form, "Annotated"):
+            yield from _dotted_names_in(annotated_type, is_type=is_type)
+            yield from _dotted_names_in(root.slice, is_type=False)
+        case ast.Subscript(form) if _is_named(form, "Literal"):
+            yield from _dotted_names_in(root.slice, is_type=False)
+        case _:
+            has_types = is_type and not isinstance(root, ast.Call)
+            for child in ast.iter_child_nodes(root):
+                yield from _dotted_names_in(child, is_type=has_types)
+
+
+def _is_named(node: ast.expr, name: str) -> bool:
+    return ast.unparse(node).rpartition(".")[2] == name
+
+
+@lru_cache(MAX_CODES)
+def strings_in_nested_annotations(code: CodeType) -> frozenset[str]:
+    """Return the strings in the annotations of the functions and classes that code defines.
+
+    Besides quoted types, they include the names of parameters and the values of a `Literal`.
+    """
+    strings = set[str]()
+    for nested in code.co_consts:
+        if type(nested) is not CodeType:
+            continue
+
+        strings |= strings_in_nested_annotations(nested)
+        if nested.co_name == "__annotate__":
+            strings |= analyze(nested).strings
+        elif "__annotations__" in nested.co_names:
+            # With ``from __future__ import annotations``, a class's body stores each one's text.
+            for text, following in pairwise(instructions_of(nested)):
+                if following.matches("LOAD_NAME", "__annotations__") and type(text.argument) is str:
+                    strings.add(text.argument)
+    return frozenset(strings)
 
 
 def _quoted_parts_of(hint: Any) -> Iterator[str]:

@@ -112,6 +112,7 @@ class FunctionAnalyzer:
         self._add_defaults(label, function, context)
         self._add_attributes_if_read(label, function, context)
         self.introspection.add_metadata_if_read(label, function, context)
+        self.introspection.add_quoted_types_in_body(function, context)
 
         # The name can affect a result: pandas names a column after the function that fills it.
         function_name = self.state.guards.watch_attribute(function, "__name__")

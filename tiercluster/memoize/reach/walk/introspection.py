@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
+import sys
 from annotationlib import Format
 from collections.abc import Collection
 from functools import partial
-from types import BuiltinFunctionType, FunctionType, ModuleType
+from types import BuiltinFunctionType, FunctionType, GenericAlias, ModuleType
 from typing import Any, NewType, TypeAliasType, get_args
 
+from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.lazy_imports import is_lazy
 from tiercluster.memoize.code.origins import is_user_code, is_user_package, module_name
+from tiercluster.memoize.code.variable_uses import Use
 from tiercluster.memoize.hashing.fingerprints import Hasher
-from tiercluster.memoize.hashing.type_hints import TYPING_MODULES, type_structure
+from tiercluster.memoize.hashing.type_hints import (
+    TYPING_MODULES,
+    aliases_in,
+    type_structure,
+    value_of_alias,
+)
 from tiercluster.memoize.reach.docstrings import find_exposed_definitions, knows_docstring_reader
 from tiercluster.memoize.reach.findings import VariableRef
 from tiercluster.memoize.reach.members import annotations_of
 from tiercluster.memoize.reach.string_references import (
     globals_evaluated_in,
     globals_in_quoted_hints,
+    strings_in_nested_annotations,
 )
 from tiercluster.memoize.reach.tracking import Context
 from tiercluster.memoize.reach.uses import static_attribute
@@ -54,6 +63,38 @@ def _is_users_value(value: Any) -> bool:
     return not (is_building_block or issubclass(cls, (type, ModuleType, BuiltinFunctionType)))
 
 
+def _value_of_global(namespace: dict[str, Any], use: Use) -> Any:
+    """Return the value of a global, which may be another module's, as in ``models.Orders``."""
+    value = namespace.get(use.name)
+    for name in use.attribute_path:
+        if type(value) is ModuleType:
+            value = vars(value).get(name)
+    return value
+
+
+def _is_alias(value: Any) -> bool:
+    """Return whether a value stands for another type, without running any code of the value."""
+    return type(value) is GenericAlias or module_of(type(value)) in TYPING_MODULES
+
+
+def _may_be_quoted_type(text: str, namespace: dict[str, Any]) -> bool:
+    """Tell a type such as "Order" from a string that merely has the name of some variable."""
+    uses = globals_in_quoted_hints([text])
+    values = [_value_of_global(namespace, use) for use in uses]
+    return "[" in text or any(issubclass(type(each), type) or _is_alias(each) for each in values)
+
+
+def _expand(alias: Any, namespace: dict[str, Any]) -> tuple[dict[str, Any], Collection[Any]]:
+    """Return the globals for an alias's quoted parts, and its value. ``namespace`` has named it."""
+    if type(alias) is not TypeAliasType:
+        return namespace, [alias]
+
+    module = sys.modules.get(str(alias.__module__))
+    if module is None or not is_user_code(module):
+        return namespace, []
+    return vars(module), [value_of_alias(alias)]
+
+
 class Introspection:
     """Adds the docstrings and annotations of functions and classes to the findings of a walk."""
 
@@ -87,6 +128,21 @@ class Introspection:
             add_quoted_types = partial(self._add_quoted_types_of, definition, context)
             self._state.defer_until_read("__annotations__", add_quoted_types)
             self._unexposed_functions[definition] = context
+
+    def add_quoted_types_in_body(self, function: FunctionType, context: Context) -> None:
+        """Add the quoted types in a function's inner definitions, and in the aliases that it uses.
+
+        The names that are not quoted are in the function's code, like any other global.
+        """
+        namespace = function.__globals__
+        strings = sorted(strings_in_nested_annotations(function.__code__))
+        hints = [text for text in strings if _may_be_quoted_type(text, namespace)]
+
+        global_uses = [use for use in analyze(function.__code__).uses if use.is_global]
+        values = [_value_of_global(namespace, use) for use in global_uses]
+        hints += filter(_is_alias, values)
+        if hints:
+            self.add_quoted_types(namespace, hints, context)
 
     def add_types_of_exposed_functions(self) -> None:
         """Add what a function's annotations name, if a library gets the function and may read them.
@@ -129,6 +185,24 @@ class Introspection:
             hints: The annotations of one function or class.
             context: The options for hashing.
         """
+        # An alias may have quoted parts of its own, which belong to the module that defines it.
+        pending = [(namespace, hints)]
+        expanded_ids = set[int]()
+        while pending:
+            namespace, hints = pending.pop()
+            named_aliases = self._add_named_types(namespace, hints, context)
+            named_values = self._add_named_values(namespace, hints, context)
+
+            for alias in [*named_aliases, *aliases_in([*hints, *named_values])]:
+                if id(alias) not in expanded_ids:
+                    expanded_ids.add(id(alias))
+                    pending.append(_expand(alias, namespace))
+
+    def _add_named_types(
+        self, namespace: dict[str, Any], hints: Collection[Any], context: Context
+    ) -> list[Any]:
+        """Add the classes and the assigned aliases that hints name, and return those aliases."""
+        aliases = []
         for use in globals_in_quoted_hints(hints):
             # For "models.Order", the global is ``models``, and the type is its attribute ``Order``.
             global_value = namespace.get(use.name)
@@ -144,12 +218,20 @@ class Introspection:
                 self._queue_class(named_type, context)
             elif get_args(named_type):  # an alias, such as ``Orders = list[Order]``
                 self._references.add_global(namespace, use, context)
+                aliases.append(named_type)
+        return aliases
 
-        # An annotation may also name values, as in "Annotated[int, Field(gt=LIMIT)]".
+    def _add_named_values(
+        self, namespace: dict[str, Any], hints: Collection[Any], context: Context
+    ) -> list[Any]:
+        """Add and return the values that hints name, as in "Annotated[int, Field(gt=LIMIT)]"."""
+        values = []
         for use in globals_evaluated_in(hints):
-            global_value = namespace.get(use.name, MISSING)
-            if _is_users_value(static_attribute(global_value, use.attribute_path)):
+            value = static_attribute(namespace.get(use.name, MISSING), use.attribute_path)
+            if _is_users_value(value):
                 self._references.add_global(namespace, use, context)
+                values.append(value)
+        return values
 
     def _queue_class(self, cls: type, context: Context) -> None:
         """Have a class analyzed later, unless it belongs to a library."""
