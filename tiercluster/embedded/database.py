@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from io import FileIO
 from math import inf
@@ -55,6 +55,7 @@ SYNCED_FILE: Final = "synced"  # holds the number of the last commit that is kno
 
 PAGE_BYTES: Final = 4096
 PAGE_CACHE_BYTES: Final = 64 * 2**20  # in each process
+MAX_KNOWN_HEADERS: Final = 20_000  # see `Database.known_headers`
 NEARLY_FULL_BYTES: Final = 16 * 2**20  # with less free space, each write checks that it has room
 
 # By default, a cache may take a quarter of the free space, within these bounds.
@@ -92,8 +93,9 @@ class Database:
         state: The cache's global state, as this process last read or wrote it.
         pending_hits: The hit counts that no transaction has saved yet, by the entry's position.
         flush_hits_at: When those counts get a transaction of their own, on the cache's clock.
-        own_claims: The headers of claims that this process has stored, by key. They are as
-            the commit ``own_claims_commit`` has left them, which saves reading them again.
+        known_headers: What the next write need not look up again, by key: the header of a claim
+            that this process has stored, or None for a key that it has read and found absent.
+        known_at_commit: This process's last commit. A later one makes ``known_headers`` invalid.
         log_limit_bytes: The size of the write-ahead log that triggers a checkpoint.
         is_disk_nearly_full: Whether little space was free at the last `adjust_log_limit`.
         is_log_oversized: Whether the log was far too large at the last `is_current`.
@@ -103,8 +105,8 @@ class Database:
         self.folders = folders
         self.pending_hits: dict[int, int] = {}
         self.flush_hits_at = inf
-        self.own_claims: dict[bytes, EntryHeader] = {}
-        self.own_claims_commit = 0
+        self.known_headers: dict[bytes, EntryHeader | None] = {}
+        self.known_at_commit = 0
         self.log_limit_bytes = 0
         self.is_disk_nearly_full = False
         self.is_log_oversized = False
@@ -202,6 +204,11 @@ class Database:
         return self.sql.execute(statement, parameters).fetchall()
 
     # --- the state ------------------------------------------------------------------------------
+
+    def note_absent(self, keys: Sequence[bytes], found_keys: Iterable[bytes]) -> None:
+        """Remember which keys a read outside a transaction has found no row for."""
+        if len(self.known_headers) <= MAX_KNOWN_HEADERS:
+            self.known_headers.update(dict.fromkeys(set(keys).difference(found_keys)))
 
     def read_state(self) -> CacheState:
         """Read the cache's global state into ``self.state``, and advance its clock to now."""

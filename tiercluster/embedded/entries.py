@@ -110,7 +110,11 @@ def read_values(
     pending_hits = database.pending_hits
     flush_at = now + HIT_FLUSH_DELAY_S
 
-    for key, packed_header, body in _select_by_keys(database, "key, head, body", keys):
+    rows = _select_by_keys(database, "key, head, body", keys)
+    if len(rows) < len(keys):
+        database.note_absent(keys, found_keys=[row[0] for row in rows])
+
+    for key, packed_header, body in rows:
         header = parse_header(key, packed_header)
         if header.expires_at <= now:
             if header.expires_at > database.state.time:

@@ -216,6 +216,7 @@ def _claim_key(key: bytes, token: int, transaction: Transaction) -> int:
 def _read_metadata(operation: PeekOp, database: Database) -> None:
     """Fill in the version, TTL and size of each key that exists, without reading its value."""
     headers = entries.read_headers(database, operation.keys)
+    database.note_absent(operation.keys, found_keys=headers)
     if not headers:
         return
 

@@ -36,7 +36,7 @@ from tiercluster.values.encodings import (
 from tiercluster.values.envelopes import find_manifests, head_of, is_claim, unseal
 
 from . import value_files
-from .database import Database
+from .database import MAX_KNOWN_HEADERS, Database
 from .directory import BASE_RESERVE_BYTES
 from .entries import decode_body, is_internal_key, is_tag_token_key, read_headers
 from .rows import CorruptionError, EntryHeader, new_header
@@ -54,7 +54,6 @@ ATTACHMENT_OFFSET: Final = 2**56
 ATTACHMENT_SPACE_DIVISOR: Final = 50
 # Priorities get a random jitter. With few distinct values, a batch changes few pages of the index.
 JITTER_STEPS: Final = 8
-MAX_OWN_CLAIMS: Final = 20_000  # see `Database.own_claims`
 _EXPIRY_OR_NULL: Final = "nullif(?, 9e999)"  # infinity is stored as NULL
 _INSERT_ENTRY: Final = (
     f"INSERT INTO entries VALUES (?, ?, ?, {_EXPIRY_OR_NULL}, nullif(?, 0), ?, ?)"
@@ -125,15 +124,15 @@ class Transaction:
         with database.sql as sql:
             sql.execute("BEGIN IMMEDIATE")
             self._load_state()
-            self._take_own_claims()
+            self._take_known_headers()
             self._write_pending_hits()
             result = make_changes(self)
             self._write_collected_changes()
             sql.execute("UPDATE state SET packed = ?", (bytearray(self.state.pack()),))
 
-        self._own_claims.update(self._new_claims)
-        database.own_claims_commit = self.state.commit_number
-        database.own_claims = self._own_claims
+        self._known_headers.update(self._new_claims)
+        database.known_at_commit = self.state.commit_number
+        database.known_headers = self._known_headers
 
         # Ask for an fsync if any removal is not on disk yet, even an earlier commit's. Otherwise:
         # 1. Another process evicts a key's value, or deletes it and is killed before its sync.
@@ -155,22 +154,22 @@ class Transaction:
         unix_microseconds = int(state.unix_time * 1e6)
         state.last_version = max(state.last_version, unix_microseconds)
 
-    def _take_own_claims(self) -> None:
-        """Take over the claims that this process knows, unless another has committed since.
+    def _take_known_headers(self) -> None:
+        """Take over the headers that this process knows, unless another has committed since.
 
         They go back only after the commit, so a transaction that fails forgets them.
         """
         database = self.database
-        claims, database.own_claims = database.own_claims, {}
-        are_current = database.own_claims_commit == self.state.commit_number - 1
-        self._own_claims = claims if are_current and len(claims) <= MAX_OWN_CLAIMS else {}
+        known, database.known_headers = database.known_headers, {}
+        are_current = database.known_at_commit == self.state.commit_number - 1
+        self._known_headers = known if are_current and len(known) <= MAX_KNOWN_HEADERS else {}
 
     def find_unexpired(self, keys: Sequence[bytes]) -> dict[bytes, EntryHeader]:
         """Return the headers of these keys' unexpired entries, and remove the expired entries."""
-        own_claims = self._own_claims
-        headers = {key: own_claims[key] for key in keys if key in own_claims}
+        known = self._known_headers
+        headers = {key: header for key in keys if (header := known.get(key))}
         if len(headers) < len(keys):
-            headers |= read_headers(self.database, [key for key in keys if key not in own_claims])
+            headers |= read_headers(self.database, [key for key in keys if key not in known])
 
         now = self.now
         for header in [header for header in headers.values() if header.expires_at <= now]:
@@ -212,7 +211,7 @@ class Transaction:
             self._make_removal_durable(header.key)
 
         if is_claim_entry:
-            self._own_claims.pop(header.key, None)
+            self._known_headers.pop(header.key, None)
         else:  # A claim has no rank.
             self._removed_ranks.append((header.position,))
 
@@ -238,7 +237,7 @@ class Transaction:
         if header.flags & PERSISTENT:
             self.needs_sync = True
 
-        self._own_claims.pop(header.key, None)
+        self._known_headers.pop(header.key, None)
         changed_header = header._replace(expires_at=expires_at)
         self.database.query(
             f"UPDATE entries SET expires = {_EXPIRY_OR_NULL}, head = ? WHERE position = ?",
@@ -283,7 +282,7 @@ class Transaction:
             keys,
         )
         headers = list(map(new_header, fields))
-        self._new_entry_rows.append(_build_entry_rows(headers, bodies, file_ids))
+        self._insert(keys, _build_entry_rows(headers, bodies, file_ids))
         self._add_eviction_ranks(headers, disk_sizes, cost_s)
 
         if attachments:
@@ -317,9 +316,15 @@ class Transaction:
             keys,
         )
         headers = list(map(new_header, fields))
-        self._new_entry_rows.append(_build_entry_rows(headers, claims, are_claims=True))
+        self._insert(keys, _build_entry_rows(headers, claims, are_claims=True))
         self._new_claims.update(zip(keys, headers, strict=True))
         return all_versions
+
+    def _insert(self, keys: Iterable[bytes], rows: Iterable[_Row]) -> None:
+        """Collect the rows of new entries, whose keys are then no longer known to be absent."""
+        self._new_entry_rows.append(rows)
+        for key in self._known_headers.keys() & keys:
+            del self._known_headers[key]
 
     def _next_versions(self, count: int) -> range:
         first = self.state.last_version + 1
@@ -401,7 +406,7 @@ class Transaction:
             value_prefix=b"",
             key=attachment.key,
         )
-        self._new_entry_rows.append(_build_entry_rows([header], [attachment.value]))
+        self._insert([attachment.key], _build_entry_rows([header], [attachment.value]))
         self.state.written_bytes += sum(self._count_rows([attachment.key], [attachment.value]))
 
     def _compress_where_worthwhile(self, values: Sequence[bytes]) -> Sequence[bytes]:

@@ -18,7 +18,7 @@ import pytest
 
 import tiercluster
 from tiercluster import Client
-from tiercluster.embedded import database, engine, markers
+from tiercluster.embedded import database, engine, markers, transaction
 from tiercluster.embedded.markers import ProcessIdentity
 from tiercluster.embedded.rows import UNKNOWN_BOOT, CacheState
 from tiercluster.errors import NeedsCluster, Unavailable
@@ -302,3 +302,45 @@ def test_a_change_during_a_batch_wins_over_the_claim_that_the_process_remembers(
 
     assert cache.batched(key="row:{items}", watch=False)(rows)([0, 1, 2]) == [0, 1, 2]
     assert list(cache.get_many(["row:0", "row:1", "row:2"])) == ["row:0", "row:2"]
+
+
+@pytest.mark.parametrize("is_elsewhere", [False, True])
+def test_a_write_finds_the_entry_that_was_stored_since_the_key_missed(
+    cache: Client, place: Path, is_elsewhere: bool
+) -> None:
+    cache.set("other", 0)
+    assert cache.get("key") is None
+    if is_elsewhere:
+        elsewhere(place, "cache.set('key', 1)")
+    else:
+        cache.set("key", 1)
+
+    assert not cache.add("key", 2)
+    assert cache.delete("key")
+    assert cache.get("key") is None
+
+
+def test_a_write_finds_the_expired_entry_that_a_read_has_missed(cache: Client, place: Path) -> None:
+    cache.set("key", 1, ttl=0.01)
+    time.sleep(0.02)
+    assert cache.get("key") is None
+
+    cache.set("key", 2)
+
+    with closing(sqlite3.connect(store_of(place) / "cache.db")) as sql:
+        assert sql.execute("SELECT count(*) FROM entries").fetchall() == [(1,)]
+
+
+@pytest.mark.parametrize("count", [3, 500])
+def test_the_keys_that_a_batch_has_missed_are_not_looked_up_again(
+    cache: Client, count: int
+) -> None:
+    numbers = list(range(count))
+    negate = cache.batched(key="row:{items}", watch=False)(lambda items: [-n for n in items])
+    cache.set("other", 0)
+
+    with patch.object(transaction, "read_headers", wraps=transaction.read_headers) as read:
+        assert negate(numbers) == [-number for number in numbers]
+
+    looked_up = {key[1:].decode() for call in read.call_args_list for key in call.args[1]}
+    assert looked_up.isdisjoint(f"row:{number}" for number in numbers)
