@@ -74,6 +74,10 @@ class Timeouts(NamedTuple):
         return min(max(self.idle_s, self.longest_s), MAX_OPENING_S) + self.slack_s
 
 
+# With these, `Channel` gives up as soon as the socket times out, as it must during a handshake.
+_NO_EXTENSION = Timeouts(idle_s=0.0)
+
+
 class Channel:
     """One end of a TCP connection that carries a part of a large value to or from a node.
 
@@ -86,10 +90,10 @@ class Channel:
         self.name = b""
         self.moved_bytes = 0
         self.has_had_notice = False
-        self._timeouts = Timeouts(0.0)
+        self._timeouts = _NO_EXTENSION
         self._opened_at = self._moved_at = monotonic()
         self._next_notice_at = math.inf
-        self._announced_bytes = 0  # what is still to come of the writer's latest length
+        self._chunk_bytes_left = 0  # still to be received of the writer's current chunk
         self._is_acceptance_unread = False  # the node's answer to the latest ticket
 
     def send(self, data: bytes | memoryview) -> None:
@@ -130,21 +134,26 @@ class Channel:
             self.send(data)
 
     def receive_written(self, into: memoryview) -> int:
-        """Receive a writer's next bytes, and return their number. Fewer than fit end the part."""
+        """Fill the buffer with the next bytes of an uploaded part, and return how many arrived.
+
+        The writer sends chunks, each preceded by its length. A length of zero ends the part early,
+        and is the only case in which the buffer is not filled.
+        """
         filled_bytes = 0
         while filled_bytes < len(into):
-            if not self._announced_bytes:
+            if self._chunk_bytes_left == 0:
                 self._send_notice_if_due()
-                length = memoryview(bytearray(_LENGTH.size))
-                self.receive(length)
-                (self._announced_bytes,) = _LENGTH.unpack(length)
-                if not self._announced_bytes:
+                length_field = memoryview(bytearray(_LENGTH.size))
+                self.receive(length_field)
+                (self._chunk_bytes_left,) = _LENGTH.unpack(length_field)
+                if self._chunk_bytes_left == 0:  # The writer has ended the part.
                     break
 
-            step = into[filled_bytes : filled_bytes + self._announced_bytes]
-            self.receive(step)
-            filled_bytes += len(step)
-            self._announced_bytes -= len(step)
+            # If the chunk is longer than the buffer, the next call receives the rest of it.
+            target = into[filled_bytes : filled_bytes + self._chunk_bytes_left]
+            self.receive(target)
+            filled_bytes += len(target)
+            self._chunk_bytes_left -= len(target)
         return filled_bytes
 
     def send_piece(self, piece: memoryview) -> None:
@@ -268,7 +277,7 @@ class Channel:
             OSError: The connection has failed, or the secret is wrong.
         """
         self._socket.settimeout(idle_s)
-        self._announced_bytes = 0
+        self._chunk_bytes_left = 0
         self._next_notice_at = math.inf  # send no notices during the handshake
 
         if tls is not None:
@@ -295,7 +304,7 @@ class Channel:
     def present(self, ticket: ChannelTicket, timeouts: Timeouts) -> None:
         """Begin a transfer as the caller, by sending a one-time ticket."""
         self._socket.settimeout(timeouts.opening_s)
-        self._timeouts = Timeouts(0.0)  # nothing extends the timeout of the handshake
+        self._timeouts = _NO_EXTENSION
         self.name = ticket.secret
         self.send(ticket.secret)
         self._is_acceptance_unread = True
@@ -307,7 +316,10 @@ class Channel:
         self.has_had_notice = False
 
     def await_acceptance(self) -> None:
-        """Read the node's answer to the ticket, unless that has been done.
+        """Wait for the node to accept the ticket that `present` has sent. Later calls do nothing.
+
+        On a reused channel, a writer calls this only after it has begun to send its part. So the
+        transfer's timeouts and byte count are saved here, and restored after the handshake.
 
         Raises:
             NotOpened: The node has not accepted the ticket in time.
@@ -316,21 +328,24 @@ class Channel:
             return
         self._is_acceptance_unread = False
 
-        timeouts = self._timeouts
-        moved_bytes = self.moved_bytes
-        remaining_s = self._opened_at + timeouts.opening_s - monotonic()
+        transfer_timeouts = self._timeouts
+        already_sent_bytes = self.moved_bytes
+
+        # The handshake has its own timeout, which has been running since the ticket was sent.
+        handshake_deadline = self._opened_at + transfer_timeouts.opening_s
+        remaining_s = handshake_deadline - monotonic()
         try:
             self._socket.settimeout(max(remaining_s, MIN_WAIT_S))
-            self._timeouts = Timeouts(0.0)
+            self._timeouts = _NO_EXTENSION
             self.expect(MAGIC)
         except OSError as error:
-            self.moved_bytes = 0  # whatever we have sent has gone nowhere
+            self.moved_bytes = 0  # The node has not stored anything that we have sent.
             raise NotOpened(str(error)) from error
 
-        self._socket.settimeout(timeouts.idle_s + timeouts.slack_s)
-        self._timeouts = timeouts
-        self.moved_bytes = moved_bytes
-        if moved_bytes == 0:  # the transfer starts only now
+        self._socket.settimeout(transfer_timeouts.idle_s + transfer_timeouts.slack_s)
+        self._timeouts = transfer_timeouts
+        self.moved_bytes = already_sent_bytes  # The received MAGIC is not part of the value.
+        if already_sent_bytes == 0:  # The transfer starts now, so do not count the handshake.
             self._opened_at = monotonic()
 
     def interrupt(self) -> None:

@@ -2,6 +2,10 @@
 
 The writer sends each part while it fills it, and ends the last one early (`Upload.send_growing`).
 The reader decompresses each frame as soon as all earlier bytes are there.
+
+A compressed value is stored as independent *frames*, followed by an *index* that says which frames
+hold which bytes of the original value. Members send the stored bytes only in whole *pieces* of
+1 MiB, whose boundaries are not those of the frames.
 """
 
 from __future__ import annotations
@@ -74,17 +78,22 @@ class CompressingUpload:
             compressor.start_round(helper_count, self._part_bytes)
             has_more = True
             while has_more:
-                if is_last and buffers:  # The part is certain to get some bytes, and soon.
+                # If all remaining input is at hand, the part is certain to get bytes soon. It can
+                # then be uploaded while it is still being compressed.
+                if is_last and buffers:
                     yield from self._upload.send_growing(compressor.follow)
                 yield CpuWork(compressor.finish_round)
                 if compressor.ready_bytes < self._part_bytes and not is_last:
                     return  # The caller's next bytes will fill the part.
 
+                # Start compressing the next part before this one is uploaded, so that both overlap.
                 part = compressor.take(self._part_bytes)
                 has_more = compressor.has_input or compressor.ready_bytes > 0
                 if has_more:
                     compressor.start_round(helper_count, self._part_bytes)
-                is_whole_value = is_last and not has_more and self._upload.size_bytes == 0
+                is_first_part = self._upload.size_bytes == 0
+                is_last_part = is_last and not has_more
+                is_whole_value = is_first_part and is_last_part
                 yield from self._upload.send(part, is_whole_value=is_whole_value)
                 del part  # Free it before the next one is complete.
         except BaseException as error:
@@ -133,74 +142,104 @@ class DecompressingDownload(Download):
         return (yield from super().whole(is_writable))
 
     def read(self, offset: int, into: memoryview) -> Procedure[None]:
-        """Fill the buffer like `Download.read`, raising SerializationError for a damaged value."""
+        """Fill ``into`` with the decompressed value's bytes, starting at ``offset``.
+
+        Raises:
+            SerializationError: The stored value is damaged.
+        """
+        # Find the stored bytes of the compressed frames that hold the wanted range.
         is_whole_value = len(into) == self.manifest.value_bytes
         if is_whole_value:
-            frames = range(self._frames_bytes)
+            frames_range = range(self._frames_bytes)
         else:
             index = yield from self._fetch_index()
-            frames = index.locate(offset, offset + len(into))
+            frames_range = index.locate(offset, offset + len(into))
 
-        fetched = self._round_to_pieces(frames)
-        buffer = memoryview(allocate_writable(len(fetched)))
-        frames_start = frames.start - fetched.start
-        decompressor = Decompressor(buffer[frames_start:][: len(frames)], into)
+        # Only whole pieces can be downloaded, so the buffer has extra bytes around the frames.
+        download_range = self._round_to_pieces(frames_range)
+        buffer = memoryview(allocate_writable(len(download_range)))
+        frames_start = frames_range.start - download_range.start
+        frames_end = frames_start + len(frames_range)
+
+        decompressor = Decompressor(buffer[frames_start:frames_end], into)
         try:
             decompressor.start(compression.helper_count(len(into)))
-            yield from self._fetch_frames(fetched, buffer, frames_start, decompressor)
+            yield from self._fetch_frames(download_range, buffer, frames_start, decompressor)
             yield CpuWork(decompressor.finish)
         finally:
             decompressor.stop()
 
         if not is_whole_value:
-            last_start = pieces(0, len(buffer))[-1]
-            last_piece = bytes(buffer[last_start:])
-            self._latest_piece = _StoredPiece(fetched.start + last_start, last_piece)
+            self._keep_last_piece(buffer, download_range.start)
+
+    def _keep_last_piece(self, buffer: memoryview, stored_offset: int) -> None:
+        """Keep the last piece of the bytes downloaded from ``stored_offset``, for the next read."""
+        piece_starts = pieces(0, len(buffer))
+        last_start = piece_starts[-1]
+        self._latest_piece = _StoredPiece(stored_offset + last_start, bytes(buffer[last_start:]))
 
     def _fetch_index(self) -> Procedure[Index]:
-        if self._index is None:
-            fetched = self._round_to_pieces(range(self._frames_bytes, self.manifest.size_bytes))
-            buffer = memoryview(allocate_writable(len(fetched)))
-            yield from self.read_stored(fetched.start, buffer)
-            self._index = Index(buffer[self._frames_bytes - fetched.start :], self._frames_bytes)
-            self._latest_piece = _StoredPiece(fetched.start, bytes(buffer[: bytes_of(1)]))
+        """Return the index of the frames, which the first call downloads."""
+        if self._index is not None:
+            return self._index
+
+        index_range = range(self._frames_bytes, self.manifest.size_bytes)
+        download_range = self._round_to_pieces(index_range)
+        buffer = memoryview(allocate_writable(len(download_range)))
+        yield from self.read_stored(download_range.start, buffer)
+
+        index_start = index_range.start - download_range.start
+        self._index = Index(buffer[index_start:], self._frames_bytes)
+
+        # The first piece may also hold the last frames, so keep it for a read of those.
+        first_piece = bytes(buffer[: bytes_of(1)])
+        self._latest_piece = _StoredPiece(download_range.start, first_piece)
         return self._index
 
     def _round_to_pieces(self, stored: range) -> range:
         """Widen a range of the stored bytes to whole pieces, which are what members send."""
-        start = stored.start - stored.start % bytes_of(1)
-        end = stored.stop + -stored.stop % bytes_of(1)
+        piece_bytes = bytes_of(1)
+        start = stored.start - stored.start % piece_bytes  # rounded down
+        end = stored.stop + -stored.stop % piece_bytes  # rounded up
         return range(start, min(end, self.manifest.size_bytes))
 
     def _fetch_frames(
-        self, fetched: range, buffer: memoryview, frames_start: int, decompressor: Decompressor
+        self,
+        download_range: range,
+        buffer: memoryview,
+        frames_start: int,
+        decompressor: Decompressor,
     ) -> Procedure[None]:
         """Download stored bytes in steps, and free their memory once they are decompressed.
 
         Args:
-            fetched: The range of the stored bytes.
+            download_range: The range of the stored bytes.
             buffer: Receives that range.
             frames_start: The offset in the buffer at which the decompressor's frames begin.
             decompressor: Is told whenever more of its frames have arrived.
         """
+        # The previous read may already have downloaded the first piece.
         filled_bytes = 0
-        if self._latest_piece is not None and self._latest_piece.offset == fetched.start:
+        if self._latest_piece is not None and self._latest_piece.offset == download_range.start:
             filled_bytes = len(self._latest_piece.data)
             buffer[:filled_bytes] = self._latest_piece.data
             decompressor.note_arrived(filled_bytes - frames_start)
 
         while filled_bytes < len(buffer):
-            offset = fetched.start + filled_bytes
-            step = buffer[filled_bytes : self._end_of_step(offset, fetched.stop) - fetched.start]
-            arrived_before = filled_bytes - frames_start
-            on_arrival = partial(_note_arrived, decompressor, arrived_before)
-            yield from self.read_stored(offset, step, on_arrival)
-            filled_bytes += len(step)
+            step_start = download_range.start + filled_bytes
+            step_bytes = self._end_of_step(step_start, download_range.stop) - step_start
+            step_buffer = buffer[filled_bytes : filled_bytes + step_bytes]
 
-            # Stay at most one step ahead of the decompressor, or the value is in memory twice.
-            if arrived_before > 0 and filled_bytes < len(buffer):
-                used_bytes = yield CpuWork(partial(decompressor.catch_up, arrived_before))
-                discard_pages(buffer[: frames_start + used_bytes])
+            earlier_frame_bytes = filled_bytes - frames_start  # negative until the frames begin
+            on_arrival = partial(_note_arrived, decompressor, earlier_frame_bytes)
+            yield from self.read_stored(step_start, step_buffer, on_arrival)
+            filled_bytes += len(step_buffer)
+
+            # Before the next step, wait until the earlier steps are decompressed, and free their
+            # memory. Otherwise the value would be in memory both compressed and decompressed.
+            if earlier_frame_bytes > 0 and filled_bytes < len(buffer):
+                consumed_bytes = yield CpuWork(partial(decompressor.catch_up, earlier_frame_bytes))
+                discard_pages(buffer[: frames_start + consumed_bytes])
 
     def _end_of_step(self, start: int, end: int) -> int:
         """Return the offset up to which to download at once, on the way from ``start`` to ``end``.
@@ -209,8 +248,10 @@ class DecompressingDownload(Download):
         complete. So the steps shrink to one part, which leaves little work after the last byte.
         """
         part_bytes = self.manifest.part_bytes
-        part_count = min(max((end - start) // part_bytes // STEP_DIVISOR, 1), MAX_CHANNELS)
-        return min((start // part_bytes + part_count) * part_bytes, end)
+        remaining_parts = (end - start) // part_bytes
+        parts_in_step = min(max(remaining_parts // STEP_DIVISOR, 1), MAX_CHANNELS)
+        first_part = start // part_bytes
+        return min((first_part + parts_in_step) * part_bytes, end)
 
 
 def _note_arrived(decompressor: Decompressor, earlier_bytes: int, size_bytes: int) -> None:

@@ -587,28 +587,36 @@ class Transfer:
     ) -> Procedure[tuple[PartMoved, bytes]]:
         """Ask a node to read or write a range of a part, and return its answer and reply body.
 
+        With `Via.RELAY`, the part's bytes travel in ``body`` or in the reply's body. With
+        `Via.CHANNEL`, the answer only has a ticket, which `create_job` uses to move the bytes.
+
         If the node does not answer, the returned state is FAILED.
         """
         started_at = monotonic()
-        pool_key = process(), node
+
+        # If we have an idle channel to the node, name it in the request to avoid a new connection.
+        pool_key = process(), node  # A forked child must not use its parent's sockets.
         idle_channel = None
         if fields.via == Via.CHANNEL:
             idle_channel = self._context.channels.take(pool_key, started_at)
-
         channel_name = idle_channel.name if idle_channel else b""
+
+        # A node with a slow disk normally refuses. Ask it to wait if the value has no alternative.
         should_wait_for_disk = self.is_last_resort and not self._can_store_inline
         fields = replace(fields, channel=channel_name, is_patient=should_wait_for_disk)
+
         request = PartOp(node, fields, body)
         has_answered = yield from self._send_request(request)
         if not has_answered:
             return PartMoved(PartState.FAILED), b""
-
         answer = request.result
         assert isinstance(answer, PartMoved)
-        if idle_channel and answer.ticket:
-            self._channels_by_ticket[answer.ticket] = idle_channel
-        elif idle_channel:  # no transfer was granted, so the channel goes back to the pool
-            self._context.channels.add(pool_key, idle_channel, started_at)
+
+        if idle_channel:
+            if answer.ticket:  # Set the channel aside for the job that will present this ticket.
+                self._channels_by_ticket[answer.ticket] = idle_channel
+            else:  # The node has granted no transfer, so the channel is still idle.
+                self._context.channels.add(pool_key, idle_channel, started_at)
 
         self._note_relayed_bytes(request, sent_bytes=len(body), seconds=monotonic() - started_at)
         self._note_member_state(node, answer.state)
@@ -756,7 +764,8 @@ class Transfer:
         if job.is_abandoned:
             return
 
-        if job.reused is None:
+        needed_new_channel = job.reused is None
+        if needed_new_channel:
             self._note_connection_attempt(job, now)
 
         pool_key = process(), job.node
@@ -772,8 +781,9 @@ class Transfer:
     def _note_connection_attempt(self, job: PartTransfer, now: float) -> None:
         """Record whether a job could open a new channel. If not, later bytes are relayed."""
         if job.error and isinstance(job.error.__cause__, TimeoutError):
-            # If the port answers our requests, a first timeout points to a busy member rather than
-            # to a firewall. Relaying would add to that member's work, so report a plain timeout.
+            # The connection has timed out. If the member is nearby and this is its first failure,
+            # it is more likely busy than behind a firewall, and relaying would add to its work. So
+            # replace `NotOpened` by its cause, which is handled like any other timeout.
             is_member_busy = self.path_to(job.node).is_near and not self.has_failed(job.node)
             if is_member_busy:
                 job.error = job.error.__cause__

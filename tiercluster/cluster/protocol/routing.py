@@ -135,34 +135,49 @@ def ring_of(tier_map: TierMap) -> Ring:
 def _preference_lists(nodes: RingEntries) -> Choices:
     """Compute, for every slot, the order in which the nodes are preferred to store it.
 
-    The nodes are ranked by score. The first ranks are then adjusted to bound each node's load and
-    to alternate failure domains.
+    Each slot first orders the nodes by their hash scores. Its first few choices are then adjusted,
+    so that no node gets too many slots, and so that copies are in different zones or on different
+    hosts.
     """
     if not nodes:
         return ((),) * SLOTS
-    names = [name for name, _, _, _ in nodes]
-    weights = [weight for _, weight, _, _ in nodes]
 
-    # For each slot, list the indices of the nodes from the best score to the worst.
+    orders_by_slot = _order_by_score(nodes)
+    _balance_first_choices(orders_by_slot, nodes)
+
+    names = [name for name, _, _, _ in nodes]
+    return tuple([tuple([names[index] for index in order]) for order in orders_by_slot])
+
+
+def _order_by_score(nodes: RingEntries) -> list[list[int]]:
+    """Return, for each slot, the indices into ``nodes`` from the best score to the worst."""
     scores_by_slot = zip(*_scores_by_node(nodes), strict=True)
     indices = range(len(nodes))
-    ranked = [sorted(indices, key=scores.__getitem__, reverse=True) for scores in scores_by_slot]
+    return [sorted(indices, key=scores.__getitem__, reverse=True) for scores in scores_by_slot]
 
-    # Settle the first choice of all slots, then the second choice, and so on. In each of the first
-    # LEVELLED ranks, a node may take only its quota of slots: slightly more than its fair share.
-    # If nodes share zones or hosts, the first SPREAD ranks also alternate between those domains.
+
+def _balance_first_choices(orders_by_slot: list[list[int]], nodes: RingEntries) -> None:
+    """Reorder each slot's first nodes in place, to bound loads and to alternate zones and hosts.
+
+    A *rank* is a position in a slot's order. This settles rank 0, the first choice, for all slots,
+    then rank 1, and so on.
+    """
+    # In each rank, a node may take slightly more than its fair share of the slots.
+    weights = [weight for _, weight, _, _ in nodes]
     total_weight = sum(weights)
     quotas = [ceil(SLOTS * SPARE * weight / total_weight) for weight in weights]
-    domains = _domains(nodes)
-    adjusted_ranks = SPREAD if domains else LEVELLED
-    for rank in range(min(adjusted_ranks, len(nodes))):
-        if domains and rank > 0:
-            room = list(quotas) if rank < LEVELLED else None
-            domains.choose(ranked, rank, room)
-        else:
-            _fill_rank(_least_choice_first(ranked, rank, weights), rank, room=list(quotas))
 
-    return tuple([tuple([names[index] for index in order]) for order in ranked])
+    domains = _domains(nodes)  # None if zones and hosts make no difference
+    rank_count = SPREAD if domains else LEVELLED
+    for rank in range(min(rank_count, len(nodes))):
+        if domains and rank > 0:
+            # Prefer a zone or host that the slot's earlier choices do not use.
+            has_quotas = rank < LEVELLED
+            room = list(quotas) if has_quotas else None
+            domains.choose(orders_by_slot, rank, room)
+        else:
+            most_constrained_first = _least_choice_first(orders_by_slot, rank, weights)
+            _fill_rank(most_constrained_first, rank, room=list(quotas))
 
 
 @lru_cache(CACHED_RINGS)

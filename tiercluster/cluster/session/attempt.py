@@ -21,6 +21,12 @@ handshake is under way, by the round trips of a far member (`allow`), and while 
 request waits its turn (WAITING), unless the call is hurried. Each request carries the deadline as
 it is then. A write is not retried after its *horizon*, when the nodes forget it.
 
+Two more terms appear throughout:
+
+- A *prior* request is an abandoned write that may have been applied. The next request carries its
+  id, so that the key's new owner does not apply the write a second time.
+- *Room* is memory that a node reserves for a large write, before the client may send the body.
+
 The shell calls `step` whenever something may have changed, and sends what it returns. It
 reports back through `note_sent` and `note_reply`. Nothing here touches a socket or a clock; times
 are monotonic seconds.
@@ -94,12 +100,12 @@ class Attempt:
         error: Why the call has failed; None until then. The first error stays.
         deadline: When the call times out. It moves only forward, for slow links (`allow`).
         number: Unique in this process, and higher for later calls.
-        told_at: When a node last told the call to wait, or else when the call began.
+        told_to_wait_at: When a node last told the call to wait, or else when the call began.
     """
 
     __slots__ = (
         "_budget",
-        "_call_count",
+        "_session_call_count",
         "_jitter",
         "_needs_planning",
         "_progress_at",
@@ -116,7 +122,7 @@ class Attempt:
         "retries",
         "rids",
         "subcalls",
-        "told_at",
+        "told_to_wait_at",
     )
 
     def __init__(
@@ -136,35 +142,43 @@ class Attempt:
             began: When the call began.
             deadline: When the call times out.
             jitter: Returns a random number from 0 to 1.
-            subsets: The indices of the keys to request; None for all keys.
+            subsets: Groups of indices into ``operation.keys``, which say what is still to be
+                requested. None stands for all keys.
             budget: The session's retry budget; None for a budget of this call alone.
-            calls: How many calls the session has made so far.
+            calls: How many calls the session has made so far. Each call earns part of a retry.
         """
         self.number = next(_NUMBERS)
         self.operation = operation
+        self.error: TierclusterError | None = None
+
+        # The timeout, which counts from the latest progress.
         self.began = began
         self.deadline = deadline
-        self._progress_at = began
-        self.told_at = began
         self._timeout_s = deadline - began
-        self._slack_s = 0.0
-        self._quiet_at = 0.0  # until then an answer may be behind a long message
+        self._progress_at = began
+        self.told_to_wait_at = began
 
+        # Extra time for slow links, which `allow` sets. See `Pace`.
+        self._slack_s = 0.0
+        self._quiet_at = 0.0
+
+        # The keys to request. The first `step` splits them by owner.
         if subsets is None:
             all_indices = tuple(range(len(operation.keys)))
             subsets = [all_indices] if all_indices else []
         self.subcalls = list(map(Subcall, subsets))
+        self._needs_planning = bool(self.subcalls)
         self.rids: list[int] = []  # the ids of all requests sent
-        self.error: TierclusterError | None = None
 
+        # Retries.
         self.retries = 0
         self.rerouted = 0
         self._jitter = jitter
         self._budget = budget or RetryBudget()
-        self._call_count = calls
-        # An open connection loses nothing, so there is no hurry to ask a slow node twice.
-        self._resend_after_s = min(max((deadline - began) / 3, SILENCE_S), MAX_SILENCE_S)
-        self._needs_planning = bool(self.subcalls)
+        self._session_call_count = calls
+        # TCP does not lose messages, so a silent node is usually just slow. Wait for a third of the
+        # timeout, within fixed bounds, before sending it the same request again.
+        self._resend_after_s = min(max(self._timeout_s / 3, SILENCE_S), MAX_SILENCE_S)
 
     @property
     def is_done(self) -> bool:
@@ -200,14 +214,19 @@ class Attempt:
     def _note_waiting(self, subcall: Subcall, now: float) -> None:
         """Restart the timeout, because the node says that it is working on the request.
 
-        A hurried call keeps its deadline, and only delays resending the request. A call that nodes
-        have been refusing for MAX_REFUSED_S gets no more time either.
+        In two cases the deadline stays, and only the resend is postponed:
+
+        - The caller prefers a miss to a long wait (`Patience.HURRIED`).
+        - A node has refused these keys as not ready, and the call is older than MAX_REFUSED_S.
         """
         subcall.postpone(now + self._resend_after_s)
         if self.operation.patience is Patience.HURRIED:
-            subcall.note_deferred()
-        elif not subcall.polls or now < self.began + MAX_REFUSED_S:
-            self.told_at = now
+            subcall.note_told_to_wait()
+            return
+
+        is_refused_for_too_long = subcall.is_polling and now >= self.began + MAX_REFUSED_S
+        if not is_refused_for_too_long:
+            self.told_to_wait_at = now
             self._note_progress(now, now)
 
     def _note_progress(self, progress_at: float, now: float) -> None:
@@ -316,7 +335,7 @@ class Attempt:
 
     def _resend_time(self, subcall: Subcall) -> float:
         """Return when to resend an unanswered request, allowing for a slow or busy link."""
-        return max(subcall.repeat_at + self._slack_s, self._quiet_at)
+        return max(subcall.resend_at + self._slack_s, self._quiet_at)
 
     def _needs_rerouting(self, subcall: Subcall, router: Router) -> bool:
         """Return whether the subcall's node is gone or, for a read, no longer owns the key."""
@@ -337,14 +356,14 @@ class Attempt:
         self.rerouted += 1
         if self.operation.node is not None:
             self.fail(Unavailable(f"{self.operation.node} went down"))
-        subcall.doubt_node()
-        if subcall.may_be_copied(self.operation, router):
+        subcall.note_possibly_applied()
+        if subcall.may_be_replicated(self.operation, router):
             self._refer_to_current_request(subcall)
         self._replan(subcall, "the key's node went down", now)
 
     def _refer_to_current_request(self, subcall: Subcall) -> None:
         """Have the next request name the current one, so that the write is not applied twice."""
-        if not subcall.name_prior(self.operation):
+        if not subcall.record_as_prior(self.operation):
             self._fail_as_unknown("two nodes went down during the request")
 
     def _replan(self, subcall: Subcall, reason: str, not_before: float) -> None:
@@ -407,7 +426,7 @@ class Attempt:
             return self._may_resend(subcall, link_epoch, now)
 
         # While a node is not ready, only one of the session's calls polls it at a time.
-        if subcall.polls and not self._budget.may_poll(node, now):
+        if subcall.is_polling and not self._budget.may_poll(node, now):
             subcall.postpone(self._budget.poll_at(node))
             return False
         return self._may_send_new_request(subcall, node, router.tier_map.member(node), now)
@@ -428,23 +447,24 @@ class Attempt:
         The first retry on a new connection is free, because the original request was lost.
         ``link_epoch`` identifies the current connection to the node.
         """
-        is_same_connection = link_epoch == subcall.link_epoch
-        if is_same_connection:
-            if self.operation.is_write and self._is_costly:
-                # If the node refused the resent write as late, we could not tell whether it had
-                # applied the original.
-                return False
-            if subcall.is_reserved:  # The node has reserved memory for only one copy of the body.
-                return False
-            resend_at = self._resend_time(subcall)
-        else:
-            if not subcall.repeats:
-                return True
+        has_reconnected = link_epoch != subcall.link_epoch
+        if has_reconnected and subcall.resend_count == 0:
+            return True
+
+        if has_reconnected:
             resend_at = subcall.not_before
+        elif self.operation.is_write and self._is_costly:
+            # Keep waiting for the first reply. If the node refused a resent write as too late, we
+            # could not tell whether it had applied the original.
+            return False
+        elif subcall.is_reserved:  # The node has reserved memory for only one copy of the body.
+            return False
+        else:
+            resend_at = self._resend_time(subcall)
 
         if now < resend_at:
             return False
-        if self._budget.spend(self._call_count, now):
+        if self._budget.spend(self._session_call_count, now):
             return True
 
         subcall.postpone(now + self._resend_after_s)
@@ -457,11 +477,11 @@ class Attempt:
 
         If it could apply a write a second time, fail the call instead.
         """
-        # `prior` is the id of an earlier request that may have been applied. The nodes recognize
-        # that id only for a limited time, which ends at `horizon` at the latest.
-        is_too_old = not self.operation.is_repeatable and now - self.began > PRIOR_S
-        is_forgotten = now >= subcall.horizon or is_too_old
-        if subcall.prior and is_forgotten:
+        # An earlier request (`prior`) may have been applied. Sending another is safe only while the
+        # nodes still remember its id, and can recognize the new request as a duplicate.
+        is_call_too_old = not self.operation.is_repeatable and now - self.began > PRIOR_S
+        may_prior_be_forgotten = now >= subcall.horizon or is_call_too_old
+        if subcall.prior and may_prior_be_forgotten:
             self._fail_as_unknown(
                 "the key's node went down, and it is too late to ask a replica whether the request "
                 "was applied"
@@ -470,7 +490,7 @@ class Attempt:
 
         # A node that restarts with its data keeps the effects of requests, but forgets their ids.
         # If it applied our INCR and the reply was lost, it would now increment the counter again.
-        if not self.operation.is_repeatable and subcall.is_in_doubt(node, member):
+        if not self.operation.is_repeatable and subcall.may_have_forgotten_write(node, member):
             self._fail_as_unknown(f"{node} restarted before it confirmed the request")
             return False
 
@@ -493,7 +513,7 @@ class Attempt:
             return
         if subcall.is_asking and status in (Status.PROCEED, Status.SHED):
             # The request only asked the node to reserve memory for a large body.
-            self._note_room(subcall, now, is_reserved=status is Status.PROCEED)
+            self._handle_reservation_reply(subcall, now, is_reserved=status is Status.PROCEED)
             return
 
         lacks_body = isinstance(reply.fields, Refusal) and reply.fields.lacks_body
@@ -502,7 +522,7 @@ class Attempt:
             self._complete(subcall, reply)
             return
 
-        if subcall.repeats:
+        if subcall.resend_count > 0:
             self._guard_against_second_apply(subcall, reply)
         self._handle_refusal(subcall, reply, now)
 
@@ -514,10 +534,12 @@ class Attempt:
         # 3. That process serves no keys yet, and refuses.
         # 4. We send a new request to the next owner, which has the copy from step 1.
         # That owner would count again, unless the new request names the first as its prior.
-        subcall.doubt_node()
+        subcall.note_possibly_applied()
 
-        may_be_copied = subcall.may_be_copied(self.operation, router_of(self.operation))
-        if subcall.has_changed_connection and _proves_not_applied(reply, subcall) and may_be_copied:
+        # The steps above can have happened only if all of these are true.
+        may_be_replicated = subcall.may_be_replicated(self.operation, router_of(self.operation))
+        may_be_new_process = subcall.has_changed_connection
+        if may_be_replicated and may_be_new_process and _proves_not_applied(reply, subcall):
             self._refer_to_current_request(subcall)
 
     def _handle_refusal(self, subcall: Subcall, reply: Reply, now: float) -> None:
@@ -541,10 +563,10 @@ class Attempt:
                     subcall, now, is_unapplied=_proves_not_applied(reply, subcall)
                 )
             case Status.UNKNOWN_OUTCOME:
-                is_last_try = subcall.unknown_at.count(node) >= MAX_UNKNOWN
+                is_last_try = subcall.unknown_outcome_nodes.count(node) >= MAX_UNKNOWN
                 self._handle_unknown_outcome(subcall, now, text, is_last_try=is_last_try)
             case Status.MOVED:  # The key moved before its new owner had confirmed this write.
-                subcall.doubt_node()
+                subcall.note_possibly_applied()
                 self._refer_to_current_request(subcall)
                 self._replan(subcall, text, now + self._backoff_s(subcall))
             case Status.PROCEED:
@@ -566,7 +588,7 @@ class Attempt:
             case _:
                 assert_never(status)
 
-    def _note_room(self, subcall: Subcall, now: float, *, is_reserved: bool) -> None:
+    def _handle_reservation_reply(self, subcall: Subcall, now: float, *, is_reserved: bool) -> None:
         """Handle a node's answer to our request to reserve memory for a large write.
 
         Plan the write if the memory is reserved, and otherwise plan to ask again. Neither counts as
@@ -574,7 +596,7 @@ class Attempt:
         """
         reason = f"{subcall.node} is busy with other writes, and has no memory for more"
         self._note_waiting(subcall, now)
-        subcall.note_room(is_reserved=is_reserved)
+        subcall.note_reservation_reply(is_reserved=is_reserved)
         if is_reserved:
             self._replan(subcall, "", now)
         else:
@@ -589,7 +611,7 @@ class Attempt:
             self.fail(error)
 
         self.subcalls.remove(subcall)
-        if subcall.polls and subcall.node is not None:
+        if subcall.is_polling and subcall.node is not None:
             self._budget.note_ready(subcall.node)
 
         if omitted_keys:
@@ -617,26 +639,30 @@ class Attempt:
         )
         is_nearly_out_of_time = self.deadline - now < self._timeout_s / 4
         if subcall.reason and is_nearly_out_of_time:
-            # The last of many retries is often late, so the earlier reason explains more.
+            # Earlier refusals have used up the time, so report their reason instead.
             reason = subcall.reason
 
-        was_reply_prompt = now < subcall.sent_at + SILENCE_S
-        may_have_been_applied = subcall.repeats > 0 and self.operation.is_write and not is_unapplied
-        # A call is costly if its failure means recomputing a value, so it waits for a busy node.
-        deserves_longer_timeout = self._is_costly and self._timeout_s < MAX_STARVED_S
-
-        if may_have_been_applied:
+        is_resent_write = subcall.resend_count > 0 and self.operation.is_write
+        if is_resent_write and not is_unapplied:
             reason = "the retry reached the node after its deadline"
             self._handle_unknown_outcome(subcall, now, reason, is_last_try=True)
-        elif deserves_longer_timeout and not was_reply_prompt:
-            # The node is alive, but with the same timeout the next request would be late again.
+            return
+
+        # A slow reply shows that the node is alive but overloaded, so the next request would be
+        # late again. Allow more time if failing the call would mean recomputing a value.
+        was_reply_slow = now >= subcall.sent_at + SILENCE_S
+        if was_reply_slow and self._is_costly and self._timeout_s < MAX_STARVED_S:
             self._timeout_s = MAX_STARVED_S
             self._note_progress(progress_at=now, now=now)
             self._replan(subcall, reason, not_before=now)
-        elif subcall.tries < 2 or now < self._quiet_at:
-            # This retry costs no budget. Either we had misjudged the node's clock and now know it,
-            # or the request was queued behind a large message.
-            self._replan(subcall, reason, now + BACKOFF_S)
+            return
+
+        # A first request may only seem late, because we had misjudged the node's clock. The reply
+        # has corrected our estimate.
+        was_first_try = subcall.tries < 2
+        was_behind_large_message = now < self._quiet_at
+        if was_first_try or was_behind_large_message:
+            self._replan(subcall, reason, now + BACKOFF_S)  # This costs no retry budget.
         else:
             self._retry(subcall, now, reason, BACKOFF_S)
 
@@ -645,19 +671,22 @@ class Attempt:
     ) -> None:
         """Retry or fail when the node cannot tell whether the request was already applied.
 
-        Only operations that are safe to repeat are retried. A SET is retried unless
-        ``is_last_try``: the node judges by timestamps on its own clock, and the reply has improved
-        our estimate of that clock. ``reason`` goes into the error message.
+        Only operations that are safe to repeat are retried. ``reason`` goes into the error message.
+
+        A SET fails if ``is_last_try``. Until then, a retry may get a definite answer: the node
+        decides by the request's timestamps, and this reply has improved our estimate of its clock.
         """
         if self.operation.is_set:
             self._refer_to_current_request(subcall)
-        if not self.operation.is_repeatable or (self.operation.is_set and is_last_try):
+
+        is_out_of_tries = self.operation.is_set and is_last_try
+        if not self.operation.is_repeatable or is_out_of_tries:
             self._fail_as_unknown(reason)
         self._retry(subcall, now, reason, self._backoff_s(subcall))
 
     def _retry(self, subcall: Subcall, now: float, reason: str, delay: float) -> None:
         """Plan a retry; fail if the budget is spent."""
-        if self.error is None and not self._budget.spend(self._call_count, now):
+        if self.error is None and not self._budget.spend(self._session_call_count, now):
             self.fail(
                 Overloaded(
                     f"{reason}; no retry left (a client retries at most a tenth of its calls)"
@@ -776,7 +805,7 @@ class RequestRef(NamedTuple):
 _NO_REQUEST = RequestRef(node=None, rid=0)
 
 
-class _DoubtedNode(NamedTuple):
+class _NodeSnapshot(NamedTuple):
     """A node that may have applied a request, as the map showed it when the request was sent."""
 
     node: str
@@ -802,27 +831,27 @@ class Subcall:
     is_asking: bool = False
     is_reserved: bool = False  # the node has reserved room for the request
     sent_at: float = 0.0
-    repeats: int = 0  # how often the request was resent with the same id
+    resend_count: int = 0  # how often the request was resent with the same id
     has_changed_connection: bool = False  # the request was sent on several connections
-    repeat_at: float = 0.0
+    resend_at: float = 0.0
     # The request's node, as the map showed it at the time of sending.
     _incarnation: str = ""
     _was_up: bool = True
     _cold_generation: int = 0  # the generation of its cold tier
     # Earlier requests that may have been applied.
-    _doubt: _DoubtedNode | None = None
+    _possibly_applied_by: _NodeSnapshot | None = None
     prior: int = 0  # the id of such a request, for the next owner to look up
     began: float = 0.0  # when the first of them was sent
     horizon: float = math.inf  # until when the nodes remember them
     # All requests so far.
     body_at: RequestRef = _NO_REQUEST  # a refused request whose large body the node has kept
     room_at: RequestRef | None = None  # the request for which the node has reserved room
-    has_asked_for_room: bool = False  # if so, the next request does not count as a retry
+    has_asked_to_reserve: bool = False  # if so, the next request does not count as a retry
     restarts: int = 0  # how often a request was repeated, or its large body sent again
     tries: int = 0
     shed: int = 0  # the number of SHED answers
-    unknown_at: tuple[str | None, ...] = ()  # the node of each UNKNOWN_OUTCOME
-    polls: bool = False  # a node was not ready
+    unknown_outcome_nodes: tuple[str | None, ...] = ()  # the node of each UNKNOWN_OUTCOME
+    is_polling: bool = False  # a node was not ready
     fenced_by: str | None = None  # the node whose last answer was FENCED
     reason: str = ""  # why the last request was not applied
     not_before: float = 0.0  # the earliest time for the next request
@@ -830,7 +859,7 @@ class Subcall:
     def split_off(self, subset: KeyIndices) -> Subcall:
         """Split off the keys at the indices ``subset`` as a new group with the same retry state."""
         other = Subcall(subset)
-        other._doubt = self._doubt
+        other._possibly_applied_by = self._possibly_applied_by
         other.prior = self.prior
         other.began = self.began
         other.horizon = self.horizon
@@ -838,8 +867,8 @@ class Subcall:
 
         other.tries = self.tries
         other.shed = self.shed
-        other.unknown_at = self.unknown_at
-        other.polls = self.polls
+        other.unknown_outcome_nodes = self.unknown_outcome_nodes
+        other.is_polling = self.is_polling
         other.reason = self.reason
         other.not_before = self.not_before
         other.fenced_by = self.fenced_by
@@ -848,7 +877,7 @@ class Subcall:
         if subset == self.subset:
             other.body_at = self.body_at
             other.room_at = self.room_at
-            other.has_asked_for_room = self.has_asked_for_room
+            other.has_asked_to_reserve = self.has_asked_to_reserve
             other.large_bytes = self.large_bytes
         return other
 
@@ -858,32 +887,32 @@ class Subcall:
         self._was_up = member is None or member.state is NodeState.UP
         self._cold_generation = member.tier(Tier.COLD).generation if member else 0
 
-    def note_sent(self, sent: Sent, at: float, repeat_at: float) -> None:
+    def note_sent(self, sent: Sent, at: float, resend_at: float) -> None:
         """Record a sent request. It counts as a resend if it has the previous request's id.
 
         Args:
             sent: The request's id, node and deadline.
             at: When the request was sent.
-            repeat_at: When to resend the request if no answer has come.
+            resend_at: When to resend the request if no answer has come.
         """
         is_resend = sent.rid == self.rid
         if is_resend:
-            self.repeats += 1
+            self.resend_count += 1
             if sent.link_epoch != self.link_epoch:
                 self.has_changed_connection = True
         else:
-            self.repeats = 0
+            self.resend_count = 0
             self.has_changed_connection = False
             self.is_reserved = self.room_at is not None
-            if not self.prior:  # No earlier request may have been applied.
+            is_first_that_may_apply = not self.prior
+            if is_first_that_may_apply:
                 self.began = at
 
-        # Count how often the transfer starts over. A large body is sent again if the previous
-        # request had one, unless this node has kept it or that request only asked for room.
-        is_body_resent = (
-            self.large_bytes and self.body_at.node != sent.node and not self.has_asked_for_room
-        )
-        if not sent.is_asking and (is_resend or is_body_resent):
+        # Count how often the same bytes go over the network again, which MAX_RESTARTS limits.
+        was_large_body_sent = self.large_bytes > 0 and not self.has_asked_to_reserve
+        node_has_kept_body = self.body_at.node == sent.node
+        is_starting_over = is_resend or (was_large_body_sent and not node_has_kept_body)
+        if is_starting_over and not sent.is_asking:  # A request for room has no body.
             self.restarts += 1
 
         self.node = sent.node
@@ -894,13 +923,13 @@ class Subcall:
         self.large_bytes = sent.large_bytes
         self.is_asking = sent.is_asking
         self.sent_at = at
-        self.repeat_at = repeat_at
+        self.resend_at = resend_at
         self.tries += 1
 
-        # This request has used up whatever the node had kept or reserved.
+        # A kept body and a reservation are each valid for only one request, which was this one.
         self.body_at = _NO_REQUEST
         self.room_at = None
-        self.has_asked_for_room = False
+        self.has_asked_to_reserve = False
 
     def set_horizon(self, horizon: float) -> None:
         self.horizon = horizon
@@ -923,24 +952,24 @@ class Subcall:
         if status is Status.SHED:
             self.shed += 1
         elif status in TRY_AGAIN:
-            self.polls = True  # The node is not ready, so keep asking.
+            self.is_polling = True  # The node is not ready, so keep asking.
         elif status is Status.UNKNOWN_OUTCOME:
-            self.unknown_at += (self.node,)
+            self.unknown_outcome_nodes += (self.node,)
 
-    def note_room(self, *, is_reserved: bool) -> None:
+    def note_reservation_reply(self, *, is_reserved: bool) -> None:
         """Record the answer to a request for room, which does not count as a try."""
         assert self.node is not None
         self.room_at = RequestRef(self.node, self.rid) if is_reserved else None
-        self.has_asked_for_room = True
-        self.tries -= 1 + self.repeats
+        self.has_asked_to_reserve = True
+        self.tries -= 1 + self.resend_count  # Take back the request and its resends.
 
-    def note_deferred(self) -> None:
+    def note_told_to_wait(self) -> None:
         """Keep the node's request to wait as the explanation of a timeout."""
         self.reason = self.reason or f"{self.node} is waiting for its disk or for another node"
 
     def postpone(self, until: float) -> None:
         """Send nothing for these keys before the time ``until``."""
-        self.repeat_at = until
+        self.resend_at = until
         self.not_before = until
 
     def reset(self, reason: str, not_before: float) -> None:
@@ -965,52 +994,60 @@ class Subcall:
 
     # --- requests that may have been applied ------------------------------------------------------
 
-    def doubt_node(self) -> None:
+    def note_possibly_applied(self) -> None:
         """Record that the node may have applied the request, regardless of later answers."""
-        self._doubt = _DoubtedNode(self.node or "", self._incarnation, self._cold_generation)
+        self._possibly_applied_by = _NodeSnapshot(
+            self.node or "", self._incarnation, self._cold_generation
+        )
 
-    def may_be_copied(self, operation: Operation, router: Router | None) -> bool:
+    def may_be_replicated(self, operation: Operation, router: Router | None) -> bool:
         """Return whether the request may have been replicated or handed over to another node.
 
-        Without replicas, no other node could recognize a SET, unless the node asked has handed over
-        its keys or has left.
+        For a SET in a cluster without replicas, that is possible only if the node that received it
+        has since left, or has handed its keys over.
         """
         if router is None or not router.tier_map.may_have_copies:
             return False
+        if not operation.is_set or router.tier_map.copies > 1:
+            return True
 
-        has_left = not any(
+        node_still_has_its_keys = any(
             member.id == self.node and not member.handed_over for member in router.tier_map.present
         )
-        return not operation.is_set or router.tier_map.copies > 1 or has_left
+        return not node_still_has_its_keys
 
-    def name_prior(self, operation: Operation) -> bool:
+    def record_as_prior(self, operation: Operation) -> bool:
         """Make the next request refer to the current one, so that a new owner can deduplicate it.
 
-        The new owner may have received the write under the current id. All attempts of a SET refer
-        to the first id. Other writes can refer to only one earlier request.
+        The key's new owner may already have a replica of the write, under the current request's id.
+        A request has space for only one such id.
 
         Returns:
-            False if a second earlier request leaves the outcome unknown.
+            False if an id had to be dropped, and the operation is not safe to apply twice.
         """
         if operation.is_set:
-            self.prior = self.prior or self.rid
-        elif operation.is_write and len(self.subset) == 1:
-            had_prior = self.prior != 0
-            self.prior = self.rid
-            return not had_prior or operation.is_repeatable
-        return True
+            self.prior = self.prior or self.rid  # All tries of a SET refer to the first request.
+            return True
 
-    def is_in_doubt(self, node: str, member: Member | None) -> bool:
+        is_single_key_write = operation.is_write and len(self.subset) == 1
+        if not is_single_key_write:
+            return True
+
+        drops_earlier_id = self.prior != 0
+        self.prior = self.rid
+        return not drops_earlier_id or operation.is_repeatable
+
+    def may_have_forgotten_write(self, node: str, member: Member | None) -> bool:
         """Return whether the node may have applied an earlier request and forgotten its id.
 
         That happens if the node has restarted, and has kept its cold tier.
         """
-        if self._doubt is None or member is None:
+        if self._possibly_applied_by is None or member is None:
             return False
 
-        doubted = self._doubt
-        has_restarted = doubted.node == node and doubted.incarnation != member.incarnation
-        return has_restarted and doubted.cold_generation == member.tier(Tier.COLD).generation
+        before = self._possibly_applied_by
+        has_restarted = before.node == node and before.incarnation != member.incarnation
+        return has_restarted and before.cold_generation == member.tier(Tier.COLD).generation
 
 
 class RetryBudget:
@@ -1028,7 +1065,7 @@ class RetryBudget:
 
     def __init__(self) -> None:
         self._balance = RESERVE
-        self._call_count = 0
+        self._session_call_count = 0
         self._refilled_at = float("-inf")
         self._poll_at: dict[str, float] = {}
         self.denied = 0
@@ -1049,9 +1086,9 @@ class RetryBudget:
             elapsed_s = max(0.0, now - self._refilled_at)
             self._balance = min(RESERVE, self._balance + RESERVE_PER_S * elapsed_s)
 
-        new_calls = calls - self._call_count
+        new_calls = calls - self._session_call_count
         self._balance = min(MAX_SAVED, self._balance + RETRY_SHARE * new_calls)
-        self._call_count = calls
+        self._session_call_count = calls
         self._refilled_at = now
 
     def may_poll(self, node: str, now: float) -> bool:

@@ -70,10 +70,10 @@ from .outages import ANYBODY
 
 RENEW_S = 2.0  # between renewals of the subscription to map changes
 HURRIED_RENEW_S = 0.1  # replaces RENEW_S while an answer is overdue
-ELSEWHERE_S = 0.5  # how often other members are asked for the map while one refuses calls
+ASK_OTHERS_INTERVAL_S = 0.5  # how often other members are asked for the map while one refuses calls
 GREETING_S = 0.3  # an unanswered HELLO is repeated after this time
 MAX_SEEDS_S = 0.25  # how long to wait for the other seeds after the first has answered
-BEHIND_S = 1.0  # between greetings to a member whose map stays older than ours
+LAGGING_GREETING_INTERVAL_S = 1.0  # between greetings to a member whose map stays older than ours
 SEARCH_S = 0.005  # between checks whether a name has resolved
 KEYS_S = 5.0  # between checks of the key directory for new keys
 KEYS_HURRIED_S = 0.1  # the same, when a member has rejected our key
@@ -151,8 +151,8 @@ class Members:
         # Choosing a cluster.
         self._foreign_addresses: set[str] = set()  # addresses where another cluster answered last
         self._seed_maps: dict[Link, TierMap] = {}  # the seeds' maps, until one of them is chosen
-        self._choose_by = math.inf  # when to stop waiting for further seeds
-        self._needed_by = math.inf  # when a waiting call has used half of its time
+        self._seed_wait_ends_at = math.inf  # when to stop waiting for further seeds
+        self._map_needed_by = math.inf  # when a waiting call has used half of its time
         self.conflict: TierclusterError | None = None  # the seeds are of different clusters
 
         # The subscription to the map.
@@ -220,11 +220,10 @@ class Members:
             self._on_opened(link)
             self.has_changed = True
 
-    def watch_directs(self, now: float) -> None:
-        """Prepare the direct connections for waiting, after all due requests were sent.
+    def prepare_direct_connections(self, now: float) -> None:
+        """Start timing the replies on the direct TCP connections, and update how they are polled.
 
-        This starts their silence timers, and has the caller poll exactly those sockets for writing
-        that have unsent bytes.
+        The session calls this after it has sent all due requests, just before it waits.
         """
         for link in self.links.values():
             direct = link.direct
@@ -232,10 +231,15 @@ class Members:
                 continue
 
             direct.begin_wait(now)
-            if direct.is_writing != direct.is_watched:
-                # Unregister the link's sockets with the caller, and register them again.
+
+            # An event loop must wake up for a writable socket only while there are bytes to send.
+            # It looks at `is_watched` when a socket is registered, so a change means registering
+            # the link's sockets again. The two callbacks do that; no connection is closed.
+            needs_write_events = direct.is_writing
+            gets_write_events = direct.is_watched
+            if needs_write_events != gets_write_events:
                 self._on_closing(link)
-                direct.is_watched = not direct.is_watched
+                direct.is_watched = not gets_write_events
                 self._on_opened(link)
 
     def _reload_keys(self, now: float, period_s: float = KEYS_S) -> None:
@@ -342,11 +346,15 @@ class Members:
         address comes from our old map, and may have been reassigned.
         """
         our_cluster = self.feed.cluster
-        for other in self:
-            if other.cluster == our_cluster and other.address not in self._foreign_addresses:
-                return False
+        is_our_cluster_connected = any(
+            other.cluster == our_cluster and other.address not in self._foreign_addresses
+            for other in self
+        )
+        if is_our_cluster_connected:
+            return False
 
-        if tier_map.identity != our_cluster and link.address not in list(self._seeds):
+        is_different_cluster = tier_map.identity != our_cluster
+        if is_different_cluster and link.address not in list(self._seeds):
             return False
         return all(self._is_gone(address) for address in self._up_addresses())
 
@@ -363,8 +371,11 @@ class Members:
 
         After that, the first tier map is chosen from the answers that have come.
         """
-        earlier = self._needed_by if self._needed_by > now else math.inf
-        self._needed_by = min(earlier, (now + deadline) / 2)
+        halfway_to_deadline = (now + deadline) / 2
+        if self._map_needed_by > now:  # An earlier call may need the map even sooner.
+            self._map_needed_by = min(self._map_needed_by, halfway_to_deadline)
+        else:
+            self._map_needed_by = halfway_to_deadline
 
     def _note_seed_map(self, link: Link, tier_map: TierMap) -> None:
         """Keep a seed's map as a candidate for the session's first map."""
@@ -390,12 +401,14 @@ class Members:
         if has_conflict != had_conflict:
             self.has_changed = True
         if has_conflict or not self._seed_maps:
-            self._choose_by = math.inf
+            self._seed_wait_ends_at = math.inf
             return
 
-        self._choose_by = min(self._choose_by, now + MAX_SEEDS_S, self._needed_by)
+        self._seed_wait_ends_at = min(
+            self._seed_wait_ends_at, now + MAX_SEEDS_S, self._map_needed_by
+        )
         have_all_responded = all(link.cluster or link.failed_at or link.refusal for link in self)
-        if have_all_responded or now >= self._choose_by:
+        if have_all_responded or now >= self._seed_wait_ends_at:
             self._adopt_newest_seed_map(now)
 
     def _adopt_newest_seed_map(self, now: float) -> None:
@@ -403,7 +416,7 @@ class Members:
         maps_by_link = self._seed_maps
         self._seed_maps = {}
         self.has_changed = True
-        self._choose_by = math.inf
+        self._seed_wait_ends_at = math.inf
         self.renew_at = now
 
         newest_map = max(maps_by_link.values(), key=attrgetter("version"))
@@ -420,11 +433,11 @@ class Members:
     @property
     def next_timer_at(self) -> float:
         """When the map subscription must be renewed, or the wait for the first map ends."""
-        return min(self.renew_at, self._choose_by)
+        return min(self.renew_at, self._seed_wait_ends_at)
 
-    def note_behind(self, link: Link, now: float) -> None:
+    def note_older_map(self, link: Link, now: float) -> None:
         """Greet a member with an older map again, to learn whether it lags or was rolled back."""
-        if not _was_greeted_within(link, BEHIND_S, now):
+        if not _was_greeted_within(link, LAGGING_GREETING_INTERVAL_S, now):
             self._greet(link, now)
 
     def _is_gone(self, address: str) -> bool:
@@ -498,7 +511,7 @@ class Members:
         """
         if now < self._ask_others_at:
             return
-        self._ask_others_at = now + ELSEWHERE_S
+        self._ask_others_at = now + ASK_OTHERS_INTERVAL_S
         self._ask_others_count += 1
 
         members = _interleave_by_location(self._up_members())
@@ -754,45 +767,26 @@ class Members:
     def measure_pace(self, attempt: Attempt) -> Pace:
         """Summarize the progress and the latency of the links that a call needs.
 
-        If the call is waiting for a connection, every handshake counts as progress, because it is
-        not known beforehand which member answers at a seed.
-
-        Returns:
-            The time of the latest progress, from which the call's timeout counts; the time until
-            which a silence is no reason to resend; and the extra time to allow for distant members.
+        The call uses the result to extend its timeout, and to delay resending its requests.
         """
-        # None stands for a node to which there is no link yet.
-        needed: list[Link | None]
-        subcalls = attempt.subcalls
-        if self.feed.router is None or isinstance(attempt.operation, MapOp) or not subcalls:
-            needed = [None, *self]
-        else:
-            needed = list(self._needed_links(attempt).values())
+        needed_links = self._links_awaited_by(attempt)
+        ready_links = [link for link in needed_links if link is not None and link.is_ready]
 
-        ready_links = [link for link in needed if link is not None and link.is_ready]
+        # If the call still lacks a connection, any link that is connecting may turn out to be the
+        # right one, because it is not known beforehand which member answers at a seed.
         relevant_links = list(ready_links)
-        if len(ready_links) < len(needed):
+        if len(ready_links) < len(needed_links):
             relevant_links += [link for link in self if not link.is_ready]
 
-        progress_times = [link.pulse.shaken_at for link in relevant_links]  # of handshakes
-        quiet_times = [link.pulse.quiet_at for link in ready_links]
-
-        # Transfers stop counting as progress once the call has had to start over too often.
-        is_within_retry_limits = all(
-            subcall.restarts <= MAX_RESTARTS and subcall.tries <= MAX_SLOW_TRIES
-            for subcall in subcalls
-        )
-        if is_within_retry_limits:
+        # Collect the latest signs of progress: handshake steps, transfers and heartbeats.
+        progress_times = [link.pulse.shaken_at for link in relevant_links]
+        if _is_within_retry_limits(attempt):
             progress_times += [link.pulse.progress_at for link in ready_links]
-
         if attempt.operation.patience is Patience.COSTLY:
-            # Failing this call means recomputing a value, so wait for a node that is short of CPU
-            # time. For up to MAX_STARVED_S, any byte from it counts as progress, even a heartbeat.
-            # That includes links that are not ready, since such a node answers greetings late, too.
-            latest_allowed = attempt.told_at + MAX_STARVED_S
-            for link in needed:
-                if link is not None and link.epoch:  # The link has connected at least once.
-                    progress_times.append(min(link.pulse.heard_at, latest_allowed))
+            progress_times += _sign_of_life_times(attempt, needed_links)
+
+        # Until these times, a silence is no reason to resend.
+        quiet_times = [link.pulse.quiet_at for link in ready_links]
 
         # A reply to an earlier call means that the queue in front of this call has become shorter.
         for link in ready_links:
@@ -806,6 +800,15 @@ class Members:
             quiet_at=max(quiet_times, default=-math.inf),
             slack_s=max([link.path.slack_s for link in relevant_links], default=0.0),
         )
+
+    def _links_awaited_by(self, attempt: Attempt) -> list[Link | None]:
+        """Return the links on which a call waits. None stands for a link that is not open yet."""
+        has_no_particular_node = (
+            self.feed.router is None or isinstance(attempt.operation, MapOp) or not attempt.subcalls
+        )
+        if has_no_particular_node:
+            return [None, *self]
+        return list(self._needed_links(attempt).values())
 
     # --- members that a call cannot reach -------------------------------------------------------
 
@@ -824,9 +827,10 @@ class Members:
         if error is not None:
             return error
 
+        # If a node is unreachable or silent, a lost quorum would explain why no other took over.
         is_unconnected = any(link is None or not link.is_ready for link in needed)
         is_unanswered = any(
-            subcall.node is not None and not subcall.polls for subcall in attempt.subcalls
+            subcall.node is not None and not subcall.is_polling for subcall in attempt.subcalls
         )
         if is_unconnected or is_unanswered:
             error = self._no_quorum_error()
@@ -899,7 +903,7 @@ class Members:
         return False
 
     @property
-    def may_return(self) -> bool:
+    def may_be_restarting(self) -> bool:
         """Whether the unreachable members may only be restarting, so that waiting is worthwhile.
 
         This is false if no member has ever answered, or if all refuse this client.
@@ -978,6 +982,29 @@ def _ignore(link: Link) -> None:
     pass
 
 
+def _is_within_retry_limits(attempt: Attempt) -> bool:
+    """Return whether the call has started over so seldom that transfers still count as progress."""
+    return all(
+        subcall.restarts <= MAX_RESTARTS and subcall.tries <= MAX_SLOW_TRIES
+        for subcall in attempt.subcalls
+    )
+
+
+def _sign_of_life_times(attempt: Attempt, links: list[Link | None]) -> list[float]:
+    """Return when each link last received any byte, even a heartbeat, up to MAX_STARVED_S of wait.
+
+    This counts as progress if failing the call would mean recomputing a value: it is then better to
+    wait for a node that is short of CPU time. Such a node also answers greetings late, so a link
+    need not be ready. It must only have connected at least once (`Link.epoch`).
+    """
+    latest_allowed = attempt.told_to_wait_at + MAX_STARVED_S
+    return [
+        min(link.pulse.heard_at, latest_allowed)
+        for link in links
+        if link is not None and link.epoch
+    ]
+
+
 def _read_map(data: bytes) -> TierMap:
     try:
         return _decode_map_cached(data)
@@ -995,14 +1022,18 @@ def _is_other_history(welcome: Welcome, their_map: TierMap, our_map: TierMap) ->
     if their_map.identity != our_map.identity:
         return True
 
-    # The cluster is the same, so check whether it was reset. An old version alone does not show
-    # that, because the node may just lag. But if its map lists its current process and ours does
-    # not, it joined after our map was made. Without a reset, its version would then be higher.
+    # The cluster is the same. A newer map simply continues ours.
+    if their_map.version > our_map.version:
+        return False
+
+    # An older map may only mean that the node lags. But suppose that its map lists the node's
+    # current process, and ours does not. The process then joined after our map was made, so its map
+    # should be the newer one. Only a reset explains why it is not.
     their_record = their_map.member(welcome.node)
     our_record = our_map.member(welcome.node)
-    has_joined = their_record is not None and their_record.incarnation == welcome.incarnation
-    is_new_to_us = our_record is None or our_record.process != process_of(welcome.incarnation)
-    return has_joined and is_new_to_us and their_map.version <= our_map.version
+    is_in_their_map = their_record is not None and their_record.incarnation == welcome.incarnation
+    is_in_our_map = our_record is not None and our_record.process == process_of(welcome.incarnation)
+    return is_in_their_map and not is_in_our_map
 
 
 def _conflict_among(maps_by_link: dict[Link, TierMap]) -> TierclusterError | None:

@@ -68,7 +68,7 @@ from .outages import ANYBODY, PROBE_S, Outages
 FULL_CHECK_INTERVAL_S = 0.05  # between checks of all connections while the fast path succeeds
 STEP_S = 0.005  # between checks of all waiting calls, unless something happened
 # Time to allow for each owner, so that the fast path can be left before the deadline.
-_MIN_TIME_S = 2 * QUICK_WAIT_MS / 1000
+_MIN_TIME_PER_NODE_S = 2 * QUICK_WAIT_MS / 1000
 # The limit on large writes that one member has not accepted yet. Other requests queue behind them.
 WINDOW_BYTES = 16 * 2**20
 # The nodes remember a write over a slow link beyond its deadline: for KEPT_S, which covers a
@@ -197,20 +197,28 @@ class Session:
     ) -> Attempt | None:
         """Send each node the request for its keys and read the replies, without retry logic.
 
-        Return None if that completes the call, at a quarter of the usual cost, or if the operation
-        returns early. After anything unusual (no connection, a newer map, a reply that is late or
-        not OK), return an `Attempt`, which the caller continues with `pump`.
+        Hot path: this takes a quarter of the time of a call that goes through an `Attempt`.
+
+        Returns:
+            None if the call is complete, or if the caller will read the replies later
+            (`Operation.may_return_early`). Otherwise something unusual has happened, such as a
+            missing connection or a late reply, and the caller must `pump` the returned `Attempt`.
         """
+        # Now and then, look for lost connections and newer maps, which the fast path would miss.
         if now >= self._full_check_at and not self._attempts:
             self.pump(now)
 
-        # The fast path needs up-to-date routes, an otherwise idle session, and enough time.
         members = self.members
         router = self.feed.router
-        if router is None or router is not members.routed or self._attempts:
+        if router is None or router is not members.routed:  # The links do not match the newest map.
             return self.begin(operation, now, deadline)
+        if self._attempts:  # Replies to other calls may arrive on the same connections.
+            return self.begin(operation, now, deadline)
+
         subsets = _subsets_by_link(operation, router, members.by_node)
-        if not subsets or deadline - now < len(subsets) * _MIN_TIME_S:
+        if not subsets:  # A link is missing or slow, or the keys do not fit in one message.
+            return self.begin(operation, now, deadline)
+        if deadline - now < len(subsets) * _MIN_TIME_PER_NODE_S:
             return self.begin(operation, now, deadline)
 
         # Send all requests first, so that the nodes work in parallel.
@@ -222,12 +230,13 @@ class Session:
             connection = link.send_request(
                 self._encode_first_request(operation, subset, node, rid, deadline_ms)
             )
-            if connection is None:
+            if connection is None:  # The link is full, so leave the remaining keys to an `Attempt`.
                 break
             unanswered.append(_FastRequest(connection, link, subset, rid, link_epoch, deadline_ms))
         unsent = subsets[len(unanswered) :]
 
-        if operation.may_return_early and not unsent and all(map(_has_left, unanswered)):
+        # Let the caller work while the nodes answer. `_continue_fast_path` reads the replies later.
+        if operation.may_return_early and not unsent and all(map(_is_fully_sent, unanswered)):
             operation.in_flight = InFlight(self, os.getpid(), unanswered, now)
             return None
         return self._read_fast_replies(operation, unanswered, unsent, now, deadline, clock)
@@ -519,7 +528,7 @@ class Session:
             self._step(now)
             self._full_check_at = now + FULL_CHECK_INTERVAL_S
 
-        members.watch_directs(now)
+        members.prepare_direct_connections(now)
 
     def pump_or_fail(self, now: float, *, only_directly: bool = False) -> None:
         """Receive and send without blocking. On a socket error, fail all waiting calls."""
@@ -553,9 +562,10 @@ class Session:
 
     def _dispatch(self, link: Link, reply: Reply, now: float) -> None:
         """Pass a received message to whoever waits for it, and compare the sender's map version."""
+        # Find out whether a call is waiting for this reply.
+        is_for_waiting_call = False
+        is_final = reply.status is not Status.WAITING  # After WAITING, another reply will follow.
         pending = self._pending.get(reply.rid)
-        is_final = reply.status is not Status.WAITING
-        is_awaited = False
         if pending is not None:
             attempt, subcall = pending
             if reply.kind is not kind_of(attempt.operation):
@@ -565,26 +575,38 @@ class Session:
                 return
             if is_final:
                 self._pending.pop(reply.rid, None)
-            is_awaited = subcall.rid == reply.rid  # Otherwise the call has given up this request.
+            # The ids differ if the call has abandoned this request, for example after a failover.
+            is_for_waiting_call = subcall.rid == reply.rid
 
-        if is_awaited and is_final:
+        if not is_for_waiting_call:
+            self._handle_message_without_call(link, reply, now)
+        elif is_final:
             self._handle_answer(link, reply, attempt, subcall, now)
-        elif is_awaited:
+        else:
             attempt.note_reply(subcall, reply, now)
-        elif reply.rid == 0:  # The node has sent this message without being asked.
+
+        # Every message carries the version of its sender's map.
+        if reply.map_version > self.feed.version:
+            self.members.ask_for_map(link)
+        elif reply.map_version < self.feed.version:
+            self.members.note_older_map(link, now)
+
+    def _handle_message_without_call(self, link: Link, reply: Reply, now: float) -> None:
+        """Handle a push, a reply to a greeting or map request, or a reply that comes too late."""
+        is_push = reply.rid == 0  # The node has sent this message without being asked.
+        if is_push:
             self._handle_push(link, reply)
             self.members.note_quorum(link, reply, now)
-        elif self.members.pop_internal_request(reply.rid, now, self._oldest_call_began_at(now)):
+            return
+
+        polling_since = self._oldest_call_began_at(now)
+        was_internal_request = self.members.pop_internal_request(reply.rid, now, polling_since)
+        if was_internal_request:
             self._apply_map(link, reply)
             self._complete_map_calls(link, reply.rid)
             self.members.note_quorum(link, reply, now)
         else:
             self.counts.late_answers += 1
-
-        if reply.map_version > self.feed.version:
-            self.members.ask_for_map(link)
-        elif reply.map_version < self.feed.version:
-            self.members.note_behind(link, now)
 
     def _oldest_call_began_at(self, now: float) -> float:
         """Return when the oldest waiting call began. Since then, replies were read promptly."""
@@ -608,7 +630,9 @@ class Session:
             self._note_large_write(link, subcall, now)
         elif now > subcall.sent_at + TARGET_S and self._is_part_of_burst(attempt, subcall):
             link.pulse.note_progress(now)
-        if link.path.slack_s or link.pulse.loaded_at > attempt.began:  # distant, or busy
+        is_distant = link.path.slack_s > 0
+        has_carried_long_message = link.pulse.loaded_at > attempt.began
+        if is_distant or has_carried_long_message:
             self._note_slow_answer(link, reply, attempt, subcall, now)
         if isinstance(attempt.operation, GetOp) and reply.status is OK:
             self._record_read_time(link, reply, attempt.operation, subcall)
@@ -660,7 +684,7 @@ class Session:
         """Update the round-trip time and congestion window of a slow link after a reply."""
         took_s = monotonic() - subcall.sent_at
         round_trip_s = link.round_trip.smoothed_s
-        if not subcall.repeats and 0 < took_s < round_trip_s / 2:
+        if subcall.resend_count == 0 and 0 < took_s < round_trip_s / 2:
             # The estimate is far too high: a pause of this process made the member seem distant.
             link.measure(took_s)
 
@@ -771,12 +795,13 @@ class Session:
                 return
 
         members = self.members
-        may_wait = always_waits or (patience is Patience.ONCE and now < attempt.deadline)
+        waits_for_restart = always_waits or (patience is Patience.ONCE and now < attempt.deadline)
         error = None
         if members.conflict is not None:  # The given addresses belong to different clusters.
             error = members.conflict
-        elif members.all_failed_since(attempt.began) and not (may_wait and members.may_return):
-            # No node is reachable. Only a patient call goes on, and only if they may be restarting.
+        elif members.all_failed_since(attempt.began) and not (
+            waits_for_restart and members.may_be_restarting
+        ):
             error = members.unreachable_error([ANYBODY])
         elif now >= attempt.deadline:
             error = members.explain_timeout(attempt)
@@ -826,9 +851,9 @@ class Session:
         if is_new_large_write and not self._reserve_large_window(node, large_bytes):
             return False
 
-        # The link is slow if the node is distant, or if this is a retry and a long message is in
-        # transit.
-        is_slow = link.path.slack_s or (subcall.tries and link.pulse.is_loaded(now))
+        is_distant = link.path.slack_s > 0
+        is_retry = subcall.tries > 0
+        is_slow = is_distant or (is_retry and link.pulse.is_loaded(now))
         if is_slow and not is_resend and not self._reserve_small_window(link, operation, subcall):
             return False
 
@@ -868,6 +893,7 @@ class Session:
         if operation.node is not None:  # The operation writes a piece of a large value.
             return operation.total_size() > link.unreserved_bytes
 
+        # `_reserve_large_window` has normally added this write to the bytes in flight already.
         size_bytes = _large_write_bytes(operation, subcall.subset)
         in_flight_bytes = max(self._unanswered_large_bytes()[node], size_bytes)
         return size_bytes > 0 and in_flight_bytes > link.unreserved_bytes
@@ -922,36 +948,46 @@ class Session:
         if self._speeds.suspects:
             fields = self._without_files_if_slow(fields, sent.node)
 
-        # A write that may take long needs extra header fields.
-        slow = None
-        if subcall.body_at.node == sent.node and not subcall.rid:
-            # The node has kept the body of a request that it refused, so only refer to that.
-            slow = Slow(kept_ms=sent.kept_ms, body_of=subcall.body_at.rid, body_bytes=len(body))
+        # Large writes and writes over slow links need an extra header, of the type `Slow`.
+        is_resend = subcall.rid != 0
+        refused_request = subcall.body_at  # an earlier try, whose large body its node has kept
+        slow_header = None
+        if refused_request.node == sent.node and not is_resend:
+            # Tell the node to reuse the body that it has kept, instead of sending that again.
+            slow_header = Slow(
+                kept_ms=sent.kept_ms, body_of=refused_request.rid, body_bytes=len(body)
+            )
             body = b""
         elif sent.is_asking:
             # Only ask the node to reserve memory. The body follows in a later request.
             waited_ms = max(int((now - attempt.began) * 1000), 0)
-            slow = Slow(asked_bytes=len(body), waited_ms=waited_ms)
+            slow_header = Slow(asked_bytes=len(body), waited_ms=waited_ms)
             body = b""
         elif reservation_id := _reservation_id(subcall, sent.node):
-            slow = Slow(kept_ms=sent.kept_ms, room_of=reservation_id)
+            # Send the body, into the memory that the node has reserved for it.
+            slow_header = Slow(kept_ms=sent.kept_ms, room_of=reservation_id)
         elif sent.kept_ms:
-            slow = Slow(kept_ms=sent.kept_ms)
+            # Only ask the node to remember the request's id for this long after its deadline.
+            slow_header = Slow(kept_ms=sent.kept_ms)
 
-        began_ms = link.stamp(subcall.began) if subcall.prior else 0
+        # An abandoned request may have been applied, for example by an owner that then went down.
+        # Send its id and time along, so that the node does not apply the write a second time.
+        abandoned_rid = subcall.prior  # 0 if there is none
+        abandoned_sent_ms = link.stamp(subcall.began) if abandoned_rid else 0
+
         request = Request(
             kind=kind_of(operation),
             rid=sent.rid,
             map_version=self.feed.version,
             deadline_ms=sent.stamp,
             client=self.client,
-            retry=bool(subcall.rid or subcall.prior),
+            retry=is_resend or abandoned_rid != 0,
             fields=fields,
             body=body,
             to=(sent.node, self.feed.cluster_id),
-            prior=subcall.prior,
-            began_ms=began_ms,
-            slow=slow,
+            prior=abandoned_rid,
+            began_ms=abandoned_sent_ms,
+            slow=slow_header,
         )
         return encode_request(request)
 
@@ -1107,7 +1143,7 @@ class _FastRequest:
     deadline_ms: int  # on the node's clock
 
 
-def _has_left(request: _FastRequest) -> bool:
+def _is_fully_sent(request: _FastRequest) -> bool:
     """Return whether a request will reach its node without any further call of the session."""
     connection = request.connection
     return not (isinstance(connection, Direct) and connection.is_writing)

@@ -154,9 +154,8 @@ class MapSteps:
         The saved entries stay valid only while no other node serves their slots. No other node can
         do so until this node has applied a newer map, or has been voted out.
         """
-        stays_frozen = self.engine.store.is_frozen_for_shutdown and not self._should_unfreeze(
-            change
-        )
+        is_frozen = self.engine.store.is_frozen_for_shutdown
+        stays_frozen = is_frozen and not self._should_unfreeze(change)
         me = change.new.member(self.engine.view.node)
         is_meant_to_serve = me is not None and me.serves and not change.new.is_stopped
         return stays_frozen and is_meant_to_serve
@@ -297,27 +296,28 @@ class MapSteps:
         replica_state.note_time(change.now)
 
     def update_stored_slots(self, change: MapChange) -> None:
-        """Tell the store which slots it keeps and owns, so that it hides possibly stale entries."""
+        """Tell the store which slots this node now holds, and which of those it owns.
+
+        If this node may have missed writes to a slot, the store hides that slot's older entries.
+        """
         if not (change.has_new_ownership or change.has_new_holders):
             return
 
         engine = self.engine
         replica_state = engine.replica_state
 
-        # First set aside the persistent entries that are about to be hidden. If this node gets
-        # their slots back, it can then restore those whose keys have not changed.
+        # Before `set_slots` hides any persistent entries, set them aside. If their slots come back
+        # to this node, the entries whose keys have not changed can then be restored.
         engine.peering.suspend()
 
-        # The first holder of a slot is its owner. A slot may have no holders at all.
-        this_node = (engine.view.node,)
-        holders_by_slot = replica_state.holders_by_slot
-        is_owned_by_slot = bytes([holders[:1] == this_node for holders in holders_by_slot])
+        # `min_epochs` has, for each slot, the oldest epoch whose entries are still valid.
+        is_owned_by_slot = _flag_owned_slots(replica_state.holders_by_slot, engine.view.node)
         engine.store.set_slots(
             change.new.ring_version, replica_state.min_epochs, replica_state.epoch, is_owned_by_slot
         )
 
-        # A slot may have moved away while some of its entries were unreadable here. This node must
-        # pass those on to the slot's new nodes later.
+        # A slot may have moved to other nodes while some of its entries could not be read here.
+        # Those nodes never received the entries, so remember to offer them later.
         moved_slots = engine.returns.use_map()
         engine.guest_slots.add_slots_to_share(moved_slots)
 
@@ -397,3 +397,10 @@ class MapSteps:
     def check_slots(self, change: MapChange) -> None:
         """Stop the node if a bug has left any slot in an illegal state."""
         check_slot_states(self.engine.store)
+
+
+def _flag_owned_slots(holders_by_slot: Sequence[tuple[str, ...]], node: str) -> bytes:
+    """Return one byte for each slot: 1 if ``node`` owns the slot, and otherwise 0."""
+    # The owner is the first holder. Compare a slice, because a slot may have no holders at all.
+    only_node = (node,)
+    return bytes([holders[:1] == only_node for holders in holders_by_slot])
