@@ -133,11 +133,10 @@ class MapLog:
 
         # Start over if another node has replaced the snapshot, and so has deleted log entries that
         # we may not have seen. Also start over if etcd has gone back to an earlier revision.
-        has_same_snapshot = (
-            bool(content.snapshot_revision) and content.snapshot_revision == self._snapshot_revision
-        )
+        is_snapshot_missing = not content.snapshot_revision  # as in a new cluster
+        was_snapshot_replaced = content.snapshot_revision != self._snapshot_revision
         has_etcd_gone_back = content.revision < self._revision
-        if not has_same_snapshot or has_etcd_gone_back:
+        if is_snapshot_missing or was_snapshot_replaced or has_etcd_gone_back:
             return self._read_all()
 
         self._revision = content.revision

@@ -13,13 +13,14 @@ _STAYING = (MemberState.SERVING, MemberState.BACKFILLING)
 
 def willing(tier_map: TierMap) -> list[Member]:
     """Return the non-voters that are in service and would take a vote, one for each node."""
-    node_by_member = tier_map.first_shard_ids()
-
     members = []
     for member in tier_map.members:
-        is_first_shard = node_by_member[member.id] == member.id
-        would_take_vote = not member.raft and not member.declines_vote
-        if member.lifecycle in _STAYING and is_first_shard and would_take_vote:
+        if tier_map.is_additional_shard(member):
+            continue  # Of a node's shards (n1, n1.2, ...), only the first is promoted.
+
+        is_staying = member.lifecycle in _STAYING
+        is_non_voter = not member.raft  # It has no Raft address.
+        if is_staying and is_non_voter and not member.declines_vote:
             members.append(member)
     return members
 
@@ -55,24 +56,33 @@ def designated_third_voter(tier_map: TierMap) -> Member | None:
 def next_in_line(tier_map: TierMap) -> list[Member]:
     """Return the members that may be promoted to Raft voter now.
 
-    Two voters are less reliable than one. So the cluster first designates its third voter, then
-    promotes a second, and then the third at once. Each voter must be on a machine of its own, and
-    preferably in a zone of its own.
+    Two voters are less reliable than one, so a cluster spends as little time as possible with two.
+    It grows from one voter to three in these steps:
+
+    1. A member is tested, and is designated as the third voter. It gets no vote yet.
+    2. Another member is promoted to second voter.
+    3. The designated member is promoted at once.
     """
     if tier_map.voter_change.is_pending or tier_map.is_stopped:
         return []
 
-    future_voters = list(tier_map.voters)
     third_voter = designated_third_voter(tier_map)
-    if third_voter is not None:
-        has_second_voter = len(tier_map.voters) > 1
-        if has_second_voter:
-            return [third_voter]
-        future_voters.append(third_voter)
+    if third_voter is None:  # step 1
+        return _candidates_apart_from(list(tier_map.voters), tier_map)
 
-    used_machines = {voter.machine for voter in future_voters}
-    used_zones = {voter.domain for voter in future_voters}
+    has_second_voter = len(tier_map.voters) > 1
+    if not has_second_voter:  # step 2
+        return _candidates_apart_from([*tier_map.voters, third_voter], tier_map)
+
+    return [third_voter]  # step 3
+
+
+def _candidates_apart_from(voters: list[Member], tier_map: TierMap) -> list[Member]:
+    """Return the candidates on other machines than these voters, and if possible in other zones."""
+    used_machines = {voter.machine for voter in voters}
     on_other_machines = [m for m in candidates(tier_map) if m.machine not in used_machines]
+
+    used_zones = {voter.domain for voter in voters}
     in_other_zones = [m for m in on_other_machines if m.domain not in used_zones]
     return in_other_zones if in_other_zones else on_other_machines
 

@@ -538,9 +538,14 @@ class Member:
     def first_member(self) -> str:
         """The id of the first shard on this member's machine, guessed from the member's id.
 
-        `TierMap.first_shard_ids` verifies the guess.
+        `TierMap.node_id_of` verifies the guess.
         """
         return first_member_of(self.id) if self.host else self.id
+
+    @property
+    def is_newly_readmitted(self) -> bool:
+        """Whether an operator has readmitted this removed member, and it has not joined since."""
+        return not self.incarnation
 
     @property
     def has_stopped_cleanly(self) -> bool:
@@ -1133,6 +1138,12 @@ class TierMap:
         """The ids of the nodes among which keys are placed now."""
         return {node for node, *_ in self.ring}
 
+    @property
+    def spreads_copies_over_hosts(self) -> bool:
+        """Whether the hash ring takes hosts into account when it places the copies of a slot."""
+        # A ring that ignores hosts gives every member the host number 0.
+        return any(host_number != 0 for *_, host_number in self.ring)
+
     @cached_property
     def roles(self) -> object:
         """Return everything that decides which members hold each slot, as one opaque value.
@@ -1185,20 +1196,22 @@ class TierMap:
         """Return whether this is a map of the same cluster as ``earlier``, and not an older one."""
         return self.cluster_id == earlier.cluster_id and self.version >= earlier.version
 
-    def first_shard_ids(self) -> dict[str, str]:
-        """Map each member's id to the id of the node whose shard it is, such as ``n1.3`` to ``n1``.
+    def node_id_of(self, member: Member) -> str:
+        """Return the id of the node that runs this member: ``n1`` for both ``n1`` and ``n1.3``.
 
-        `tiercluster start --shards` runs several members under one node id. An id such as 10.0.0.2
-        is taken for a shard only if 10.0.0 is a member on the same host.
+        A node that is started with `--shards` runs several members, and has the id of the first.
+        Any other node is a single member, and has that member's id.
         """
-        node_by_member = {}
-        for member in self.members:
-            first_shard = self.member(member.first_member)
-            if first_shard is not None and first_shard.host == member.host:
-                node_by_member[member.id] = first_shard.id
-            else:
-                node_by_member[member.id] = member.id
-        return node_by_member
+        # An id may only look like a shard's. 10.0.0.2 is a shard only if 10.0.0 is a member too,
+        # and is on the same host.
+        first_shard = self.member(member.first_member)
+        if first_shard is not None and first_shard.host == member.host:
+            return first_shard.id
+        return member.id
+
+    def is_additional_shard(self, member: Member) -> bool:
+        """Return whether the member is a node's second or later shard, such as ``n1.3``."""
+        return self.node_id_of(member) != member.id
 
     def has_kept_slots(self, node: str, earlier: TierMap) -> bool:
         """Return whether ``node`` kept its slots in every map from ``earlier`` to this one.
@@ -1253,6 +1266,8 @@ class TierMap:
         if member is None or not is_same_history:
             return True
 
+        # The ledger must have been written since the member's entries were last invalidated, and
+        # after the last version under which it is known to have missed writes.
         first_valid_version = max(member.emptied_version, member.ledger_invalid_until + 1)
         is_ledger_valid = first_valid_version <= earlier.version <= self.version
         return not is_ledger_valid

@@ -284,7 +284,8 @@ class Coordinator:
         )
         self._record_copy_progress(node, report, now)
 
-        # A node that is not voting gets its maps from a peer, and must leave a silent one.
+        # A node that is not voting gets its maps from a peer. Name the unreachable members, so that
+        # it switches to another peer if its current one is among them.
         if not self._quorum.is_voting:
             self._actions += [Suspect(member_id) for member_id in sorted(report.unreachable)]
 
@@ -858,8 +859,8 @@ class Coordinator:
         joining = self._lifecycle.joining
         timeout_multiplier = self._detector.timeout_multiplier
 
-        # Step 1: detect the crash. One clue is which earlier run of this node has saved its disk,
-        # which is unknown until the disk is open.
+        # Step 1: detect that the cluster has stopped. One clue is the id of the run that last saved
+        # this node's disk. That id is unknown (None) until the disk is open.
         is_disk_open = joining.disk_report is not None
         disk_saved_by = joining.saved_incarnation if is_disk_open else None
         proposals = self._resumption.detect_unrecorded_stop(

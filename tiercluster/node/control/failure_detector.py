@@ -256,6 +256,7 @@ class FailureDetector:
         if self._node in tier_map.lease_grantors:
             self._monitored = [member for member in tier_map.up if member is not me]
 
+        # Keep what we know about each member, unless it is now a different run of that member.
         old_peers = self._peers
         self._peers = {}
         for member in self._monitored:
@@ -295,19 +296,21 @@ class FailureDetector:
         if not newly_silent:
             return False
 
-        # Members whose last pings came within this short window have probably failed together.
+        # Take the earliest last ping of the silent members. All members whose last pings came
+        # within a short window after that have probably failed together.
         window_s = BATCH_WINDOW_FRACTION * self._timeout_s
         window_start = min(self._peers[node].heard_at for node in newly_silent)
         window_end = window_start + window_s
 
         latest_timeout_at = window_start + self._timeout_s + window_s
         if now >= latest_timeout_at:
-            return False  # All of them have had the time to time out.
+            return False  # Even a member last heard at the end of the window has timed out by now.
 
         failed_together = [
             peer for peer in self._peers.values() if window_start <= peer.heard_at < window_end
         ]
-        return not all(peer.is_silent for peer in failed_together)
+        have_all_timed_out = all(peer.is_silent for peer in failed_together)
+        return not have_all_timed_out
 
     def _may_declare_gone(self, member: Member, now: float) -> bool:
         """Return whether a member may be declared gone.

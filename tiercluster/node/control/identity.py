@@ -172,17 +172,20 @@ def is_only_machine(settings: NodeSettings, stored: DataFound) -> bool:
     No other machine could then give this node a lost Raft log back, so it may rebuild the log.
     """
     saved_map = stored.saved.map
-    has_other_machines_in_settings = bool(settings.map or settings.join or settings.peers)
+    uses_etcd = bool(settings.map)
+    has_other_machines_in_settings = uses_etcd or bool(settings.join or settings.peers)
     is_our_map = stored.owner == settings.id and saved_map.cluster == settings.cluster
     if has_other_machines_in_settings or not is_our_map:
         return False
 
-    # A machine can run several members. Those of n1 are named n1, n1.1, n1.2 and so on.
-    are_all_members_local = all(
-        settings.id in (member.id, first_member_of(member.id)) for member in saved_map.present
-    )
+    are_all_members_local = all(_is_shard_of(settings.id, member) for member in saved_map.present)
     is_only_voter = saved_map.voter_ids == (settings.id,)
     return is_only_voter and are_all_members_local
+
+
+def _is_shard_of(node: str, member: Member) -> bool:
+    """Return whether the node runs this member. The node n1 runs n1, n1.2, n1.3 and so on."""
+    return member.id == node or first_member_of(member.id) == node
 
 
 def _as_non_voter(settings: NodeSettings, other_members: list[Member]) -> NodeSettings:

@@ -142,12 +142,12 @@ class Joining:
         old_stage = self.stage
         self.stage = self._stage_shown_by(me, is_stopping)
 
-        # If we were marked DOWN, replaced by another process, or restored after a removal, then
-        # our incarnation is used up.
+        # We may be outside again after a join: marked DOWN, replaced by another process, or
+        # restored after a removal. The next join then needs a new incarnation.
         is_our_join_recorded = me is not None and me.incarnation == self.incarnation
-        has_used_incarnation = is_our_join_recorded or old_stage is not JoinStage.OUTSIDE
-        if self.stage is JoinStage.OUTSIDE and has_used_incarnation:
-            self._join_number += 1  # This gives the next join a new incarnation.
+        was_joined_or_removed = old_stage is not JoinStage.OUTSIDE
+        if self.stage is JoinStage.OUTSIDE and (is_our_join_recorded or was_joined_or_removed):
+            self._join_number += 1  # `incarnation` is derived from this number.
 
         if self.stage is old_stage:
             return []
@@ -216,16 +216,17 @@ class Joining:
 
     def _has_disk_timed_out(self, now: float) -> bool:
         """Return whether this node has waited for its disk to open for so long that it gives up."""
-        # The thread that opens the disk sends no reports while it is busy loading the disk's index.
-        # That time must not count, so the clock stops at its last report.
+        # Time spent loading the disk's index must not count as waiting. The thread that loads it
+        # sends no reports meanwhile, so measure the wait only up to that thread's last report.
         waited_until = self._shard_reported_at or now
         if waited_until > self._normal_disk_deadline():
             return True
 
-        # A short wait is enough if the disk's values will stay valid even if it opens after the
-        # join. That is so after a crash, if we have a record of the writes that the disk missed.
-        may_disk_open_later = bool(self._crashed_incarnation)
-        if not may_disk_open_later:
+        # Normally, joining without the disk discards its values. But after a crash, we may have a
+        # record of the writes that the disk has missed. Its values then stay valid even if it
+        # opens after the join, so we can give up sooner.
+        can_keep_values_of_late_disk = bool(self._crashed_incarnation)
+        if not can_keep_values_of_late_disk:
             return False
         short_timeout_s = max(MISSED_CHANGES_WAIT_S, self._disk_wait_s)
         return waited_until > self._disk_wait_began_at + short_timeout_s

@@ -551,7 +551,8 @@ def split_brain_proposals(
     if split_brain is None:
         return []
 
-    # `since` was the map's `recovery_version` when the split was found. The command changes that.
+    # `since` is the map's `recovery_version` at the time when the split was found. Resolving the
+    # split raises `recovery_version`, so the two differ afterwards.
     is_resolved = split_brain.since != tier_map.recovery_version
     if is_resolved:
         return []

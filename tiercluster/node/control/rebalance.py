@@ -203,7 +203,8 @@ def _find_members_leaving_with(me: Member, tier_map: TierMap, is_stopping: bool)
     if not also_leaving or not me.serves:
         return []
 
-    # If they have all copies of some keys, they leave one by one, and the keys are copied between.
+    # Together they may hold all copies of some keys. They must then leave one at a time, so that
+    # those keys can be copied to another member after each departure.
     if not _can_do_without([me, *also_leaving], tier_map):
         return []
     return also_leaving
@@ -221,6 +222,7 @@ def _can_do_without(leaving: list[Member], tier_map: TierMap) -> bool:
     staying_ids = {member.id for member in members_that_must_sync(map_after.serving)}
 
     # Each slot needs a member that stays, and that stores the slot both before and afterwards.
+    # `holders` lists the members that store each slot. Many slots have the same, hence the set.
     holders_before_and_after = set(zip(holders(tier_map), holders(map_after), strict=True))
     return all(
         staying_ids.intersection(old_holders, new_holders)

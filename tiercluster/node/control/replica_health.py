@@ -134,7 +134,8 @@ class ReplicaHealth:
         if self._is_report_outdated:
             return []
 
-        # These are sent at once: this node can begin to serve, or has old values to pass on.
+        # Two reports are sent at once: that this node has its entries and can begin to serve, and
+        # that it has old values to pass on. The reports about other members may have to wait.
         urgent = []
         if self._may_end_backfill(tier_map, me, others_are_synced, now):
             urgent.append(self._backfilled_proposal(tier_map, me))

@@ -250,7 +250,8 @@ class Resumption:
         if _is_previous_process_listed(me, incarnation):
             return StopVerdict.SUSPECTED if hears_all_pings else StopVerdict.CANNOT_TELL
 
-        # If we had no keys, we have rejoined at once. We must listen all the same. Otherwise:
+        # A node whose previous process had no keys rejoins at once, as it has no disk to protect.
+        # It must still listen for pings, to protect the other members' disks. Otherwise:
         # 1. The power fails. All nodes restart, and A waits for its disk before it rejoins.
         # 2. We hear no pings from A's old process, and have it marked DOWN.
         # 3. That invalidates A's disk.
@@ -272,17 +273,21 @@ class Resumption:
         if me is not None and me.serves and me.incarnation == disk_saved_by:
             self._has_sign_of_clean_stop = True
 
-        # Remember if a voter was stopped, because later maps may not show that. This is only useful
-        # on a node that all members ping for their leases, and so can check whether they still run.
-        hears_all_pings = node in tier_map.lease_grantors
-        if hears_all_pings and any(voter.has_stopped_cleanly for voter in tier_map.voters):
-            self._has_seen_stopped_voter = True
-
         # Sign 2: a voter was stopped, and the remaining members are too few to record their stops.
+        self._remember_stopped_voter(tier_map)
         others = _others_serving(tier_map, node)
         do_others_lack_quorum = bool(others) and not _form_quorum(others, tier_map)
         if self._has_seen_stopped_voter and do_others_lack_quorum:
             self._has_sign_of_clean_stop = True
+
+    def _remember_stopped_voter(self, tier_map: TierMap) -> None:
+        """Remember if the map shows a voter as cleanly stopped, because later maps may not.
+
+        Only a grantor does so. No other node gets enough pings to check whether the members run.
+        """
+        is_grantor = self._settings.id in tier_map.lease_grantors
+        if is_grantor and any(voter.has_stopped_cleanly for voter in tier_map.voters):
+            self._has_seen_stopped_voter = True
 
     def _is_stop_irrelevant(
         self,
@@ -316,9 +321,12 @@ class Resumption:
             return False
 
         # Our own disk is at risk only if our previous process was the last one to serve.
-        if me is None or not _is_previous_process_listed(me, incarnation):
-            return True
-        return not _may_disk_have_entries(me, tier_map, disk_saved_by)
+        is_own_disk_at_risk = (
+            me is not None
+            and _is_previous_process_listed(me, incarnation)
+            and _may_disk_have_entries(me, tier_map, disk_saved_by)
+        )
+        return not is_own_disk_at_risk
 
     def _do_pings_show_running_cluster(self, tier_map: TierMap, incarnation: str) -> bool:
         """Return whether a starting node has heard enough pings to treat the cluster as running.
@@ -455,15 +463,16 @@ def _is_resume_timeout_suspended(tier_map: TierMap) -> bool:
     if is_any_still_saving:
         return True
 
-    # A new member has neither a saved disk nor a place in the hash ring, and does not count.
+    # Count the members that are back. One that has only now joined the cluster does not count.
     ids_in_ring = tier_map.ids_in_ring
-    returned_members = [
-        member
-        for member in tier_map.up
-        if tier_map.is_back(member) and (member.has_saved_disk or member.id in ids_in_ring)
-    ]
-    missing_members = tier_map.awaited
-    return len(returned_members) < len(missing_members)
+    returned_count = 0
+    for member in tier_map.up:
+        was_member_before_stop = member.has_saved_disk or member.id in ids_in_ring
+        if was_member_before_stop and tier_map.is_back(member):
+            returned_count += 1
+
+    missing_count = len(tier_map.awaited)
+    return returned_count < missing_count
 
 
 def _others_serving(tier_map: TierMap, node: str) -> list[Member]:

@@ -116,34 +116,44 @@ class RoomCheck:
         return [AskStatuses(_choose_sample(members_with_disk, tier_map))]
 
     def _members_of_other_machines(self, tier_map: TierMap) -> list[Member]:
-        """Return the members of other machines."""
-        machine_of = tier_map.first_shard_ids()
+        """Return all members, except for this one and the other shards of its machine."""
         return [
             member
             for member in tier_map.present
-            if machine_of[member.id] != self._settings.key_name and member.id != self._settings.id
+            if member.id != self._settings.id and tier_map.node_id_of(member) != self._machine_name
         ]
 
-    def _is_weight_changed(self, tier_map: TierMap) -> bool:
-        """Return whether this node asks for a different total weight for its machine.
+    @property
+    def _machine_name(self) -> str:
+        """The id of this machine's first shard: ``n1`` for the shards ``n1`` and ``n1.3``."""
+        return self._settings.key_name
 
-        A machine may run several members, which divide its weight among them. Adding or retiring
-        one of those members does not change the total.
+    @property
+    def _is_new_machine(self) -> bool:
+        """Whether the map has no weight for this machine yet. Valid once `begin` has run."""
+        return self._current_weight == 0
+
+    def _is_weight_changed(self, tier_map: TierMap) -> bool:
+        """Return whether this member asks for a different total weight for its machine.
+
+        The shards of a machine (n1, n1.2, ...) divide its weight among them. Adding or retiring a
+        shard does not change the total.
         """
         me = tier_map.member(self._settings.id)
-        if me is None or not me.incarnation:  # This node has never joined.
-            # Only a machine's first member, which has the machine's name, brings a new weight.
-            machine_name = self._settings.key_name
-            return self._settings.id == machine_name
+        if me is None or me.is_newly_readmitted:
+            # We join as a new member. A first shard (n1) brings a new machine's weight, whereas an
+            # additional shard (n1.2) only takes a part of that weight.
+            return self._settings.id == self._machine_name  # whether we are the first shard
 
-        if me not in tier_map.present:
-            return False  # An operator has removed this member.
+        was_removed = me not in tier_map.present
         is_being_retired = self.weight <= MIN_WEIGHT
-        if is_being_retired:
+        if was_removed or is_being_retired:
             return False
 
-        # If the keys are still moving, the map may have accepted this weight at an earlier start.
-        if tier_map.is_rebalancing and self.weight == me.weight:
+        # The map may have accepted our weight at an earlier start. `_current_weight` does not show
+        # that until the keys have finished moving, because it comes from the old hash ring.
+        is_already_accepted = tier_map.is_rebalancing and self.weight == me.weight
+        if is_already_accepted:
             return False
         return not isclose(self._requested_weight, self._current_weight)
 
@@ -167,6 +177,8 @@ class RoomCheck:
             reason = NO_ROOM.format(weight=weight, node=fullest.node, times=fullest.fill_ratio)
             if self._is_worse_than_fallback(fullest, ideal_weight, sample, tier_map):
                 return self._decline(reason, self._advise(ideal_weight), tier_map)
+
+            # The overflow is no worse than with the fallback weight, so the weight is accepted.
             if weight < self._current_weight:
                 return [log("warning", "disks_too_small", because=reason, remedy="increase --cold")]
 
@@ -207,11 +219,10 @@ class RoomCheck:
         Each disk stores a share of the cluster's valuable entries, in proportion to its weight. The
         total size of those entries is extrapolated from ``sample``, the statuses of some members.
         """
-        # Check our own disk, and the sampled ones. But a new machine can only relieve the others.
-        this_machine = self._settings.key_name
-        disks = {this_machine: _Disk(weight, self._size_bytes)}
-        is_new_machine = self._current_weight == 0
-        if not is_new_machine:
+        # Our own disk may overflow. So may the sampled ones, unless this machine is new: a new
+        # machine only takes entries off the other disks.
+        disks = {self._machine_name: _Disk(weight, self._size_bytes)}
+        if not self._is_new_machine:
             for member, status in sample.items():
                 disks[member.id] = _Disk(member.weight, _disk_size_of(status))
 
@@ -235,8 +246,7 @@ class RoomCheck:
         """
         others = self._members_of_other_machines(tier_map)
         total_weight = weight + sum(member.weight for member in others)
-        is_new_machine = self._current_weight == 0
-        if not is_new_machine:
+        if not self._is_new_machine:
             return tier_map.copies / total_weight
 
         # A cluster keeps replicas only once it has MIN_MEMBERS_FOR_COPIES members. If it has fewer,
@@ -257,7 +267,7 @@ class RoomCheck:
         because the cluster needs its disk.
         """
         me = tier_map.member(self._settings.id)
-        if me is None or self._current_weight == 0:
+        if me is None or self._is_new_machine:
             self.stage = RoomStage.REFUSED
             self.refusal = f"{self._settings.id} cannot join: {reason}: {advice}"
             return []
@@ -292,8 +302,7 @@ def _weight_of_this_machine(members_elsewhere: list[Member], tier_map: TierMap) 
 
 def _choose_sample(members: list[Member], tier_map: TierMap) -> tuple[Member, ...]:
     """Choose a few members, each on a different machine, to ask how full their disks are."""
-    machine_of = tier_map.first_shard_ids()
-    one_per_machine = {machine_of[member.id]: member for member in members}
+    one_per_machine = {tier_map.node_id_of(member): member for member in members}
 
     # The members with the largest weights store the most keys, and so are the best sample.
     heaviest_first = sorted(one_per_machine.values(), key=lambda member: -member.weight)

@@ -205,7 +205,8 @@ class ClientPort:
 
     def _dispatch(self, message: list[zmq.Frame]) -> None:
         """Identify a request's sender by its connection's verified key, and call `on_request`."""
-        descriptor = source_of(message[-1])
+        # Hot path: this runs for each request, so its steps are not in helper methods.
+        descriptor = source_of(message[-1])  # of the connection on which the request came
         if self._authorizer:
             key = user_of(message[-1])
             sender = self._authorizer.credentials.get(key)
@@ -220,18 +221,22 @@ class ClientPort:
             self.connections.shut(descriptor)
             return
 
+        # Refuse two kinds of connections that we cannot serve safely:
+        # - One without a known descriptor, as with the old ZMTP 1.0. We could never close it.
+        # - One whose routing id has the length of the direct port's ids. Its answers would be sent
+        #   to that port by mistake.
         routing_id = message[0].bytes
         if descriptor < 0 or len(routing_id) == ID_BYTES:
-            # A ZMTP 1.0 connection has no known descriptor, so it could never be closed. And the
-            # answers to a routing id of this length would be sent to the direct port by mistake.
             self._counters["bad_requests"] += 1
             self.connections.shut(descriptor)
             return
 
         identity = routing_id + key
         if identity in self._unread_requests.dropped:
-            return
+            return  # We have disconnected this client, and this request was still queued.
 
+        # A private node serves only its own user. `_sockets` lets `send` check later that the
+        # client which has asked is still the one that is connected.
         if self._is_private:
             author = self.connections.author_of(descriptor)
             if author is not Author.OWN_USER:
@@ -241,9 +246,10 @@ class ClientPort:
 
         if key:
             self._sockets.note(identity, descriptor)
-            if descriptor in self.connections.without_room:
+            if descriptor in self.connections.without_room:  # It is over the port's limit.
                 self._make_room_for(descriptor, sender)
 
+        # Record who uses this connection, and pass the request on without its routing id.
         frames = [frame.bytes for frame in message[1:]]
         self._unread_requests.read(descriptor, frames)
         self._identities[descriptor] = identity
@@ -376,7 +382,8 @@ class ClientPort:
         busier_applications = holding_more(connection_counts, sender.application)
         if busier_applications:
             busiest = busier_applications[0]
-            connections.displace(old=descriptors[busiest][0], new=descriptor)
+            oldest_descriptor = descriptors[busiest][0]
+            connections.displace(old=oldest_descriptor, new=descriptor)
 
     def _descriptors_by_application(self) -> dict[int, list[int]]:
         """Group the connections that are within the port's limit by application, oldest first."""

@@ -683,7 +683,8 @@ class TcpClient(Connection):
         self.start_requests()
 
         if self.has_waiting_requests:
-            # Count an upper bound on their memory. `start_requests` sets the exact size later.
+            # Some requests could not start yet, and take memory. Count the most that they can take.
+            # `start_requests` corrects the count once all of them have started.
             self.held_bytes += len(data) + reader.held_bytes
         elif self.held_bytes:
             # Memory is held although no request waits, so a request is only partly received.

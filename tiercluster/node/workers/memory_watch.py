@@ -101,9 +101,10 @@ class MemoryWatch:
         """Give memory back to the system if the process is too large, yielding after each step.
 
         Trimming returns the heap's free pages. Defragmenting moves entries together to free more
-        pages, and costs more. After an attempt, each of the two pauses for a while.
+        pages, and costs more. After either has run, it is not repeated until a pause has passed.
         """
-        if self._has_entry_count_changed_much():  # End both pauses early.
+        # After a large turnover of entries the heap is fragmented anew, so end both pauses early.
+        if self._has_entry_count_changed_much():
             self._next_trim_at = now
             self._next_defragment_at = now
 

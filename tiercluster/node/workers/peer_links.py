@@ -175,12 +175,12 @@ class PeerLinks:
         if self._keys is None:
             return {member.id: member.address for member in other_members}
 
-        # The members of one machine share the key of its first member.
-        trusted_nodes = dict(self._keys.nodes)
+        # A key is named after its node, and serves all that node's shards: n1.3 has the key of n1.
+        key_names = {name for name, _ in self._keys.nodes}
         return {
             member.id: member.address
             for member in other_members
-            if member.id in trusted_nodes or first_member_of(member.id) in trusted_nodes
+            if member.id in key_names or first_member_of(member.id) in key_names
         }
 
     def _connect(self, node: str, address: str, for_pings: bool) -> _Link:

@@ -539,7 +539,7 @@ def _check_keeps_quorum(settings: NodeSettings, keys: NodeKeys, tier_map: TierMa
     if not voter_ids:  # The node has no tier map yet.
         voter_ids = [settings.id, *dict(settings.peers)]
 
-    # The members of one machine share the key of its first member.
+    # A key is named after its node, and serves all that node's shards: n1.3 has the key of n1.
     required_keys = {first_member_of(voter_id) for voter_id in voter_ids}
     available_keys = {node for node, _ in keys.nodes}
     missing_keys = sorted(required_keys - available_keys)

@@ -363,11 +363,14 @@ class RaftWorkers:
 def _assign_key_names(voters: set[str], key_names: set[str]) -> dict[str, str]:
     """Return the voter that each key identifies, by the key's name.
 
-    The members of a machine share the key of its first member. But Raft recognizes a sender by its
-    key, so a key can stand for only one voter. A voter with a key in its own name takes precedence.
+    A shard such as n1.3 uses the key of its node, n1. But Raft recognizes a sender by its key, so a
+    key can stand for only one voter. If both n1 and n1.3 vote, the key identifies n1.
     """
-    voter_by_key_name = {first_member_of(voter): voter for voter in sorted(voters - key_names)}
-    for voter in voters & key_names:
+    voters_with_own_key = voters & key_names
+    voters_with_shared_key = voters - key_names
+
+    voter_by_key_name = {first_member_of(voter): voter for voter in sorted(voters_with_shared_key)}
+    for voter in voters_with_own_key:  # These take precedence.
         voter_by_key_name[voter] = voter
     return voter_by_key_name
 
@@ -382,7 +385,7 @@ def raft_keys_of(keys: NodeKeys | None, peers: tuple[tuple[str, str], ...]) -> R
         return None
 
     voters = {node for node, _ in peers}
-    # A key is usually named after its voter, but the members of one machine share a key.
+    # A key is usually named after its voter, but a shard such as n1.3 uses the key named n1.
     voter_by_key_name = _assign_key_names(voters, key_names={name for name, _ in keys.nodes})
     peer_keys = [  # (voter, public key) pairs
         (voter_by_key_name[name], public_key)

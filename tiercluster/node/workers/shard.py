@@ -81,14 +81,26 @@ class ShardWorker:
         missed_changes: bytes = b"",
         admit: Admit | None = None,
     ) -> None:
+        """Create the thread and its sockets, and launch the disk I/O process (the cold process).
+
+        Args:
+            settings: The node's settings.
+            process_id: The id of this run of the node.
+            tell_control: Sends a report to the control thread, without blocking.
+            keys: The node's security keys, if it has any.
+            missed_changes: The changes that the previous process could not write to its disk.
+            admit: Asks the node to accept an application that was added after the keys were loaded.
+        """
         self._settings = settings
         self._has_keys = keys is not None
+        # With a memory limit, a tiny message (a trailer) tracks each large encrypted reply.
         self._needs_trailers = self._has_keys and settings.memory.size_bytes is not None
         self._credentials: Mapping[bytes, Credential] = {}
         self._tell_control = tell_control
         self._missed_changes = missed_changes
         self._had_missed_changes = bool(missed_changes)
 
+        # The thread waits on one poller, for its sockets and for other threads' orders.
         self.orders: Inbox[ShardOrder] = Inbox(ORDERS_LIMIT)
         self._context: Context = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, MAX_SOCKETS)
@@ -100,6 +112,8 @@ class ShardWorker:
         self._cold.launch()  # Joining the cluster waits for the cold process, so start it early.
         self.tell_cold = self._cold.tell
 
+        # The core makes the decisions, without any I/O. The loop feeds it the requests from the
+        # clients' ZeroMQ port, and carries out its actions.
         self._core = core = ShardCore(settings, process_id, monotonic())
         counters = core.reports.counters
         step = partial(drive, core, self)
@@ -118,6 +132,7 @@ class ShardWorker:
         )
         self._clients.on_request = loop.frames_received
 
+        # The connections to the other members.
         self._peers = PeerLinks(
             self._context,
             poller,
@@ -127,6 +142,7 @@ class ShardWorker:
             on_bad_reply=partial(core.reports.count, "bad_replies"),
         )
 
+        # A second port for clients, which uses plain TCP instead of ZeroMQ.
         self._direct = DirectPort(
             poller,
             serve=loop.frames_received,

@@ -257,7 +257,9 @@ def _record_slot_movements(before: TierMap, after: TierMap, version: int) -> Tie
     if has_new_holders:
         previous_holders_version = before.holders_version
 
-    # A member that gains a slot may be getting back one that it lost earlier.
+    # A member that gains a slot now may be getting back one that it lost earlier. So note when a
+    # slot was last lost, say in version 7. A disk that was last written before version 7 may then
+    # have missed the writes that the slot's other owner took in between.
     slot_returned_after = before.slot_returned_after
     if may_gain_slot:
         slot_returned_after = before.slot_taken_version
@@ -351,8 +353,7 @@ def _may_take_slot_from_holder(before: TierMap, after: TierMap) -> bool:
 
     # During a rebalance, or if each slot's replicas must be on different hosts, any change can
     # reshuffle the replicas.
-    are_replicas_spread_over_hosts = any(host_number != 0 for *_, host_number in before.ring)
-    if before.is_rebalancing or are_replicas_spread_over_hosts:
+    if before.is_rebalancing or before.spreads_copies_over_hosts:
         return True
     return _may_replace_holder(before, after)
 
@@ -404,24 +405,28 @@ def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
     """
     old_members = {member.id: member for member in before.members if member.can_hold_entries}
     new_members = {member.id: member for member in after.members if member.can_hold_entries}
-    old_and_new = [(old_members.get(node, new), new) for node, new in new_members.items()]
+    # Pair each member's old record with its new one. A newcomer is paired with itself.
+    record_pairs = [(old_members.get(node, new), new) for node, new in new_members.items()]
 
-    if any(old.catching_up or new.catching_up for old, new in old_and_new):
+    is_any_catching_up = any(old.catching_up or new.catching_up for old, new in record_pairs)
+    if is_any_catching_up:
         return True  # A regular replica may be taking its slots back.
 
-    has_temporary_replicas = any(old.out_of_sync or new.out_of_sync for old, new in old_and_new)
-    if not has_temporary_replicas:
-        return False
+    is_any_out_of_sync = any(old.out_of_sync or new.out_of_sync for old, new in record_pairs)
+    if not is_any_out_of_sync:
+        return False  # There are no temporary replicas.
 
-    # Only a return to sync counts. Replicas go out of sync in each failover, and a node that missed
-    # such a map would then distrust its own copies, which may be the only ones left.
-    if any(_is_back_in_sync(old, new) for old, new in old_and_new):
+    # A regular replica that is back in sync takes its slots back. The opposite change, going out of
+    # sync, must not count. It happens in every failover, and a node that had missed that version of
+    # the map would distrust its own copies, which may be the only ones left.
+    if any(_is_back_in_sync(old, new) for old, new in record_pairs):
         return True
 
-    # If the candidates have changed, another member may now be chosen as the temporary replica.
+    # Another member may be chosen as the temporary replica if the candidates may have changed.
     have_members_changed = old_members.keys() != new_members.keys()
-    has_serving_changed = any(old.serves != new.serves for old, new in old_and_new)
-    return have_members_changed or has_serving_changed or bool(after.excluded_disks)
+    has_serving_changed = any(old.serves != new.serves for old, new in record_pairs)
+    is_any_disk_excluded = bool(after.excluded_disks)
+    return have_members_changed or has_serving_changed or is_any_disk_excluded
 
 
 def _is_back_in_sync(old: Member, new: Member) -> bool:

@@ -108,11 +108,12 @@ class Guard:
         if share_dispensable_domain(after, affected):
             return None
 
-        # Otherwise both their number and their share of the total weight are limited.
+        # Otherwise their number is limited.
         allowed = self.allowed_out(len(members))
         if len(affected) > allowed:
             return _describe_too_many_out(tier, out_before, len(members), allowed)
 
+        # So is their share of the total weight, unless only a single tier would be out.
         weight_share = _total_weight(affected) / _total_weight(members)
         if len(affected) > 1 and weight_share > self.max_unavailable + _ROUNDING:
             return (
@@ -176,11 +177,15 @@ def share_dispensable_domain(tier_map: TierMap, members: Sequence[Member]) -> bo
     grantor_ids = tier_map.lease_grantors
     grantors = [member for member in tier_map.members if member.id in grantor_ids]
 
-    # Try grouping by host first, and then by zone.
-    for group_of in (attrgetter("machine"), attrgetter("domain")):
-        groups = {group_of(member) for member in members}
-        lost_grantors = [grantor for grantor in grantors if group_of(grantor) in groups]
-        if len(groups) == 1 and 2 * len(lost_grantors) < len(grantor_ids):
+    host_of = attrgetter("machine")
+    zone_of = attrgetter("domain")
+    for location_of in (host_of, zone_of):
+        locations = {location_of(member) for member in members}
+        if len(locations) != 1:
+            continue
+
+        lost_grantors = [grantor for grantor in grantors if location_of(grantor) in locations]
+        if len(lost_grantors) < len(grantor_ids) / 2:
             return True
     return False
 
@@ -191,8 +196,10 @@ def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str | None:
     A slow tier is better than none. A slow disk, for example, is taken out only if all other disks
     are healthy, and there are at least MIN_OTHER_TIERS of them.
     """
-    ignored_ids = _members_that_may_share_disk(tier_map, ref.node)
-    others = [member for member in tier_map.present if member.id not in ignored_ids]
+    # The slow member is not among the others. Nor, usually, are the members on its host, because
+    # they may be using the same slow disk.
+    ids_on_slow_disk = _members_that_may_share_disk(tier_map, ref.node)
+    others = [member for member in tier_map.present if member.id not in ids_on_slow_disk]
     for member in others:
         problem = _why_cannot_take_over(member, ref.tier)
         if problem is not None:

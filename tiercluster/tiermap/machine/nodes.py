@@ -3,6 +3,9 @@
 Each join gives the node a new *incarnation* id. A member's ``saved_incarnation`` names the one that
 wrote its disk, and is empty unless that disk is still valid.
 
+A node may run several members, its *shards*. The first has the node's id, such as n1. Additional
+shards have a number after it, such as n1.3.
+
 `MemberState` describes each state. The usual path runs along the top:
 
     (not in the map)
@@ -138,9 +141,8 @@ def _accept_join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verd
     The first member founds the cluster, and fixes the shared settings. A later member with
     different settings is told that they are ignored.
     """
-    # A new member on a machine that an operator has drained must not store anything either.
     is_first_join = not command.expected  # It replaces no earlier join.
-    if is_first_join and _joins_drained_machine(tier_map, member):
+    if is_first_join and _is_added_to_drained_node(tier_map, member):
         member = _mark_all_tiers_drained(member)
 
     is_founder = not tier_map.cluster and not tier_map.members
@@ -164,7 +166,7 @@ def _accept_join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verd
 
 
 def _mark_all_tiers_drained(member: Member) -> Member:
-    """Return a new shard's record with its tiers out of service, as its machine is drained."""
+    """Return a new shard's record with its tiers out of service, as its node is drained."""
     reason = f"{member.first_member} is drained"
     tiers = tuple(
         replace(record, admin=AdminState.OUT, reason=reason, reason_code=ReasonCode.DRAINED)
@@ -173,25 +175,39 @@ def _mark_all_tiers_drained(member: Member) -> Member:
     return replace(member, tiers=tiers)
 
 
-def _joins_drained_machine(tier_map: TierMap, member: Member) -> bool:
-    """Return whether a new member is an additional shard of a node that is completely drained.
+def _is_added_to_drained_node(tier_map: TierMap, new_member: Member) -> bool:
+    """Return whether a new member is an extra shard of a node that an operator has drained.
 
-    An operator who drained a machine expects it to hold nothing, even after shards are added.
+    For example, an operator drains the node n1, and then restarts it with more shards. The operator
+    still expects n1 to hold nothing, so its new shard n1.3 must start out drained too.
     """
-    # A node can run several members, its shards: n1.3, for example, is a shard of the node n1.
-    node_by_member = with_member(tier_map, member).first_shard_ids()
-    node = node_by_member[member.id]
-    if node == member.id:
-        return False  # It is the node's first shard, or the node has no shards.
+    existing_shards = _find_existing_shards(tier_map, new_member)
+    if not existing_shards:
+        return False
+    return all(_is_drained_or_draining(shard) for shard in existing_shards)
 
-    # Ignore a shard that was removed and readmitted. It has no incarnation until it joins again.
-    other_shards = [
-        other
-        for other in tier_map.present
-        if node_by_member[other.id] == node and other.incarnation
-    ]
-    admin_states = {record.admin for shard in other_shards for record in shard.tiers}
-    return bool(other_shards) and AdminState.IN not in admin_states
+
+def _find_existing_shards(tier_map: TierMap, new_member: Member) -> list[Member]:
+    """Return the shards that a node already has when ``new_member`` is added to it.
+
+    For the new member n1.3, these might be n1 and n1.2. If the new member is itself the node's
+    first or only shard, the list is empty.
+    """
+    map_after_join = with_member(tier_map, new_member)
+    if not map_after_join.is_additional_shard(new_member):
+        return []
+
+    node_id = map_after_join.node_id_of(new_member)
+    shards = [member for member in tier_map.present if map_after_join.node_id_of(member) == node_id]
+
+    # Readmitting a removed shard clears its drain. Until that shard joins again, its record says
+    # nothing about whether the node is drained.
+    return [shard for shard in shards if not shard.is_newly_readmitted]
+
+
+def _is_drained_or_draining(member: Member) -> bool:
+    """Return whether an operator has asked to take all of the member's tiers out of service."""
+    return all(record.admin is not AdminState.IN for record in member.tiers)
 
 
 def _with_joined_member(tier_map: TierMap, member: Member, command: NodeJoined) -> TierMap:
@@ -300,7 +316,9 @@ def _tiers_after_rejoin(
     if command.has_crashed and is_only_member:
         records = tuple(_mark_healthy(record) for record in records)
 
-    has_restarted = process_of(command.saved_incarnation) != process_of(command.incarnation)
+    # A process that keeps running while the cluster is stopped also rejoins, without a restart.
+    process_that_wrote_disk = process_of(command.saved_incarnation)
+    has_restarted = process_of(command.incarnation) != process_that_wrote_disk
     if has_restarted:
         return tuple(_reset_after_restart(record, keeps_disk=True) for record in records)
     return records  # The process still has its entries in memory too.

@@ -106,10 +106,10 @@ def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
     if tier_map.ring_version > command.known_version:
         return stale(OWNERS_CHANGED.format(tier_map.ring_version))
 
-    in_old_ring = {node for node, *_ in tier_map.old_ring}
+    ids_in_old_ring = tier_map.ids_in_ring  # The old ring is still the one in force.
     members = []
     for member in tier_map.members:
-        if member.id in in_old_ring:
+        if member.id in ids_in_old_ring:
             members.append(member)
         else:  # This member is new. It has its entries now, and may serve.
             members.append(replace(member, backfilling=False))
@@ -175,20 +175,25 @@ def _find_handover_obstacle(
     remaining = after.serving
     if not remaining:
         return "no other member is serving"
-    if any(leaving_owners.intersection(member.out_of_sync) for member in remaining):
+
+    # `out_of_sync` lists the owners whose writes a member does not get.
+    is_any_missing_writes = any(leaving_owners.intersection(m.out_of_sync) for m in remaining)
+    if is_any_missing_writes:
         return f"writes of {_describe_leaving_members(command)} do not reach all others"
 
     # A later change of owners or replicas may have given the remaining members more to copy.
-    last_change = before.ring_version
+    changed_version = before.ring_version
     for member in remaining:
-        last_change = max(last_change, member.out_of_sync_version, member.disk_excluded_version)
-    if last_change > command.known_version:
-        return OWNERS_CHANGED.format(last_change)
+        changed_version = max(
+            changed_version, member.out_of_sync_version, member.disk_excluded_version
+        )
+    if changed_version > command.known_version:
+        return OWNERS_CHANGED.format(changed_version)
 
-    has_replicas = before.copies != 1
-    if has_replicas:
-        return None
-    return _find_interrupted_drain(before, command, leaving_owners)
+    # Without replicas, the copies are dropped whenever their owner is no longer leaving.
+    if before.copies == 1:
+        return _find_interrupted_drain(before, command, leaving_owners)
+    return None
 
 
 def _find_interrupted_drain(
@@ -356,8 +361,8 @@ def _old_ring(before: TierMap, after: TierMap, members: tuple[Member, ...]) -> R
         return ()
 
     nodes_in_ring = {node for node, *_ in ring_in_use}
-    has_source = any(member.serves and member.id in nodes_in_ring for member in members)
-    return ring_in_use if has_source else ()
+    has_owner_to_copy_from = any(member.serves and member.id in nodes_in_ring for member in members)
+    return ring_in_use if has_owner_to_copy_from else ()
 
 
 def _clear_handover_if_back(previous: Member | None, member: Member) -> Member:

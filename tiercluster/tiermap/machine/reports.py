@@ -181,8 +181,8 @@ def _chosen_grantors(members: Sequence[Member]) -> set[str]:
         chosen.append(best)
         candidates.remove(best)
 
-    # If one domain has ended up with half of them, its loss would leave no majority. Fewer grantors
-    # are better then, so undo the last picks.
+    # If one domain has half of the chosen members, its loss would leave no majority. It is better
+    # to have fewer grantors, so undo the last picks: say, from zones a, b, c, a to just a, b, c.
     while _has_dominant_domain([domain_of(member) for member in chosen]):
         chosen.pop()
     return {member.id for member in chosen}
@@ -235,10 +235,13 @@ def _is_voted_out(member: Member, grantor_count: int, tier_map: TierMap) -> bool
     if len(member.long_unreachable_by) >= required_reports:
         return True
 
-    # After a shorter silence it may only be busy, so keep it if the cluster needs it. Also keep it
-    # while it saves its entries in a cluster stop, since a DOWN member could not report that.
+    # In a cluster stop, let it finish saving its entries. A DOWN member could not report that.
     is_saving = tier_map.is_stopped and member.stopping
-    return not is_saving and _can_do_without(member, tier_map)
+    if is_saving:
+        return False
+
+    # After such a short silence the member may only be busy, so keep it if the cluster needs it.
+    return _can_do_without(member, tier_map)
 
 
 def _can_do_without(member: Member, tier_map: TierMap) -> bool:

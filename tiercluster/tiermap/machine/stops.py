@@ -124,14 +124,12 @@ def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
     )
     stop = _add_saved_report(tier_map, report)
 
-    # The next start decides by two facts which copies to trust. The first is whether the member's
-    # replicas had confirmed all its writes.
+    # Record whether the member's replicas had confirmed all its writes, and whether the member had
+    # all its own entries. From these two facts, the next start decides which copies to trust.
     has_served_until_stop = member.id in stop.served
     if has_served_until_stop and command.is_replicated:
         stop = replace(stop, replicated=tuple(sorted({*stop.replicated, member.id})))
     after = replace(tier_map, stop=stop)
-
-    # The second is whether the member itself had all its entries.
     after = record_complete_disk(after, member.id, command.complete_version)
 
     return done(after, f"{member.id} has closed its disk")
@@ -182,10 +180,10 @@ def resume_cluster(tier_map: TierMap, command: ResumeCluster) -> Verdict:
     members = _mark_intact_members(tier_map, members)
     after = replace(tier_map, members=members, stop=NO_STOP)
 
-    # Members with valid disks keep their keys. The others must first copy their entries, as new
-    # members do. So compare the map with an imaginary one that they had not joined yet.
-    before = _as_if_diskless_members_were_new(after)
-    return done(normalize_replicas(before, after, tier_map.version + 1))
+    # A member with a valid disk keeps its keys. A member without one must first copy its entries,
+    # just like a new member, so present it to `normalize_replicas` as having just joined.
+    imaginary_before = _as_if_diskless_members_were_new(after)
+    return done(normalize_replicas(imaginary_before, after, tier_map.version + 1))
 
 
 def _as_if_diskless_members_were_new(tier_map: TierMap) -> TierMap:
@@ -241,21 +239,24 @@ def _have_replicas_survived(tier_map: TierMap, members: tuple[Member, ...]) -> b
     # A new member is not in the hash ring yet, and has had nothing to lose.
     ids_in_ring = tier_map.ids_in_ring
     ring_members = [m for m in members if m.state is not NodeState.LEFT and m.id in ids_in_ring]
-    incomplete_members = [
-        m for m in ring_members if m.has_crashed or m.backfilling or not m.has_saved_disk
-    ]
+    incomplete_members = [member for member in ring_members if _lacks_entries_after_stop(member)]
 
-    # An entry's copies are spread over hosts and zones, so a copy survives if only one of them is
-    # affected. Check this first: the next check counts votes, which new members get before copies.
+    # 1. Does each entry have another copy? An entry's copies are spread over hosts and zones, so
+    # it does if all incomplete members are in one host or zone. The check below cannot tell that,
+    # because it counts voters, and a new member may be a voter before it has any copies.
     if not _are_in_one_domain(incomplete_members, ring_members):
         return False
 
-    # The other copies are current if the cluster could run without that host or zone.
+    # 2. Are those copies current? They are if the cluster could run without that host or zone.
+    # Otherwise the other members must have reported saving them.
     if guard.share_dispensable_domain(tier_map, incomplete_members):
         return True
-
-    # Otherwise they are known to be current only if their members have reported saving them.
     return _have_others_saved(tier_map, ring_members, incomplete_members)
+
+
+def _lacks_entries_after_stop(member: Member) -> bool:
+    """Return whether a member has crashed, was still copying its entries, or has no valid disk."""
+    return member.has_crashed or member.backfilling or not member.has_saved_disk
 
 
 def _mark_intact_members(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
@@ -339,8 +340,10 @@ def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
     if not are_all_stopping:
         return after
 
-    # Nobody stays to take over, so the whole cluster stops. `with_stop` adds 1 to the version.
-    after = with_stop(replace(after, version=version - 1))
+    # Nobody stays to take over, so the whole cluster stops. The stop must be dated to `version`,
+    # and `with_stop` dates it to the version that follows that of the map it is given.
+    preceding_version = version - 1
+    after = with_stop(replace(after, version=preceding_version))
     return _normalize_stopped_cluster(before, after)
 
 

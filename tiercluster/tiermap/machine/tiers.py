@@ -226,18 +226,20 @@ def _start_member_drain(tier_map: TierMap, member: Member, command: Drain) -> Me
     draining_member = _update_tiers(
         member, command.tiers, lambda record: _start_tier_drain(record, member, command)
     )
-
-    drained_nodes = (command.node, *command.along)
-    other_members = [other for other in tier_map.up if other.id not in drained_nodes]
-    is_only_disk_drained = command.tiers == (Tier.COLD,)
-    if is_only_disk_drained:
-        can_move_data = any(has_working_disk(other) for other in other_members)
-    else:
-        can_move_data = any(other.has_usable_tier for other in other_members)
-
-    if command.force and not can_move_data:
+    if command.force and not _can_others_take_data(tier_map, command):
         return _stop_waiting_for_copies(draining_member, command.tiers)
     return draining_member
+
+
+def _can_others_take_data(tier_map: TierMap, command: Drain) -> bool:
+    """Return whether any running member that this command does not drain can store the data."""
+    drained_nodes = (command.node, *command.along)
+    other_members = [member for member in tier_map.up if member.id not in drained_nodes]
+
+    is_only_disk_drained = command.tiers == (Tier.COLD,)
+    if is_only_disk_drained:
+        return any(has_working_disk(member) for member in other_members)
+    return any(member.has_usable_tier for member in other_members)
 
 
 def drain_stalled(tier_map: TierMap, command: DrainStalled) -> Verdict:
@@ -249,7 +251,8 @@ def drain_stalled(tier_map: TierMap, command: DrainStalled) -> Verdict:
     if isinstance(member, Verdict):
         return member
 
-    # A drain that was forced only after the sender's map version has not had its time yet.
+    # Leave out any drain that was forced after the sender proposed this command. The sender has not
+    # waited for that drain, so it cannot know that the drain has stalled.
     stalled_tiers = tuple(
         record.tier
         for record in member.tiers

@@ -77,14 +77,17 @@ def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
     if _removes_vote_for_good(tier_map, command):
         updated_member = replace(member, declines_vote=True)
 
-    if verdict.after is not None:
+    if verdict.after is not None:  # The request has begun or canceled a change.
         return _override_autopilot(verdict.after, updated_member, verdict.reason)
+    if verdict.code is not OutcomeCode.NOOP:  # The request was refused.
+        return verdict
 
-    # A request that changes no vote may still matter to the autopilot. For example, the autopilot
-    # would take back the second voter's vote if no third followed, unless an operator confirms it.
+    # The request changes no vote, but in two cases it must still be recorded:
+    # - It says that the member must not vote, so the autopilot must not promote it later.
+    # - It is about the second voter, whose vote the autopilot would take back if no third followed.
+    newly_declines_vote = updated_member != member
     has_provisional_vote = member.id == tier_map.autopilot.second
-    matters_to_autopilot = updated_member != member or has_provisional_vote
-    if verdict.code is OutcomeCode.NOOP and matters_to_autopilot:
+    if newly_declines_vote or has_provisional_vote:
         return _override_autopilot(tier_map, updated_member, verdict.reason)
     return verdict
 
@@ -195,12 +198,17 @@ def _refusal_of_pending_change(tier_map: TierMap) -> str | None:
 
 
 def _voter_on_node_of_new_voter(tier_map: TierMap) -> Member | None:
-    """Return another voter that runs on the same node as the member that is to get a vote."""
-    node_by_member = tier_map.first_shard_ids()
-    new_voter = tier_map.voter_change.learner  # empty if a voter is being removed
+    """Return a voter that is a shard of the same node as the member that is to get a vote.
+
+    For example, if n1.2 is to get a vote while n1 has one, the result is n1.
+    """
+    new_voter = tier_map.member(tier_map.voter_change.learner)
+    if new_voter is None:
+        return None  # The pending change removes a vote.
+
+    node_id = tier_map.node_id_of(new_voter)
     for voter in tier_map.next_voters:
-        is_on_same_node = node_by_member[voter.id] == node_by_member.get(new_voter)
-        if is_on_same_node and voter.id != new_voter:
+        if voter.id != new_voter.id and tier_map.node_id_of(voter) == node_id:
             return voter
     return None
 

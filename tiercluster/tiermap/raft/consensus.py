@@ -653,9 +653,10 @@ class HardenedSyncObj[S](SyncObj):  # type: ignore[misc]
         is_trimmed = previous_index < journal.first_index
         if is_trimmed:
             # Trimmed entries were committed, so they agree with any leader's. Skip them.
-            skipped = min(journal.first_index - previous_index, len(entries))
-            entries = entries[skipped:]
-            previous_index += skipped
+            trimmed_count = journal.first_index - previous_index
+            skipped_count = min(trimmed_count, len(entries))
+            entries = entries[skipped_count:]
+            previous_index += skipped_count
         elif journal.term_at(previous_index) != message["prevLogTerm"]:
             # The logs conflict. Ask for all entries of the conflicting term again.
             self._raise_if_committed(previous_index)

@@ -101,9 +101,7 @@ def most_overloaded_machine(tier_map: TierMap) -> Overload | None:
     more than its weight calls for. The result is None if no machine exceeds its fair share by the
     factor OVERLOAD_FACTOR.
     """
-    are_keys_moving = bool(tier_map.old_ring)
-    are_hosts_known = any(host for *_, host in tier_map.ring)
-    if are_keys_moving or not are_hosts_known:
+    if tier_map.is_rebalancing or not tier_map.spreads_copies_over_hosts:
         return None
 
     actual_copies = _copies_by_machine(tier_map)
@@ -149,8 +147,9 @@ def shared_votes(tier_map: TierMap) -> SharedVotes | None:
         is_single_point_of_failure = votes > 1 and votes >= total_votes / 2
         if is_single_point_of_failure:
             voters_in_domain = [voter for voter in voters if domain_of(voter) == domain]
+            voter_to_replace = voters_in_domain[-1]
             replacement = _better_placed_voter(
-                tier_map, voters_in_domain[-1], votes_by_domain, domain_of
+                tier_map, voter_to_replace, votes_by_domain, domain_of
             )
             return SharedVotes(domain, voters_in_domain, replacement)
     return None
@@ -177,8 +176,7 @@ def shared_host(tier_map: TierMap) -> str | None:
 
     The shards of a node count as one node.
     """
-    node_by_member = tier_map.first_shard_ids()
-    nodes = [member for member in tier_map.present if node_by_member[member.id] == member.id]
+    nodes = [member for member in tier_map.present if not tier_map.is_additional_shard(member)]
     node_counts = Counter(node.host for node in nodes if node.host)
 
     for host, node_count in node_counts.items():
@@ -195,19 +193,23 @@ def best_new_voter(tier_map: TierMap, instead_of: str) -> Member | None:
     """
     remaining_voters = [voter for voter in tier_map.voters if voter.id != instead_of]
     machines_with_voter = {voter.machine for voter in remaining_voters}
+    votes_by_zone = Counter(voter.domain for voter in remaining_voters)
 
-    # Do not add a vote to a machine that has one. A swap within the old voter's machine adds none.
-    old_machines = {voter.machine for voter in tier_map.voters if voter.id == instead_of}
-    excluded_machines = machines_with_voter - old_machines
+    # Rule out the machines that have a voter. The old voter's own machine is an exception, because
+    # moving a vote within that machine does not give it more votes than it has now.
+    unsuitable_machines = set(machines_with_voter)
+    for voter in tier_map.voters:
+        if voter.id == instead_of:
+            unsuitable_machines.discard(voter.machine)
+
     candidates = [
         member
         for member in growth.willing(tier_map)  # the non-voters that would accept a vote
-        if member.machine not in excluded_machines and not member.unreachable_by
+        if member.machine not in unsuitable_machines and not member.unreachable_by
     ]
-    votes_by_domain = Counter(voter.domain for voter in remaining_voters)
 
     def nearby_votes(member: Member) -> tuple[bool, int]:
         """Return a sort key: whether its machine has a voter, and then its zone's votes."""
-        return member.machine in machines_with_voter, votes_by_domain[member.domain]
+        return member.machine in machines_with_voter, votes_by_zone[member.domain]
 
     return min(candidates, key=nearby_votes, default=None)

@@ -530,7 +530,7 @@ def _check_cluster(view: View) -> Iterator[Finding]:
     for node in view.absent:
         yield Finding(FindingKind.NOT_JOINED, node, f"{node} has not joined yet", "start it")
 
-    if view.map.old_ring:  # The map keeps the previous placement of keys until they have moved.
+    if view.map.is_rebalancing:
         yield Finding(FindingKind.MOVING, None, "keys are moving to other owners", _ADVICE_TO_WAIT)
 
 
@@ -596,8 +596,7 @@ def _advice_to_regain_quorum(view: View) -> str:
 def _check_votes(view: View) -> Iterator[Finding]:
     """Report an operator's unfinished change of the voters, and each voter that is not voting."""
     change = view.map.voter_change
-    is_change_pending = bool(change.since)  # `since` is 0 if no change is under way.
-    if is_change_pending and not change.is_automatic:
+    if change.is_pending and not change.is_automatic:
         is_adding_voter = bool(change.raft)  # only an addition has a Raft address
         verb = "get" if is_adding_voter else "lose"
         undo_command = "remove" if is_adding_voter else "add"
@@ -945,7 +944,9 @@ def _are_all_tiers_drained(member: Member) -> bool:
 def _check_drains(member: Member) -> Iterator[Finding]:
     """Report the tiers that an operator has drained (taken out of service), or is draining."""
     advice_while_draining = "wait until the other nodes have all their replicas"
-    # If that is all of the member's tiers, report the member once, and only while it is under way.
+
+    # If all tiers are affected, report the member as a whole, and only until its drain has
+    # finished. After that, `_check_member_has_keys` reports it as drained.
     if _are_all_tiers_drained(member):
         if any(record.admin is AdminState.DRAINING for record in member.tiers):
             text = f"{member.id} is DRAINING"
@@ -1036,8 +1037,9 @@ def _check_disk_size(view: View, member: Member) -> Iterator[Finding]:
         return  # `_check_working_tier` already reports the lack of space.
 
     needed_bytes = max(_estimate_needed_bytes(status, other) for other in view.statuses.values())
-    # The disk's usable size: what expensive values take, plus what is free or has only cheap ones.
-    room_bytes = status.count("valuable_bytes") + status.count("spare_bytes")
+    valuable_bytes = status.count("valuable_bytes")  # taken by expensive values
+    spare_bytes = status.count("spare_bytes")  # free, or taken only by cheap values
+    room_bytes = valuable_bytes + spare_bytes
     if needed_bytes > room_bytes:
         ref = TierRef(member.id, Tier.COLD)
         summary = f"{ref} is UP, but too small for its copies"

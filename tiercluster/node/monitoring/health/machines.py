@@ -45,19 +45,18 @@ class Machine:
 def machines(tier_map: TierMap) -> list[Machine]:
     """Group the cluster's current members by machine.
 
-    A node may run several members, its shards: n1.2 is a shard of n1. If the whole cluster is on
-    one host, as with `tiercluster dev`, a single group would say nothing, so each node is a group.
+    If the whole cluster is on one host, as with `tiercluster dev`, a single group would say
+    nothing. Each node then counts as a machine: n1 with its shards n1.2 and n1.3, for example.
     """
-    node_by_member = tier_map.first_shard_ids()
     is_single_host = len({member.host for member in tier_map.present}) == 1
 
     groups: dict[str, list[Member]] = {}
     for member in sorted(tier_map.present, key=_display_order):
-        group_key = node_by_member[member.id] if is_single_host else member.machine
+        group_key = tier_map.node_id_of(member) if is_single_host else member.machine
         groups.setdefault(group_key, []).append(member)
 
     return [
-        Machine(name=_machine_name(members, node_by_member), members=tuple(members))
+        Machine(name=_machine_name(members, tier_map), members=tuple(members))
         for members in groups.values()
     ]
 
@@ -75,28 +74,35 @@ def members_named(tier_map: TierMap, name: str) -> list[Member]:
     A node's name stands for all its shards: "n1" matches n1, n1.2 and so on. Members that were
     removed from the cluster (LEFT) are returned only if no current member matches.
     """
-    node_by_member = tier_map.first_shard_ids()
     matches = [
-        member for member in tier_map.members if name in (member.id, node_by_member[member.id])
+        member
+        for member in tier_map.members
+        if member.id == name or tier_map.node_id_of(member) == name
     ]
     if name and not matches:  # Try it as a host name.
         matches = [member for member in tier_map.members if member.host == name]
 
-    present_matches = [member for member in matches if member.state is not NodeState.LEFT]
-    if present_matches:
-        return sorted(present_matches, key=_display_order)
-
-    # All matches were removed. The node may have had more shards long ago, so return only those
-    # that were removed last. `since_version` is the map version of the removal.
-    last_removal = max((member.since_version for member in matches), default=0)
-    removed_last = [member for member in matches if member.since_version == last_removal]
-    return sorted(removed_last, key=_display_order)
+    current_members = [member for member in matches if member.state is not NodeState.LEFT]
+    if current_members:
+        return sorted(current_members, key=_display_order)
+    return sorted(_most_recently_removed(matches), key=_display_order)
 
 
-def _machine_name(members: list[Member], node_by_member: dict[str, str]) -> str:
+def _most_recently_removed(removed_members: list[Member]) -> list[Member]:
+    """Return the members that the latest removal took out of the cluster.
+
+    For example, n1.3 was retired long ago, and later n1 and n1.2 were removed together. An operator
+    who now says "n1" means only n1 and n1.2.
+    """
+    # For a removed member, `since_version` is the map version of its removal.
+    latest_removal = max((member.since_version for member in removed_members), default=0)
+    return [member for member in removed_members if member.since_version == latest_removal]
+
+
+def _machine_name(members: list[Member], tier_map: TierMap) -> str:
     """Name a machine after its only node, or after its host if it runs several nodes."""
-    nodes = {node_by_member[member.id] for member in members}
-    return nodes.pop() if len(nodes) == 1 else members[0].host
+    node_ids = {tier_map.node_id_of(member) for member in members}
+    return node_ids.pop() if len(node_ids) == 1 else members[0].host
 
 
 def _display_order(member: Member) -> tuple[str, int, str]:
