@@ -16,7 +16,7 @@ def willing(tier_map: TierMap) -> list[Member]:
     members = []
     for member in tier_map.members:
         if tier_map.is_additional_shard(member):
-            continue  # Of a node's shards (n1, n1.2, ...), only the first is promoted.
+            continue  # Of a node's shards (n1, n1.1, ...), only the first is promoted.
 
         is_staying = member.lifecycle in _STAYING
         is_non_voter = not member.raft  # It has no Raft address.

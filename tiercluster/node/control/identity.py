@@ -184,7 +184,7 @@ def is_only_machine(settings: NodeSettings, stored: DataFound) -> bool:
 
 
 def _is_shard_of(node: str, member: Member) -> bool:
-    """Return whether the node runs this member. The node n1 runs n1, n1.2, n1.3 and so on."""
+    """Return whether the node runs this member. The node n1 runs n1, n1.1, n1.2 and so on."""
     return member.id == node or first_member_of(member.id) == node
 
 

@@ -136,7 +136,7 @@ class RoomCheck:
     def _is_weight_changed(self, tier_map: TierMap) -> bool:
         """Return whether this member asks for a different total weight for its machine.
 
-        The shards of a machine (n1, n1.2, ...) divide its weight among them. Adding or retiring a
+        The shards of a machine (n1, n1.1, ...) divide its weight among them. Adding or retiring a
         shard does not change the total.
         """
         me = tier_map.member(self._settings.id)

@@ -190,7 +190,7 @@ def _is_added_to_drained_node(tier_map: TierMap, new_member: Member) -> bool:
 def _find_existing_shards(tier_map: TierMap, new_member: Member) -> list[Member]:
     """Return the shards that a node already has when ``new_member`` is added to it.
 
-    For the new member n1.3, these might be n1 and n1.2. If the new member is itself the node's
+    For the new member n1.2, these would be n1 and n1.1. If the new member is itself the node's
     first or only shard, the list is empty.
     """
     map_after_join = with_member(tier_map, new_member)

@@ -46,7 +46,7 @@ def machines(tier_map: TierMap) -> list[Machine]:
     """Group the cluster's current members by machine.
 
     If the whole cluster is on one host, as with `tiercluster dev`, a single group would say
-    nothing. Each node then counts as a machine: n1 with its shards n1.2 and n1.3, for example.
+    nothing. Each node then counts as a machine: n1 with its shards n1.1 and n1.2, for example.
     """
     is_single_host = len({member.host for member in tier_map.present}) == 1
 
@@ -91,8 +91,8 @@ def members_named(tier_map: TierMap, name: str) -> list[Member]:
 def _most_recently_removed(removed_members: list[Member]) -> list[Member]:
     """Return the members that the latest removal took out of the cluster.
 
-    For example, n1.3 was retired long ago, and later n1 and n1.2 were removed together. An operator
-    who now says "n1" means only n1 and n1.2.
+    For example, n1.2 was retired long ago, and later n1 and n1.1 were removed together. An operator
+    who now says "n1" means only n1 and n1.1.
     """
     # For a removed member, `since_version` is the map version of its removal.
     latest_removal = max((member.since_version for member in removed_members), default=0)
