@@ -19,7 +19,7 @@ from types import CodeType, FunctionType
 from typing import Any, Final
 
 from tiercluster.memoize.code.bytecode import analyze
-from tiercluster.memoize.code.instructions import SUBSCRIPT, instructions_of
+from tiercluster.memoize.code.instructions import SUBSCRIPT, Instruction, instructions_of
 from tiercluster.memoize.code.origins import is_user_code
 from tiercluster.memoize.code.variable_uses import Access, Use
 from tiercluster.memoize.code.writes import Write, checks_before_writing, writes_in
@@ -154,7 +154,8 @@ def refine_role(cls: type, name: str, guess: AttributeRole, value: Any) -> Attri
                 return AttributeRole.STATE
 
         case AttributeRole.CACHED_PROPERTY:
-            # A value from the object's own library, like ``df.plot``, is only a view of the object.
+            # An accessor such as ``df.plot`` has no data of its own. We recognize one by its class,
+            # which comes from the same library as the object.
             is_library_value = not is_user_code(value_type)
             if is_library_value and _has_base_in(cls, package_of(value_type)):
                 return AttributeRole.IRRELEVANT
@@ -226,7 +227,7 @@ def _is_behind_cython_property(cls: type, name: str) -> bool:
 
 def _is_irrelevant(cls: type, name: str) -> bool:
     """Return whether an attribute never affects results, and so need not be hashed at all."""
-    # A library's statistics matter only if a method of the user's subclass reads them.
+    # A library's own statistics matter only if the user has a subclass whose methods read them.
     if is_bookkeeping(cls, name):
         is_used_by_user = any(
             name in analyze(method).possible_attribute_names for method in _user_methods(cls)
@@ -499,14 +500,14 @@ def _classify_assignment(
     if not is_after_check and _assigns_only_empty(method, name):
         return _WriteKind.RESET
 
-    # A value that depends on the method's arguments is new state. A load uses only the object.
+    # A lazy load needs nothing but ``self``. A value made from the method's arguments is new state.
     if _assigns_from_arguments(method, name):
         return _WriteKind.MUTATE
     if is_after_check:
         return _WriteKind.LAZY_LOAD
 
-    # The check may be in another method, as in ``if self.model is None: self._load()``. Only the
-    # user's classes are searched for such checks, so assume the worst for a library's class.
+    # The caller may have checked instead, as in ``if self.model is None: self._load()``. We look
+    # for such callers only in the user's classes. In a library's class, assume a mutation.
     if is_user_class:
         return _WriteKind.UNCHECKED_LOAD
     return _WriteKind.MUTATE
@@ -561,16 +562,21 @@ def _assignment_sources(code: CodeType, name: str) -> list[_Source]:
         if not instruction.matches("STORE_ATTR", name):
             continue
 
-        # The two instructions before STORE_ATTR normally load the value, and then ``x``.
-        value = instructions[index - 2]
-        owner = instructions[index - 1]
-        is_falsy_constant = value.name == "LOAD_CONST" and not value.argument
-        if owner.name == "LOAD_ATTR":  # ``x.y.name = value``, whose value is loaded earlier
-            sources.append(_Source.OTHER)
-        elif is_falsy_constant or value.name == "BUILD_MAP":  # such as None, 0 or ``{}``
-            sources.append(_Source.EMPTY)
-        elif "FAST" in value.name:  # LOAD_FAST and its variants load a local variable
-            sources.append(_Source.LOCAL_VARIABLE)
-        else:
-            sources.append(_Source.OTHER)
+        # ``x.name = value`` normally compiles to: load the value, load ``x``, STORE_ATTR.
+        value_load = instructions[index - 2]
+        owner_load = instructions[index - 1]
+        sources.append(_source_of(value_load, owner_load))
     return sources
+
+
+def _source_of(value_load: Instruction, owner_load: Instruction) -> _Source:
+    """Tell from the two instructions before a STORE_ATTR where the stored value comes from."""
+    if owner_load.name == "LOAD_ATTR":
+        return _Source.OTHER  # in ``x.y.name = value``, both instructions belong to ``x.y``
+
+    is_falsy_constant = value_load.name == "LOAD_CONST" and not value_load.argument
+    if is_falsy_constant or value_load.name == "BUILD_MAP":  # such as None or ``{}``
+        return _Source.EMPTY
+    if "FAST" in value_load.name:  # LOAD_FAST and its variants load a local variable
+        return _Source.LOCAL_VARIABLE
+    return _Source.OTHER

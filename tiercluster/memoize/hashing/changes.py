@@ -157,8 +157,8 @@ def remember_fills(before: Fingerprint, after: Fingerprint) -> None:
         if _varies_between_calls(entry_id, entry):
             continue  # it is not a real cache, so it must stay in keys
 
-        # Lazy loading may have overwritten an initial value, such as ``_is_loaded = False``. To
-        # stay the same, later keys must use the hash of that initial value.
+        # Lazy loading may have overwritten an initial value, such as ``_is_loaded = False``. The
+        # first call's key had the hash of that initial value, so later keys must have it too.
         initial_digest = None
         if entry.role is AttributeRole.LAZY_VALUE and entry_id in before.cache_entries:
             initial_digest = before.cache_entries[entry_id].digest

@@ -194,13 +194,13 @@ class Settings:
         description: list[Any] = [cls.__name__]
         for name, role in _roles_of_possible_settings(cls, tuple(attrs)).items():
             value = attrs[name]
-            # Upgrading the library must not change the key. So skip its version, and the options
-            # that are None, as new ones usually are.
+            # Upgrading the library must not change the key. So skip the library's version. Also
+            # skip options that are None, since that is the usual default of a newly added option.
             if value is None or value is self._library_version:
                 continue
 
             if not self._is_setting(cls, name, role, value):
-                self._collect_external_objects(value, role)
+                self._collect_external_objects(value, role)  # it may still hold a mock or a hook
                 continue
 
             setting = self._describe_attribute(name, value)
@@ -216,55 +216,62 @@ class Settings:
             )
 
     def _is_setting(self, owner: type, name: str, role: AttributeRole, value: Any) -> bool:
-        """Return whether an attribute in an API client is a setting, rather than internal state.
+        """Guess whether an attribute in an API client is a setting, which belongs in a cache key.
+
+        A base URL or a hook is a setting. A connection pool or a cache of responses is not.
 
         Args:
             owner: The class that has the attribute.
             name: The attribute's name.
-            role: Whether that class uses the attribute as ordinary state, or as some kind of cache.
+            role: `STATE` for an ordinary attribute, and another role if it looks like a cache.
             value: The attribute's value.
         """
-        cls: type = type(value)
-        is_state = role is AttributeRole.STATE
+        value_class: type = type(value)
+        looks_like_cache = role is not AttributeRole.STATE
         is_public = not name.startswith("_")
 
-        if cls in PRIMITIVES:  # such as ``base_url`` or ``_api_version``
-            # A public option such as ``use_cache`` is taken for a cache only because of its name.
-            is_mistaken_for_cache = role is AttributeRole.MEMO and is_public
-            return is_state or is_mistaken_for_cache
-        if is_state and is_public:
+        # 1. An ordinary public attribute is always a setting.
+        if is_public and not looks_like_cache:
             return True
 
-        # What remains is private or a cache. The library's own data is a setting only sometimes.
-        is_container = issubclass(cls, list | set | dict)
-        if is_container or _is_part_of_client(value, self._client_class):
-            return is_state and self._is_private_setting(owner, name, value)
+        # 2. A string or number, such as ``_api_version``, is a setting unless it is a cache.
+        if value_class in PRIMITIVES:
+            if is_public and role is AttributeRole.MEMO:
+                return True  # an option such as ``use_cache``, which only has a cache-like name
+            return not looks_like_cache
 
-        # Any other object, such as the user's hook, may affect results. The exception is the enum
-        # in which an HTTP library keeps "open" or "closed".
-        is_connection_status = issubclass(cls, Enum) and _is_from_http_library(cls)
+        # 3. A container, or a helper object from the client's library, needs a closer look.
+        is_container = issubclass(value_class, list | set | dict)
+        if is_container or _is_part_of_client(value, self._client_class):
+            return not looks_like_cache and self._is_private_setting(owner, name, value)
+
+        # 4. Any other object, such as the user's hook, may affect results. But an HTTP library's
+        #    own enum only says whether the connection is open or closed.
+        is_connection_status = issubclass(value_class, Enum) and _is_from_http_library(value_class)
         return not is_connection_status
 
     def _is_private_setting(self, owner: type, name: str, value: Any) -> bool:
         """Guess whether a private attribute of the class ``owner`` holds settings.
 
         The ``value`` is a container or an object from the client's library. A dict of default
-        headers holds settings, for example, but a serializer or a lookup table does not.
+        headers holds settings, for example, but a serializer or a lookup table does not. We take a
+        class that defines ``__eq__`` for a configuration class, since helpers rarely define it.
         """
-        # Configuration classes usually define ``__eq__``, whereas helpers like serializers do not.
+        # Clients, HTTP libraries and configuration classes keep settings in private attributes.
         owner_is_config = not is_compared_by_identity(owner)
         if may_be_client(owner) or _is_from_http_library(owner) or owner_is_config:
             return True
 
-        # The owner is only a helper, so the value itself must look like a setting.
-        cls: type = type(value)
-        if cls is dict:
+        # Any other owner is a helper, such as a serializer. The value must then look like a
+        # setting: a small dict of options, a nested client, credentials or a configuration object.
+        value_class: type = type(value)
+        if value_class is dict:
             is_small = len(value) <= MAX_OPTIONS  # a larger dict is probably a lookup table
             return is_small and PRIMITIVES.issuperset(map(type, value.values()))
-        if may_be_client(cls) or secrets.may_hold_secret(name):
+        if may_be_client(value_class) or secrets.may_hold_secret(name):
             return True
 
-        value_is_config = not is_compared_by_identity(cls)
+        value_is_config = not is_compared_by_identity(value_class)
         return value_is_config and _is_part_of_client(value, self._client_class)
 
     def _describe_attribute(self, name: str, value: Any) -> Any:
@@ -275,14 +282,7 @@ class Settings:
             return "provider"
 
         if name.endswith("mounts") and type(value) is dict:
-            # In httpx, ``mounts`` maps URL patterns to transports. Each proxy variable in the
-            # environment adds None, or a transport with a ``_pool``. Proxies do not affect the
-            # server's answers, so drop those entries.
-            value = {
-                url: transport
-                for url, transport in value.items()
-                if transport and not hasattr(transport, "_pool")
-            }
+            return self._describe_value(_mounts_without_proxies(value))
         return self._describe_value(value)
 
     def _describe_value(self, value: Any) -> Any:
@@ -298,6 +298,7 @@ class Settings:
         if derives_from(cls, "http.cookiejar:CookieJar"):
             cookies = _cookies_to_hash(value, self._function)
             return ["cookies", *sorted(cookies.items())]
+        # An HTTP library may keep a value such as a parsed URL in a named tuple.
         if cls in (list, tuple) or (issubclass(cls, tuple) and _is_from_http_library(cls)):
             return ["items", *map(self._describe_value, value)]
         if _is_plain_mapping(cls):
@@ -354,6 +355,19 @@ def _role_of_library_attribute(cls: type, name: str) -> AttributeRole:
     return role
 
 
+def _mounts_without_proxies(mounts: dict[Any, Any]) -> dict[Any, Any]:
+    """Return an httpx client's table of transports by URL pattern, without the entries for proxies.
+
+    Each proxy variable in the environment adds an entry: None, or a transport with a ``_pool``.
+    Proxies do not affect the server's answers, so they must not affect the key.
+    """
+    return {
+        url_pattern: transport
+        for url_pattern, transport in mounts.items()
+        if transport and not hasattr(transport, "_pool")
+    }
+
+
 def _is_software_header(header: object, value: object) -> bool:
     """Return whether a header only tells which Python, libraries and codecs are installed."""
     is_text = type(header) is str and type(value) is str
@@ -379,7 +393,7 @@ def _find_user_and_native_objects(value: Any, client_class: type, max_depth: int
         return []
 
     children = _children_to_search(value, client_class)
-    if children is None:
+    if children is None:  # neither a container nor a part of the client, so the search ends here
         return [value] if _is_user_mock_or_native(value) else []
 
     if max_depth <= 0:

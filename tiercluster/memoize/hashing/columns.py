@@ -125,7 +125,8 @@ def group_by_type(items: Column) -> tuple[bytes, list[Column]]:
 
     groups = []
     for number in number_by_type.values():
-        # Translating with this table turns the group's number into 1, and all others into 0.
+        # Hot path: this computes ``[n == number for n in group_numbers]`` in C. The table maps the
+        # byte ``number`` to 1, and each other byte to 0.
         table = bytearray(256)
         table[number] = 1
         is_in_group = group_numbers.translate(table)
@@ -181,6 +182,8 @@ def _split_containers(cls: type, containers: Column, max_length: int) -> list[Co
         return [lengths_column, items, _flatten(map(dict.values, containers))]
     if cls in (list, tuple):
         return [lengths_column, items]
+
+    # What remains are sets. Their order differs among processes, so each must be sorted.
     if are_sortable(items):
         return [lengths_column, _flatten(map(sorted, containers))]
     return None
@@ -251,8 +254,8 @@ def containers_in_plain_rows(rows: Column) -> Column | None:
         else:
             lists_and_dicts += containers
 
-        # The garbage collector lists the items of all these containers in one quick call. It omits
-        # only dict keys that are strings, which need no search.
+        # The next level consists of the items of these containers. `gc.get_referents` lists them
+        # all in one quick call. It omits only dict keys that are strings, which need no search.
         level = gc.get_referents(*containers)
     return None
 

@@ -54,9 +54,10 @@ def declare(value: object, constant: Constant) -> None:
     value_id = id(value)
     with fork_lock():
         try:
-            # Remove the entry when the value is garbage-collected. The callback is passed the dead
-            # reference, which `pop` takes as its default, so a missing entry raises no error.
-            constant.watcher = ref(value, partial(DECLARED_CONSTANTS.pop, value_id))
+            # When the value is garbage-collected, Python calls ``pop(value_id, dead_reference)``.
+            # The second argument acts as the default, so a missing entry raises no error.
+            remove_entry = partial(DECLARED_CONSTANTS.pop, value_id)
+            constant.watcher = ref(value, remove_entry)
         except TypeError:  # the type does not support weak references
             _kept_alive[value_id] = value  # so that no other object can get its id
         DECLARED_CONSTANTS[value_id] = constant

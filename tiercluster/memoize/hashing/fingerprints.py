@@ -230,8 +230,8 @@ class _Graph:
         # The internal caches of objects, such as cached properties, are hashed after the walk.
         self.deferred_cache_entries: list[_DeferredEntry] = []
 
-        # Where each object with such a cache first occurs, and where it occurs again. A position is
-        # a value of ``object_count``.
+        # Where each object with an internal cache first occurs, and where it occurs again. A
+        # position is the value that ``object_count`` had at that point of the walk.
         self.first_positions_by_id: dict[int, int] = {}
         self.repeats_of_objects_with_caches: list[tuple[int, int]] = []  # (repeat, first position)
 
@@ -254,15 +254,20 @@ class _Graph:
         return reference
 
     def record_if_has_caches(self, value_id: int, first_position: int) -> None:
-        """Remember where an object has occurred, if it or a part of it has an internal cache.
-
-        Descriptions omit caches such as cached properties. If ``a`` and ``b`` differ only in those,
-        then ``[a, a]`` and ``[a, b]`` get the same description. The positions tell them apart.
-        """
+        """Remember where an object first occurs, if it or a part of it has an internal cache."""
         # The caches are listed in the order of the walk, and the object has just been described.
         latest_cache = self.deferred_cache_entries[-1]
         if latest_cache.object_index > first_position:
             self.first_positions_by_id[value_id] = first_position
+
+    def record_repeat_with_caches(self, value_id: int) -> None:
+        """Record that an object with an internal cache, such as a cached property, occurs again.
+
+        Descriptions omit such caches. If ``a`` and ``b`` differ only in a cached property, then
+        ``[a, a]`` and ``[a, b]`` get the same description. This record tells the two lists apart.
+        """
+        first_position = self.first_positions_by_id[value_id]
+        self.repeats_of_objects_with_caches.append((self.object_count, first_position))
 
 
 class _SharingTracker:
@@ -284,16 +289,18 @@ class _SharingTracker:
         start = len(self._occurrences)
         self._occurrences += mutable_objects
 
-        # Hot path: there may be millions of objects, so these loops run in C. For each object,
-        # `setdefault` stores its index if the object is new, and returns its first index.
+        # Hot path: there may be millions of objects, so `map` runs the loops in C. This one means
+        # ``[setdefault(id(obj), index) for index, obj in enumerate(mutable_objects, start)]``.
         ids = map(id, mutable_objects)
         first_indexes = list(map(self._first_index_by_id.setdefault, ids, count(start)))
         all_are_distinct = len(self._first_index_by_id) == len(self._occurrences)
         if all_are_distinct:
             return []
 
+        # An occurrence is a repeat if its own index differs from the object's first index.
         is_repeat = map(ne, first_indexes, count(start))
-        return list(compress(enumerate(first_indexes, start), is_repeat))
+        index_pairs = enumerate(first_indexes, start)
+        return list(compress(index_pairs, is_repeat))
 
 
 class Hasher:
@@ -326,7 +333,8 @@ class Hasher:
     _graph: _Graph
     _is_for_arguments = False
     _sharing: _SharingTracker | None = None
-    _enclosing_graphs: Sequence[_Graph] = ()  # of the values whose caches hold this value
+    # A hasher for a cached property, such as ``order.total``, has the walk through ``order`` here.
+    _cache_owner_graphs: Sequence[_Graph] = ()
 
     def __init__(self, labels: Labels, hash_by: HashBy, checkout: str = "") -> None:
         self._labels = labels
@@ -335,8 +343,8 @@ class Hasher:
         self.definitions: dict[Symbol, Any] = {}
         self.paths: list[str] = []
         self.secrets: dict[str, str] = {}
-        # References to the numbered objects of earlier values, by id, and those objects.
-        self._earlier_references: dict[int, list[Any]] = {}
+        # The numbered objects in values that were hashed earlier, and their descriptions by id.
+        self._earlier_descriptions: dict[int, list[Any]] = {}
         self._earlier_objects: list[Any] = []
         self._connections: dict[int, _Connection] = {}  # by id
 
@@ -423,7 +431,7 @@ class Hasher:
         """
         self._earlier_objects += objects  # so that no other object can get one of their ids
         for value in objects:
-            self._earlier_references[id(value)] = ["earlier", len(self._earlier_references)]
+            self._earlier_descriptions[id(value)] = ["earlier", len(self._earlier_descriptions)]
 
     # --- the walk -------------------------------------------------------------------------------
 
@@ -460,8 +468,8 @@ class Hasher:
 
         try:
             while graph.queue:
-                # Restore the context, which says what kind of object this one was found in.
-                queued_object, self._context = graph.queue.popleft()
+                queued_object, context_when_queued = graph.queue.popleft()
+                self._context = context_when_queued  # such as "inside a library's object"
                 graph.taken_from_queue = queued_object  # so that it is not queued again
 
                 # The contents of a connection, such as one to a database, are not hashed.
@@ -508,9 +516,9 @@ class Hasher:
         value_id = id(value)
 
         # The object may have occurred before: in this value, or in another one of the same call.
-        has_hashed_other_values = self._earlier_references or self._enclosing_graphs
+        has_hashed_other_values = self._earlier_descriptions or self._cache_owner_graphs
         if value_id in graph.descriptions or has_hashed_other_values:
-            previous = self._find_previous_description(value_id)
+            previous = self._reuse_description(value_id)
             if previous is not None:
                 return previous
 
@@ -519,7 +527,7 @@ class Hasher:
         if contains_itself or max_depth <= 0:
             return graph.enqueue(value, self._context)
 
-        position = graph.object_count
+        position_in_walk = graph.object_count
         graph.in_progress.add(value_id)
         try:
             contents = self._describe_or_skip(value, max_depth)
@@ -527,33 +535,35 @@ class Hasher:
             graph.in_progress.discard(value_id)
 
         if graph.deferred_cache_entries:  # rare: we have come across a cached property or the like
-            graph.record_if_has_caches(value_id, position)
+            graph.record_if_has_caches(value_id, position_in_walk)
 
-        # Save the hash for reuse, unless a nested call has given the object a serial number.
-        if value_id not in graph.descriptions:
+        # If the object was queued in the meantime, its serial number remains its description.
+        has_serial_number = value_id in graph.descriptions
+        if not has_serial_number:
             graph.descriptions[value_id] = ["value", digest_of(contents)]
             graph.kept_alive.append(value)  # so that no other object can get its id
         return graph.descriptions[value_id]
 
-    def _find_previous_description(self, value_id: int) -> list[Any] | None:
-        """Return the description of an object that was visited before, or None for a new object."""
+    def _reuse_description(self, value_id: int) -> list[Any] | None:
+        """Return the description of the object with this `id`, or None if it has not been seen."""
         graph = self._graph
+        is_repeat_with_caches = value_id in graph.first_positions_by_id
+        if is_repeat_with_caches:
+            graph.record_repeat_with_caches(value_id)
 
-        # If ``a`` and ``b`` differ only in a cached property, they have the same description. So
-        # record that this is ``a`` again, or else ``[a, a]`` and ``[a, b]`` would share a hash.
-        if value_id in graph.first_positions_by_id:
-            first_position = graph.first_positions_by_id[value_id]
-            graph.repeats_of_objects_with_caches.append((graph.object_count, first_position))
-
-        if value_id in graph.descriptions:  # it occurred earlier in this value
+        # 1. The object has occurred earlier in the same value, as in ``[a, a]``.
+        if value_id in graph.descriptions:
             return graph.descriptions[value_id]
-        if value_id in self._earlier_references:  # it occurred in an earlier argument
-            return self._earlier_references[value_id]
 
-        # The value of ``order.total`` is hashed apart from ``order``, but may refer back to it.
-        for depth, enclosing in enumerate(self._enclosing_graphs):
-            if value_id in enclosing.descriptions:
-                return ["enclosing", depth, enclosing.descriptions[value_id]]
+        # 2. It has occurred in an earlier argument, as in ``f(a, a)``.
+        if value_id in self._earlier_descriptions:
+            return self._earlier_descriptions[value_id]
+
+        # 3. We are hashing a cached property, such as ``order.invoice``, in a walk of its own. The
+        #    invoice may refer back to ``order``, which the outer walk has already described.
+        for levels_up, owner_graph in enumerate(self._cache_owner_graphs):
+            if value_id in owner_graph.descriptions:
+                return ["enclosing", levels_up, owner_graph.descriptions[value_id]]
         return None
 
     def _describe_or_skip(self, value: Any, max_depth: int) -> Any:
@@ -804,27 +814,30 @@ class Hasher:
     def _hash_batch(self, rows: Column, max_depth: int) -> bytes:
         """Hash one batch of the items of a long collection, reusing an earlier hash if possible.
 
-        For JSON-like rows, serializing is much quicker than hashing. So we serialize them, and look
-        those bytes up among the batches that were hashed before.
+        JSON-like rows are much quicker to serialize than to describe. So their serialized bytes
+        serve as the key of a lookup among the hashes of earlier batches.
         """
-        containers = self._containers_if_memoizable(rows, max_depth)
-        may_reuse_hash = containers is not None and self._accept_plain_rows(rows, containers)
-        if not may_reuse_hash:
+        lists_and_dicts = self._containers_if_hash_is_reusable(rows, max_depth)
+        if lists_and_dicts is None or not self._accept_plain_rows(rows, lists_and_dicts):
             return self._compute_batch_hash(rows, max_depth)
 
         # Use a fresh hasher, so that the hash does not depend on the objects seen before the rows.
         fresh_hasher = self._create_child(hash_by={})
         fresh_hasher._graph = _Graph()
-        return remembered(
-            lambda: [b"rows", columns.serialize_quickly(rows)],
-            lambda: fresh_hasher._compute_batch_hash(rows, max_depth),
-        )
+
+        def lookup_key() -> list[bytes]:
+            return [b"rows", columns.serialize_quickly(rows)]
+
+        def hash_if_not_found() -> bytes:
+            return fresh_hasher._compute_batch_hash(rows, max_depth)
+
+        return remembered(lookup_key, hash_if_not_found)
 
     def _compute_batch_hash(self, rows: Column, max_depth: int) -> bytes:
         nesting = Nesting(max_length=columns.MAX_COLUMN_LENGTH_PER_ROW * len(rows))
         return digest_of(self._describe_column(rows, max_depth, nesting))
 
-    def _containers_if_memoizable(self, rows: Column, max_depth: int) -> Column | None:
+    def _containers_if_hash_is_reusable(self, rows: Column, max_depth: int) -> Column | None:
         """Return the lists and dicts in JSON-like rows, or None if their hash is not to be kept."""
         is_full_batch = len(rows) == columns.BATCH_ROWS
         if not is_full_batch or type(rows[0]) in PRIMITIVES:
@@ -968,25 +981,28 @@ class Hasher:
         try:
             self._describe_class(cls)  # raises if the class cannot be identified
             attribute_dicts, other_contents = states_of_records(records)
-        except Exception:  # noqa: BLE001 - one by one, the other records can still be hashed
+        except Exception:  # noqa: BLE001 - hashing one by one reports or skips the faulty record
             return None
 
         attribute_columns = columns.split_into_columns(attribute_dicts, max_length)
         if attribute_columns is None:
             return None
 
-        # Caches, such as cached properties, must be hashed apart from the other attributes.
+        # A cached property or the like must be hashed apart from the other attributes, which only
+        # works one by one.
         _lengths, names, _values = attribute_columns
         distinct_names = tuple(dict.fromkeys(names))
-        if cache_roles(cls, distinct_names):
+        has_cache_attributes = cache_roles(cls, distinct_names)
+        if has_cache_attributes:
             return None
 
         # Without ``__eq__``, code can tell an object from an equal copy. So each object gets a
         # serial number, by which it is recognized if it occurs again.
         if is_compared_by_identity(cls):
-            all_have_attributes = all(attribute_dicts)  # an empty object may be a sentinel
-            if not (all_have_attributes and self._are_all_new(records)):
-                return None
+            if not all(attribute_dicts):
+                return None  # an object without attributes may be a sentinel, like ``object()``
+            if not self._are_all_new(records):
+                return None  # a repeated object must keep its first serial number
             self._assign_numbers(records)
         return [*attribute_columns, other_contents]
 
@@ -998,8 +1014,8 @@ class Hasher:
         if has_duplicates:
             return False
 
-        visited_tables = [graph.descriptions, self._earlier_references]
-        visited_tables += [enclosing.descriptions for enclosing in self._enclosing_graphs]
+        visited_tables = [graph.descriptions, self._earlier_descriptions]
+        visited_tables += [owner_graph.descriptions for owner_graph in self._cache_owner_graphs]
         return not any(visited.keys() & ids for visited in visited_tables)
 
     def _assign_numbers(self, records: Column) -> None:
@@ -1091,8 +1107,8 @@ class Hasher:
         """
         # Use a fresh hasher, so that this entry's hash does not depend on the other entries.
         child = self._create_child(self._hash_by)
-        enclosing_graphs = [self._graph, *self._enclosing_graphs]
-        key_digest, fingerprint = child._hash_cache_entry(deferred, enclosing_graphs)
+        cache_owner_graphs = [self._graph, *self._cache_owner_graphs]
+        key_digest, fingerprint = child._hash_cache_entry(deferred, cache_owner_graphs)
 
         # Identify the entry by the value that contains it, and by its place in that value.
         entry_id = digest_of(
@@ -1102,14 +1118,16 @@ class Hasher:
         caches.all_entries[entry_id] = entry
         caches.all_entries.update(fingerprint.cache_entries)  # it may have caches of its own
 
+        # If a cached function has filled the entry, the key must be as it was before that call.
         filled_by_function = find_fill(entry_id, entry)
         if filled_by_function is not None:
-            # Keep the key as it was. If the function has overwritten an initial value, such as
-            # ``_is_loaded = False``, that takes the hash of the initial value.
-            if filled_by_function.replaced_digest:
-                caches.entries_in_key.append([entry_id, filled_by_function.replaced_digest])
+            # The attribute may have had an initial value, such as ``_is_loaded = False``.
+            initial_digest = filled_by_function.replaced_digest
+            if initial_digest:
+                caches.entries_in_key.append([entry_id, initial_digest])
             return
 
+        # Otherwise the program has filled the entry, so its value belongs in the key.
         caches.entries_in_key.append([entry_id, fingerprint.digest])
         caches.first_error = caches.first_error or fingerprint.hashing_error
         self._merge_child(child)  # take over the code and files that the value refers to
@@ -1145,7 +1163,7 @@ class Hasher:
         return self._sharing.add(self._graph.mutable_objects)
 
     def _hash_cache_entry(
-        self, entry: _DeferredEntry, enclosing_graphs: Sequence[_Graph]
+        self, entry: _DeferredEntry, cache_owner_graphs: Sequence[_Graph]
     ) -> tuple[bytes, Fingerprint]:
         """Hash one entry of an object's internal cache, and return the hashes of its key and value.
 
@@ -1154,9 +1172,9 @@ class Hasher:
 
         Args:
             entry: A cached property, or an item of a dict of earlier results.
-            enclosing_graphs: The objects described so far, to which the entry may refer back.
+            cache_owner_graphs: The objects described so far, to which the entry may refer back.
         """
-        self._enclosing_graphs = enclosing_graphs
+        self._cache_owner_graphs = cache_owner_graphs
         self._context = entry.context
 
         key_digest = b""
@@ -1184,9 +1202,11 @@ class Hasher:
         if is_numpy_array and value.dtype.kind == "O" and not value.dtype.metadata:
             return self._describe_object_array(value)
 
+        # The type's serializer splits a value into components. Some serializers have a separate
+        # function for cache keys.
         cls: type = type(value)
-        serializer = library_shape(cls)  # knows how to split this type into its components
-        split = serializer.key or serializer.components  # some types have a special form for keys
+        serializer = library_shape(cls)
+        split = serializer.key or serializer.components
         try:
             components = list(split(value))
         except TypeError:  # for example, a data frame with a custom attribute
@@ -1400,7 +1420,8 @@ class Hasher:
         if parts is not None:
             return ["object", self._describe_class(cls), *self._describe_items(parts, max_depth)]
 
-        description = self._describe_special_instance(value, max_depth)
+        # Most objects are described by their attributes, but locks, API clients etc. are not.
+        description = self._describe_without_state(value, max_depth)
         return description or self._describe_class_and_state(value, max_depth)
 
     def _describe_path(self, path: PurePath, max_depth: int) -> list[Any]:
@@ -1408,7 +1429,8 @@ class Hasher:
         text = str(path)
         if isinstance(path, Path):  # unlike a `PurePath`, it can be opened
             text = slashed(text)
-            # A `DataPath` has its files hashed even if it is a directory, as for a data set.
+            # A directory in a library's object, such as a data set, must have all its files hashed.
+            # The type `DataPath` marks it for that.
             is_held_by_library = self._context.owned_by is OwnedBy.LIBRARY
             self.paths.append(DataPath(text) if is_held_by_library else text)
             text = portable_path(text, self._checkout)  # without the project's or home directory
@@ -1424,33 +1446,39 @@ class Hasher:
 
         return ["path", class_description, text, self.describe(extra_attributes, max_depth)]
 
-    def _describe_special_instance(self, value: Any, max_depth: int) -> list[Any] | None:
-        """Describe an object whose attributes are not to be hashed as usual; None for any other.
+    def _describe_without_state(self, value: Any, max_depth: int) -> list[Any] | None:
+        """Describe an object by a placeholder, a name, a serial number or its API settings.
+
+        Return None if none of these applies. The caller then describes the object's attributes.
 
         Raises:
-            TypeError: The object is a connection that has already failed to hash.
+            TypeError: The object is a connection, such as one to a database.
         """
         cls: type = type(value)
-        if id(value) in self._connections:
+
+        # Hashing a part of this object, such as its socket, has failed before. Fail the same way.
+        is_known_connection = id(value) in self._connections
+        if is_known_connection:
             raise self._connections[id(value)].error
 
-        # A logger or a lock does not affect results.
+        # A logger or a lock does not affect results, so a fixed placeholder will do.
         if only_logs_or_schedules(cls) and self._may_ignore_logger_or_lock(cls):
             return ["inert"]
 
         # A library's object may refer to a global such as ``polars.col``, whose name is enough.
         is_inside_library_object = self._context.owned_by is not OwnedBy.USER
-        singleton_name = self._singleton_name(value) if is_inside_library_object else None
-        if singleton_name:
-            return ["imported", singleton_name]
+        if is_inside_library_object:
+            global_name = self._singleton_name(value)
+            if global_name:
+                return ["imported", global_name]
 
-        # Without ``__eq__``, code can tell an object from an equal copy. So the object gets a
-        # serial number, and is queued. It comes back here on its turn, to have its state hashed.
-        is_back_from_queue = value is self._graph.taken_from_queue
-        if is_compared_by_identity(cls) and not is_back_from_queue:
+        # An object without ``__eq__`` differs from any copy of it, so it is represented by a serial
+        # number. Its attributes are hashed later, when `_walk` takes it from the queue.
+        is_taken_from_queue = value is self._graph.taken_from_queue
+        if is_compared_by_identity(cls) and not is_taken_from_queue:
             return self._graph.enqueue(value, self._context)
 
-        # An HTTP API client is hashed by its settings alone.
+        # An HTTP API client is hashed by settings such as its URL, and not by its connections.
         if may_be_client(cls) and holds_headers(value):
             return self._describe_api_client(value, max_depth)
         return None
@@ -1467,13 +1495,13 @@ class Hasher:
         state = self._read_state(value)
         contents = self._describe_state(value, state, self._context_inside(value), max_depth)
 
-        # An instance of ``Box[int]`` keeps that type in its ``__dict__``.
+        # An instance of a generic class, as from ``Box[int]()``, keeps that type in its dict.
         type_hint = vars(value).get(ALIAS) if has_instance_dict(cls) else None
         if type_hint:
             type_hint = self.describe(type_structure(type_hint), max_depth)
 
-        # A library's ``__reduce__`` names the object's constructor, so the state already identifies
-        # the class. Otherwise `_describe_class` must identify it, and raises if it cannot.
+        # `_describe_class` refuses a class that cannot be looked up by its name. That check is not
+        # needed if the state comes from a library's ``__reduce__``, which names the constructor.
         is_state_from_library_pickle = not state.is_read_directly and not is_user_code(cls)
         if is_state_from_library_pickle:
             class_description = self.describe_any_class(cls)
@@ -1528,14 +1556,21 @@ class Hasher:
         if issubclass(type(value), io.BytesIO | io.StringIO):
             return self._read_stream_state(value)
 
-        state = model_state(value) or state_of(value)
-        is_empty = state.is_read_directly and not state.attrs
-        if is_empty and is_sentinel_class(type(value)) and not is_named_sentinel(value):
-            identity = self._sentinel_state(value)
-            if type(value) is SENTINEL:  # unlike ``object()``, it has a name that code can read
-                return identity._replace(extras=(*identity.extras, *state.extras))
-            return identity
-        return state
+        state = model_state(value) or state_of(value)  # ML models and the like have special rules
+
+        # A sentinel, such as ``MISSING = object()``, has no attributes that could identify it.
+        has_no_attributes = state.is_read_directly and not state.attrs
+        is_anonymous_sentinel = (
+            has_no_attributes and is_sentinel_class(type(value)) and not is_named_sentinel(value)
+        )
+        if not is_anonymous_sentinel:
+            return state
+
+        sentinel_state = self._sentinel_state(value)
+        if type(value) is SENTINEL:
+            # Code can read the name of a built-in ``sentinel("NAME")``, so hash that name as well.
+            return sentinel_state._replace(extras=(*sentinel_state.extras, *state.extras))
+        return sentinel_state
 
     def _read_stream_state(self, stream: Any) -> State:
         """Return the state of a `BytesIO` or `StringIO`, and record its position separately."""
@@ -1742,7 +1777,8 @@ def _identifying_parts(value: Any) -> tuple[Any, ...] | None:
         case StandsFor():  # a tiercluster client or cached function, which names a substitute
             return (value._stands_for(),)
         case Enum():
-            # The name is not enough for combined flags, or for a member made by ``_missing_``.
+            # An ordinary member is identified by its name. A flag such as ``READ | WRITE``, or a
+            # member that the enum's ``_missing_`` hook has created, needs its value as well.
             is_declared_member = type(value).__members__.get(value._name_) is value
             if is_declared_member and not isinstance(value, Flag):
                 return (value._name_, None)

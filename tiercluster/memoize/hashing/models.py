@@ -408,7 +408,8 @@ def _scanned_sources(plan: bytes) -> list[str]:
     """
     sources = [_scanned_path(match) for match in _SCANNED_PATH.finditer(plan)]
 
-    # The plan is MessagePack, in which a byte such as \xa4 starts a string of that length (4).
+    # Count all "Scan" nodes, and those of the form {"sources": {"Paths": ...}}. The plan is in
+    # MessagePack, where \xa4 starts a string of 4 bytes, and \x81 starts a map with one entry.
     scan_count = plan.count(b"\xa4Scan")
     file_scan_count = plan.count(b"\xa7sources\x81\xa5Paths")
 
@@ -477,8 +478,8 @@ def _remember_unloaded(image: Any, attrs: dict[str, Any]) -> _UnloadedImage:
     if id(image) not in _unloaded_images:
         weakref.finalize(image, _unloaded_images.pop, id(image), None)
 
-    # Loading changes some attributes in place, so copy them. Attributes that hold the same object
-    # must hold the same copy, since the hash depends on that.
+    # Loading changes some attributes in place, so copy them. If two attributes hold one object,
+    # they must share one copy, because the hash tells a shared object from two equal ones.
     copies_by_id = {id(value): copy(value) for value in attrs.values()}
     snapshot = _UnloadedImage(
         attrs={name: copies_by_id[id(value)] for name, value in attrs.items()},

@@ -180,7 +180,8 @@ def masked_attributes(attrs: dict[str, Any], left_out: dict[str, str]) -> dict[s
             result[name] = mask(value)
             continue
 
-        # Copy a dict only if necessary, because the hash must show if one dict occurs twice.
+        # Keep the original dict unless it holds a credential. The hash records whether the same
+        # dict occurs twice in a value, which a copy would hide.
         holds_credential = any(mask(item) is not item for item in value.values())
         if holds_credential:
             result[name] = {header: mask(item) for header, item in value.items()}

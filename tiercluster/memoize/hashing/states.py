@@ -95,9 +95,10 @@ def state_of(value: Any) -> State:
         return State(attrs, extras=(contents,), is_read_directly=True)
     if hasattr(base, "__next__"):
         raise TypeError(f"a {cls.__qualname__} cannot be read without consuming it")
-    if cls is SENTINEL:
+    if cls is SENTINEL:  # a built-in ``sentinel("NAME")``
         return State({}, (value.__module__, value.__name__, repr(value)), is_read_directly=True)
 
+    # The user's immutable class, such as a SymPy expression, is built from arguments of `__new__`.
     if base is object and is_user_code(cls) and _is_immutable_class(cls):
         return _state_of_immutable(value)
 
@@ -216,7 +217,8 @@ def is_record(cls: type) -> bool:
     if builtin_base is object and not is_user_code(cls):
         return False  # an ordinary class from a library may hold anything
 
-    # A base class from any other package may give the object more than plain data.
+    # Base classes such as `ABC` and `Generic` are harmless. One from a third-party library may give
+    # the object more than plain data.
     base_packages = {package_of(base) for base in cls.__mro__ if not is_user_code(base)}
     return base_packages <= _RECORD_PACKAGES
 
@@ -358,10 +360,13 @@ def _state_from_pickle_protocol(value: Any) -> State:
     reduced = _reduce(library_class, value)  # what ``__reduce__`` returns: a name or a tuple
     if isinstance(reduced, str):  # pickle would store only the name of a global
         return _state_of_global(value, name=reduced)
-    reduction = _Reduction(*reduced[: len(_Reduction._fields)])  # further items are not state
 
+    # The tuple may have a sixth item: a function that restores the state, which we do not need.
+    reduction = _Reduction(*reduced[: len(_Reduction._fields)])
+
+    # Some classes pickle their data themselves, and return the bytes. Those bytes differ among
+    # processes, so hash the attributes instead, provided that they are the object's whole state.
     if _has_no_native_data(base) and _holds_nested_pickle(reduction):
-        # The bytes of a pickle differ among processes, so use the object's attributes instead.
         return State(_attributes(value), is_read_directly=True)
 
     # An object that pickles only its constructor's arguments may hide an open file or socket.
@@ -458,12 +463,13 @@ def _reduce(library_class: Any, value: Any) -> Any:
     if registered_reducer:
         return registered_reducer(value)
 
+    # Pickle prefers ``__reduce_ex__`` to ``__reduce__``. But ``__reduce_ex__`` often just calls
+    # ``self.__reduce__()``, which would run the override in the user's subclass.
     defines_reduce = _overrides(library_class, "__reduce__")
     is_subclass_instance = type(value) is not library_class
+    must_avoid_reduce_ex = defines_reduce and is_subclass_instance
 
-    # ``__reduce_ex__`` often calls ``self.__reduce__()``, which the subclass may have overridden.
-    may_run_subclass_method = defines_reduce and is_subclass_instance
-    if not may_run_subclass_method and _overrides(library_class, "__reduce_ex__"):
+    if not must_avoid_reduce_ex and _overrides(library_class, "__reduce_ex__"):
         return library_class.__reduce_ex__(value, _PICKLE_PROTOCOL)
     if defines_reduce:
         return library_class.__reduce__(value)
@@ -515,35 +521,36 @@ def _attributes_missing_from_pickle(value: Any, pickled: Mapping[str, Any]) -> d
     return {
         name: attribute
         for name, attribute in omitted.items()
-        if name not in library_names or _may_affect_results(cls, name, attribute)
+        if name not in library_names or _needs_hashing_though_omitted(cls, name, attribute)
     }
 
 
-def _may_affect_results(owner: type, name: str, value: Any) -> bool:
-    """Return whether to hash an attribute that a library leaves out of an object's pickle.
+def _needs_hashing_though_omitted(owner: type, name: str, value: Any) -> bool:
+    """Return whether an attribute that an object's pickle omits must be hashed anyway.
 
-    We hash a library's object by its pickled state, but that may omit something that matters.
-
-    Args:
-        owner: The class of the library's object.
-        name: The attribute's name.
-        value: The attribute's value.
+    A library's object is hashed by its pickled state, which may lack something that affects
+    results. ``owner`` is the object's class, and ``name`` and ``value`` are the attribute's.
     """
-    cls: type = type(value)
-    if cls in _FUNCTION_TYPES:
-        return True  # the pickle may have only the function's name
+    value_class: type = type(value)
+    if value_class in _FUNCTION_TYPES:
+        return True  # the pickle may have only the function's name, which does not cover its code
 
-    # An object without ``__eq__``, such as a connection pool, is recreated after unpickling.
-    is_helper = is_compared_by_identity(cls) and not is_user_code(cls) and value is not None
-    if is_helper:
+    # A library's object without ``__eq__`` is a helper, such as a connection pool. The pickle omits
+    # it because it can be created again.
+    is_library_helper = (
+        is_compared_by_identity(value_class) and not is_user_code(value_class) and value is not None
+    )
+    if is_library_helper:
         return False
 
-    # We get here for an array or data frame only if it has an unknown attribute, maybe this one.
+    # An array or data frame is hashed by its pickle only as a fallback, when it has an unexpected
+    # attribute. That attribute must be in the hash, even if it is private.
     owner_is_array_or_frame = bool(library_name(owner))
     if owner_is_array_or_frame:
         return True
 
-    # Hash a public attribute. `_data_missing_from_pickle` decides about the private ones.
+    # Otherwise, hash only a public attribute. If a private one holds plain data, such as a table,
+    # `_data_missing_from_pickle` adds it afterwards.
     return not name.startswith("_")
 
 
@@ -565,6 +572,7 @@ def _data_missing_from_pickle(
         return {}
 
     attrs = attributes(value)
+    # The pickle may omit an attribute entirely, or store None in its place.
     names_not_hashed = [
         name for name in attrs if attrs[name] is not None and hashed.get(name) is None
     ]
@@ -578,12 +586,15 @@ def _data_missing_from_pickle(
 
     missing_data = {}
     for name in names_not_hashed:
-        if name in pydantic_fields or id(attrs[name]) in pickled_ids:
-            continue  # it is in the pickle after all, in another place
-        if name in cache_names or _PROCESS_SPECIFIC_NAME.search(name):
-            continue  # a cache, or an attribute like ``_pid``, differs among equal objects
-        if _holds_only_data(attrs[name], MAX_DATA_DEPTH):
-            missing_data[name] = attrs[name]
+        attribute = attrs[name]
+        is_elsewhere_in_pickle = name in pydantic_fields or id(attribute) in pickled_ids
+        if is_elsewhere_in_pickle:  # for example, as an argument of the constructor
+            continue
+
+        # A cache, or an attribute such as ``_pid``, may differ between two equal objects.
+        is_incidental = name in cache_names or _PROCESS_SPECIFIC_NAME.search(name)
+        if not is_incidental and _holds_only_data(attribute, MAX_DATA_DEPTH):
+            missing_data[name] = attribute
     return missing_data
 
 
@@ -602,7 +613,7 @@ def _holds_only_data(value: Any, max_depth: int) -> bool:
     """
     cls: Any = type(value)
     is_scalar = cls in PRIMITIVES or cls in SCALARS or issubclass(cls, Enum | PurePath)
-    if is_scalar or library_name(cls):  # the latter is set for arrays and data frames
+    if is_scalar or library_name(cls):  # `library_name` recognizes arrays and data frames
         return True
 
     members: Collection[Any]

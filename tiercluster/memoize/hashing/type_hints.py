@@ -36,7 +36,8 @@ def type_structure(hint: Any, enclosing_ids: tuple[int, ...] = ()) -> Any:
     if id(hint) in enclosing_ids:  # an alias that refers to itself
         return ("again", enclosing_ids.index(id(hint)))
 
-    hint_type_name = type(hint).__name__  # only this tells ``Tuple`` from ``Tuple[()]``
+    # ``Tuple`` and ``Tuple[()]`` have the same origin and arguments, and differ only in their type.
+    hint_type_name = type(hint).__name__
     origin = get_origin(hint)
     if origin is not None and origin is not hint:  # a hint with arguments, such as ``list[int]``
         is_unpacked = getattr(hint, "__unpacked__", False)  # as in ``*tuple[int]``
@@ -49,6 +50,8 @@ def type_structure(hint: Any, enclosing_ids: tuple[int, ...] = ()) -> Any:
 
     if not isinstance(hint, type) and _is_typing_constant(hint):
         return ("constant", repr(hint))
+
+    # A `TypeVar`, `NewType` or alias may share its name with another, so describe its definition.
     if module_of(type(hint)) in _DEFINING_MODULES and hint_type_name in _DEFINING_ATTRIBUTES:
         return _definition_structure(hint, enclosing_ids)
     return _pydantic_structure(hint)
