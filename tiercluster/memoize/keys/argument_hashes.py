@@ -114,7 +114,7 @@ class ArgumentHasher:
             prefix_parts.append((argument.position_or_keyword, fingerprint.digest_without_caches))
 
         call.group_prefix = self.key_prefix(prefix_parts)
-        call.hashed_arguments = [mutable_arguments]  # only a batch has several such lists
+        call.hashed_arguments = [mutable_arguments]  # a batch adds one more list for each item
 
         # Record the paths, libraries and tensors that the hasher has found inside the arguments.
         call.paths = hasher.paths
@@ -151,7 +151,7 @@ class ArgumentHasher:
             NoKey: The argument cannot be hashed.
         """
         value = argument.value
-        if type(value) is ClassOf:  # this replaces ``self`` if the user has ignored that
+        if type(value) is ClassOf:  # with ``ignore=["self"]``, only the object's class is hashed
             class_digest = digest_of(hasher.describe_any_class(value.cls))
             return Fingerprint(class_digest, class_digest)
 
@@ -199,7 +199,8 @@ class ArgumentHasher:
         if isinstance(argument.value, Iterator):
             remedy = "Pass a list instead of an iterator, or a path instead of an open file"
         else:
-            # If a list cannot be hashed, the rule is needed for an item's class, not for `list`.
+            # For a list or dict, the unhashable object is some item inside. We do not know that
+            # item's class, so the advice has a placeholder.
             class_to_list = "CLASS" if module_of(cls) == "builtins" else cls.__name__
             remedy = (
                 f"Pass hash_by={{{class_to_list}: FUNCTION}}, where FUNCTION returns what "

@@ -29,33 +29,15 @@ def collect_call_strings(
     # These are the analyses of the function, and of any functions and classes in its arguments.
     analyses = call.reachable_code
     code_strings = {text for analysis in analyses for text in analysis.files.strings}
-
-    # A string may name a package that has data files, as in `importlib.resources.files("shop")`.
-    directories = {path for analysis in analyses for path in analysis.files.module_directories}
-    for package in code_strings & sys.modules.keys():
-        directories.update(directories_of(package))
+    directories = _package_directories(analyses, code_strings)
 
     # A path such as "~/data/*.csv" does not exist, but the code that reads it will expand it.
     patterns = {path for path in call.missing_paths if "*" in path or path.startswith("~")}
     passed_values = (*extra_values, *(argument.value for argument in call.arguments))
 
-    # Some objects are not looked into, because of the user's options or a package's size.
-    has_unknown_objects = any(
-        analysis.origin.tracking.hides_values or analysis.origin.large_packages
-        for analysis in analyses
-    )
-
-    # A variable is identified by the hash of all variables, and by its position among them.
-    variable_values = {
-        (analysis.digest, position): getter()
-        for analysis in analyses
-        for position, getter in enumerate(analysis.files.getters)
-    }
-    identities: dict[int, Hashable] = {id(value): key for key, value in variable_values.items()}
-    for hashed_arguments in call.hashed_arguments:
-        for argument, fingerprint in hashed_arguments:
-            identities[id(argument.value)] = fingerprint.digest
-
+    has_unknown_objects = any(map(_has_skipped_objects, analyses))
+    variable_values = _read_variables(analyses)
+    identities = _content_ids(call, variable_values)
     runs_queries = any(analysis.names.query_runners for analysis in analyses)
 
     return CallStrings(
@@ -86,6 +68,39 @@ def collect_call_strings(
         argument_strings={text for value in passed_values for text in strings_in(value)},
         argument_paths=call.paths,
     )
+
+
+def _package_directories(analyses: Sequence[Reach], code_strings: set[str]) -> set[str]:
+    """Return the directories of the modules and packages whose data files the code may read."""
+    directories = {path for analysis in analyses for path in analysis.files.module_directories}
+
+    # A string may name a package, as in `importlib.resources.files("shop")`.
+    for package in code_strings & sys.modules.keys():
+        directories.update(directories_of(package))
+    return directories
+
+
+def _has_skipped_objects(analysis: Reach) -> bool:
+    """Return whether the user's options, or the size of a package, hide objects from analysis."""
+    return bool(analysis.origin.tracking.hides_values or analysis.origin.large_packages)
+
+
+def _read_variables(analyses: Sequence[Reach]) -> dict[Hashable, Any]:
+    """Return the value of each variable, by the hash of its analysis and its position there."""
+    return {
+        (analysis.digest, position): read_value()
+        for analysis in analyses
+        for position, read_value in enumerate(analysis.files.getters)
+    }
+
+
+def _content_ids(call: Call, variable_values: dict[Hashable, Any]) -> dict[int, Hashable]:
+    """Map the `id` of each variable and argument to a token that changes with its contents."""
+    tokens = {id(value): token for token, value in variable_values.items()}
+    for hashed_arguments in call.hashed_arguments:
+        for argument, fingerprint in hashed_arguments:
+            tokens[id(argument.value)] = fingerprint.digest
+    return tokens
 
 
 def _find_queried_globals(analyses: Sequence[Reach], query: str) -> Iterator[str]:

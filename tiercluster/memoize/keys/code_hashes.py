@@ -197,34 +197,35 @@ class CodeHasher:
         the cached function's. They affect the new analysis in three ways.
         """
         # 1. An attribute such as ``__doc__`` is hashed only if the cached function may read it.
-        attributes_read = code_so_far[0].names.possible_attributes
-        introspected = frozenset(attributes_read.intersection(INTROSPECTED))
+        function_code = code_so_far[0]
+        introspected = frozenset(function_code.names.possible_attributes.intersection(INTROSPECTED))
 
         # 2. Large packages that are already in the key need not be hashed again.
-        code_with_package_hashes = _with_most_summaries(code_so_far)
+        code_with_package_hashes = _with_most_package_hashes(code_so_far)
 
-        # 3. Analyzing the code for one key has a limit on its work. Pass on only "none used" or
-        #    "all used". The exact amount varies among calls, and would prevent reuse of the
-        #    analysis.
+        # 3. All analyses for one key share a budget of work. Round the amount spent to "none" or
+        #    "all", since the exact amount varies among calls, and would prevent reuse below.
         is_budget_spent = sum(code.work for code in code_so_far) > MAX_TOTAL_WORK
-        earlier_work = MAX_TOTAL_WORK if is_budget_spent else 0
+        work_spent = MAX_TOTAL_WORK if is_budget_spent else 0
 
         # Reuse an analysis that was made under the same three conditions, if its code is unchanged.
-        # It keeps its definition alive, so no other object can have taken that id.
-        cache_key = (id(definition), introspected, earlier_work)
-        cached = self._earlier_analyses.get(cache_key)
-        if cached is not None:
-            has_same_package_hashes = cached.origin.earlier_findings is code_with_package_hashes
-            if has_same_package_hashes and cached.is_current():
-                return cached
+        # A stored analysis keeps its definition alive, so no other object can have the same id.
+        cache_key = (id(definition), introspected, work_spent)
+        earlier = self._earlier_analyses.get(cache_key)
+        if earlier is not None:
+            has_same_package_hashes = earlier.origin.earlier_findings is code_with_package_hashes
+            if has_same_package_hashes and earlier.is_current():
+                return earlier
 
-        code = self._hash_argument_code(
-            definition, introspected, code_with_package_hashes, earlier_work
+        analysis = self._hash_argument_code(
+            definition, introspected, code_with_package_hashes, work_spent
         )
-        is_nested_or_lambda = "<" in getattr(definition, "__qualname__", "")
-        if not is_nested_or_lambda:  # caching a closure could keep a lot of data alive
-            self._earlier_analyses.put(cache_key, code)
-        return code
+
+        # Do not store a lambda or a nested function, whose closure could keep much data alive.
+        is_nested_or_lambda = "<" in getattr(definition, "__qualname__", "")  # as in "<locals>"
+        if not is_nested_or_lambda:
+            self._earlier_analyses.put(cache_key, analysis)
+        return analysis
 
     def _hash_argument_code(
         self,
@@ -331,8 +332,8 @@ class CodeHasher:
             call: The call.
             definitions: The module and the qualified name of each class or function that was used.
         """
-        for module_key, qualname in sorted(definitions):
-            module = sys.modules.get(module_key)
+        for name_in_sys_modules, qualname in sorted(definitions):
+            module = sys.modules.get(name_in_sys_modules)
             if module is None or not is_user_code(module):
                 continue
 
@@ -362,7 +363,7 @@ def _is_definition_in_key(call: Call, module: str, qualname: str) -> bool:
     )
 
 
-def _with_most_summaries(reaches: Sequence[Reach]) -> Reach | None:
+def _with_most_package_hashes(reaches: Sequence[Reach]) -> Reach | None:
     """Return the code that has the most hashes of large packages to share, if any uses one."""
     candidates = [code for code in reaches if code.origin.large_packages]
     return max(candidates, key=lambda code: len(code.summarized_globals), default=None)

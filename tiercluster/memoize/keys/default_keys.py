@@ -96,8 +96,8 @@ class DefaultKeys:
         self.external = ExternalInputs(settings)
         self.libraries = LibraryInputs(settings, self.code)
 
-        # This tells whether the inputs of a stored result have changed. It is for use without a
-        # call, so it knows of no environment variables that a call's code names.
+        # This tells whether the inputs of a stored result have changed. Unlike the checker from
+        # `input_checker_for`, it does not know which environment variables a call's code names.
         untracked = settings.tracking.untracked
         self.input_checker = InputChecker(settings.checkout, untracked, _no_variables)
 
@@ -108,7 +108,7 @@ class DefaultKeys:
 
         # Weak references to the calls in progress. A `WeakSet` would slow each hit down.
         self._calls: set[ref[Call]] = set()
-        # The same for whole batches of strings or numbers, by the id of their list.
+        # A batch of strings or numbers gets one weak reference for all its calls, by the list's id.
         self._plain_batches: dict[int, ref[PlainItemCalls]] = {}
 
     # --- the key of a call ----------------------------------------------------------------------
@@ -135,29 +135,37 @@ class DefaultKeys:
         started_at = cpu_time()
         call = Call(args, kwargs)
 
+        # Hot path: each hit runs all of these steps, so they are written out in one function.
+        # 1. The function's code, and the variables that it reads.
         function_code, call.version = self.code.current_version()
         self.code.check_fully_hashed(function_code)
-        call.reachable_code = [function_code]  # all code and variables that the key covers
+        call.reachable_code = [function_code]  # later steps may append more code
 
-        # Arguments may lead to more code or data: a callback, a dict's item, or a table in a query.
+        # 2. The arguments. They may lead to more code or data, as a callback or an SQL query does.
         digests, passed_code = self.arguments.hash_arguments(call, function_code)
         if passed_code or function_code.indexed_variables or function_code.names.query_runners:
             digests |= self._hash_what_arguments_refer_to(call, passed_code)
 
+        # 3. The settings of the libraries that the code, the arguments or a batch's items use.
         if item_classes:
             call.item_classes = item_classes
             modules = frozenset(map(package_of, item_classes))
             call.libraries += (LibraryUse(modules, frozenset(item_classes)),)
         digests |= self.libraries.hash_inputs(call)
+
+        # 4. The project's path and the working directory, if the code may use them.
         for code in call.reachable_code:
             if call.paths or code.location_use.names_any_folder:
                 digests |= self._hash_locations(call, code.location_use)
-        if call.hashed_arguments[0]:  # the arguments other than numbers and strings
+
+        # 5. Whether an argument is the very object that a global holds, as in ``x is DEFAULT``.
+        non_primitive_arguments = call.hashed_arguments[0]
+        if non_primitive_arguments:
             digests |= self._hash_identities(call, [each.value for each in call.arguments])
 
-        if call.uses_tensors:  # PyTorch's `no_grad` and `autocast` affect the result
+        # 6. The caller's surroundings: PyTorch's `no_grad` and `autocast`, and a test's mocks.
+        if call.uses_tensors:
             digests[_TORCH_MODE] = digest_of(torch_mode())
-
         try:
             replacements = doubles.identify_replacements()
         except TypeError as error:
@@ -167,8 +175,8 @@ class DefaultKeys:
         if replacements:
             digests |= self._hash_replacements(call, replacements)
 
-        # With ``watch=False``, file reads are not recorded (unless a cached caller records them),
-        # so such results get keys of their own.
+        # 7. With ``watch=False``, a result does not list the files that it has read, so it needs a
+        #    separate key. But inside another cached call, the reads may be recorded anyway.
         if not self._watch_option and not is_watched():
             call.is_watched = False
             digests[_WATCH_OPTION] = digest_of("off")
@@ -183,7 +191,7 @@ class DefaultKeys:
         call.check_s = cpu_time() - started_at
         call.checked_at = monotonic()
 
-        if call.has_external_inputs:
+        if call.has_external_inputs:  # `complete` will hash the files and URLs, and set the key
             call.inputs = digests | self.external.evaluate_dependencies(call)
         else:
             self._set_key(call)
@@ -371,7 +379,7 @@ class DefaultKeys:
         return self.arguments.key_prefix([shared_group, fingerprint.digest_without_caches])
 
     def complete_items(
-        self, shared: Call, name: str, items: Iterable[tuple[Call, Any]], mode: object
+        self, shared: Call, parameter: str, items: Iterable[tuple[Call, Any]], torch_state: object
     ) -> None:
         """Give each item of a batch its own cache key, such as each text in ``embed(texts)``.
 
@@ -379,9 +387,9 @@ class DefaultKeys:
 
         Args:
             shared: The call without its items, so that the other inputs are hashed only once.
-            name: The parameter that takes the items.
+            parameter: The parameter that takes the items.
             items: Pairs of an empty call, which is filled in, and the item that it stands for.
-            mode: The caller's PyTorch settings, from `torch_mode`.
+            torch_state: The caller's PyTorch settings, from `torch_mode`.
         """
         if not shared.key:
             self.complete(shared)
@@ -389,31 +397,35 @@ class DefaultKeys:
         # Hot path: a batch may have thousands of items, so prepare what they have in common.
         argument_hasher = self.arguments
         key_suffix = str(shared.key).removeprefix(shared.group_prefix)
-        other_arguments = [argument for argument in shared.arguments if argument.name != name]
-        item_symbol = argument_symbol(name)
+        other_arguments = [argument for argument in shared.arguments if argument.name != parameter]
+        item_symbol = argument_symbol(parameter)
         code_cache: dict[int, Reach] = {}
-        # A hasher collects the code and paths in a value. Strings and numbers can share one.
         primitive_types = self._primitive_types()
         primitive_hasher = argument_hasher.new_hasher()
         forget_call = self._calls.discard
 
         items = list(items)
-        identities = self._hash_item_identities(shared, [item for _, item in items], name)
+        identity_digests = self._hash_item_identities(
+            shared, [item for _, item in items], parameter
+        )
 
         for call, item in items:
+            # 1. Hash the item. A hasher also collects the code and paths that it finds, so each
+            #    item needs its own. Strings and numbers hold neither, and can share one.
             is_primitive = type(item) in primitive_types
             hasher = primitive_hasher if is_primitive else argument_hasher.new_hasher()
-            argument = Argument(name, name, item)
+            argument = Argument(parameter, parameter, item)
             fingerprint = argument_hasher.fingerprint(argument, hasher)
             if fingerprint.hashing_error:
                 raise argument_hasher.no_key_error(argument, fingerprint.hashing_error)
 
-            # The item's key is the shared key, with a prefix (group) that also depends on the item.
+            # 2. Build its key: a prefix that depends on the item, and the shared key's suffix.
             call.group_prefix = argument_hasher.key_prefix(
                 [shared.group_prefix, fingerprint.digest_without_caches]
             )
             call.key = call.group_prefix + key_suffix
 
+            # 3. Fill in the rest of the item's call, mostly from the shared call.
             call.version = shared.version
             call.reachable_code = shared.reachable_code
             call.modules = shared.modules
@@ -423,11 +435,13 @@ class DefaultKeys:
                 call.hashed_arguments = [[(argument, fingerprint)]]
                 call.modules = shared.modules | hasher.modules
 
-            # If the item holds code, paths or tensors, or is also in a variable, its key says so.
-            if hasher.definitions or hasher.paths or hasher.has_tensors or id(item) in identities:
+            # 4. Extend the key if the item holds code, paths or tensors, or if a global holds it.
+            has_further_inputs = hasher.definitions or hasher.paths or hasher.has_tensors
+            if has_further_inputs or id(item) in identity_digests:
                 call.is_watched = shared.is_watched
-                call.inputs = {item_symbol: fingerprint.digest, **identities.get(id(item), {})}
-                self._add_item_contents(call, hasher, code_cache, mode)
+                item_identity = identity_digests.get(id(item), {})
+                call.inputs = {item_symbol: fingerprint.digest, **item_identity}
+                self._add_item_contents(call, hasher, code_cache, torch_state)
                 call.inputs = {**shared.inputs, **call.inputs}
             else:
                 call.inputs = {**shared.inputs, item_symbol: fingerprint.digest}
@@ -455,7 +469,7 @@ class DefaultKeys:
         ]
         distinct_items = {id(item): item for item in items if type(item) not in PRIMITIVES}
 
-        # Most batches share no object with a variable, which one search for all items shows.
+        # Usually no item is held by a global. Check all items at once, to skip the loop below.
         if not self._hash_identities(shared, [*distinct_items.values(), *other_arguments]):
             return {}
 
@@ -499,6 +513,7 @@ class DefaultKeys:
             item_prefix = self.arguments.key_prefix([shared.group_prefix, digest])
             calls.append(PlainItemCall(plain_items, index, item_prefix, item_prefix + key_suffix))
 
+        # List the calls as being in progress, until their list is garbage collected.
         forget_batch = partial(self._plain_batches.pop, id(calls))
         self._plain_batches[id(calls)] = ref(calls, forget_batch)
         return calls
@@ -546,7 +561,8 @@ class DefaultKeys:
             item_hasher.definitions, shared_code, code_cache
         )
 
-        # Until step 3, hide the shared code. Its files would otherwise be read again for each item.
+        # Step 2 reads the files of all code in ``reachable_code``. The shared code's files have
+        # been read already, so list only the code that `hash_definitions` has appended.
         item_code = all_code[len(shared_code) :]
         call.reachable_code = item_code
         call.paths = item_hasher.paths
@@ -638,8 +654,8 @@ class DefaultKeys:
             if symbol.kind is not SymbolKind.CODE and digest != call.inputs.get(symbol):
                 raise error
 
-        # The new modules' variables are hashed only now, and the run may have changed them already.
-        # So the key is right only if all of them are constants.
+        # A key must describe the variables as they were before the run. The new modules' variables
+        # are hashed only now, so they must all be constants, which the run cannot have changed.
         old_namespace_ids = {id(globals_in(module)) for module in earlier_modules.values()}
         for new_code in new_call.reachable_code:
             if not new_code.adds_only_constants(call.reachable_code, old_namespace_ids):

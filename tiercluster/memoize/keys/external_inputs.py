@@ -107,7 +107,8 @@ class ExternalInputs:
         for path, include_directory in paths.items():
             digests = files.hash_contents(path, with_directories=include_directory)
             # Use relative names, so that the hash of a directory is the same in every checkout.
-            entries = sorted((name[len(path) :], digest) for name, digest in digests.items())
+            prefix_length = len(path)
+            entries = sorted((name[prefix_length:], digest) for name, digest in digests.items())
             inputs[self.file_symbol(path)] = digest_of(entries)
             file_digests |= digests
 
@@ -200,8 +201,9 @@ def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
     if is_input:
         return False  # something other than the function has changed it
 
-    # The path is new, and native code may have written it unseen. Assume so for an argument such as
-    # ``output="plots"``: this path, or a folder above it, that did not exist before the run.
+    # The path is new, but we did not see Python write it. Native code may have done so. Assume that
+    # it has if the call names this path or a parent, as in ``output=Path("plots")``, and the named
+    # path did not exist before the run.
     was_given_as_missing_path = any(
         f"{path}/".startswith(f"{missing}/") for missing in before.missing_paths
     )

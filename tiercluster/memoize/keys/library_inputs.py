@@ -80,13 +80,14 @@ class _Checklist:
         self.extension_digests = _hash_tracked_extensions(modules, tracking)
         self.has_docstring_reader = any(map(may_read_docstrings, packages))
 
-        # Where to look for patches: in the packages that the code uses. Also in pandas and the
-        # like, since another library or a pickle may return a DataFrame without our code importing
-        # pandas.
+        # Look for patches in the packages that the code uses.
         standard_library = packages & sys.stdlib_module_names
         self._packages = third_party | standard_library
-        may_get_any_object = bool(third_party) or "pickle" in packages
-        self._indirect_packages = _ACCESSOR_LIBRARIES if may_get_any_object else ()
+
+        # Also look in pandas and the like. Code that never imports pandas can still get a DataFrame
+        # from another library or from a pickle, and call a patched method of it.
+        may_receive_frames = bool(third_party) or "pickle" in packages
+        self._indirect_packages = _ACCESSOR_LIBRARIES if may_receive_frames else ()
 
         # The guards are quick checks for each call. They fail once a patch is added or replaced.
         self.guards = Guards()
@@ -148,10 +149,11 @@ class LibraryInputs:
         checklist = self._checklist_for(call)
 
         digests: dict[Symbol, bytes] = {}
-        if checklist.patch_code:  # A patch may use more libraries, which extends the checklist.
+        # Hash the user's monkey patches. They may use more libraries, which extends the checklist.
+        if checklist.patch_code:
             digests, checklist = self._hash_patches(call, checklist)
 
-        # Docstrings and annotations matter only if a library may read them, as to build a prompt.
+        # Docstrings and annotations matter only if a library may read them, say for an LLM prompt.
         if checklist.has_docstring_reader:
             digests |= self._hash_docstrings_and_annotations(call)
 
@@ -163,8 +165,8 @@ class LibraryInputs:
                 if not self._settings.tracking.is_untracked(name, f"env:{name}"):
                     digests[Symbol(SymbolKind.OTHER, f"environment variable {name}")] = digest
 
-        # Hash the settings that differ from their defaults. That includes the globals of the user's
-        # packages that are too large to be analyzed like other code.
+        # Hash the libraries' settings that differ from their defaults. If one of the user's own
+        # packages is too large to analyze, its globals are treated as settings too.
         changed_settings = global_settings.read_changed(checklist.setting_groups)
         for code in call.reachable_code:
             if code.origin.large_packages:
@@ -269,7 +271,8 @@ class LibraryInputs:
             if symbol.kind is SymbolKind.SETTING
         }
 
-        settings = global_settings.read_changed(checklist.setting_groups)  # from their defaults
+        # Read the settings again. Like the key, this has only those that differ from the defaults.
+        settings = global_settings.read_changed(checklist.setting_groups)
         for code in call.reachable_code:
             settings |= on_demand_modules.read_changed(code.origin.large_packages)
 

@@ -85,15 +85,16 @@ class LibraryVersions:
         if recorded.requirement_hashes is None:
             return changed
 
-        # The result also depends on what those libraries require, as pandas requires numpy. It
-        # stores only a hash of each such name and version, so look for the present hashes among
-        # those.
+        # Now check the indirect requirements, such as numpy for pandas. The result stores only a
+        # short hash of each name and version. If the installed one has no match, it has changed.
         directly_used = _distributions_of(recorded.used)
         recorded_hashes = _split_hashes(recorded.requirement_hashes)
-        for name, version in sorted(required_versions(directly_used).items()):
-            was_compared_above = name in directly_used
-            if was_compared_above or _hash_requirement(name, version) in recorded_hashes:
-                continue
+        for name, installed_version in sorted(required_versions(directly_used).items()):
+            if name in directly_used:
+                continue  # it was compared above
+            if _hash_requirement(name, installed_version) in recorded_hashes:
+                continue  # it is unchanged
+
             requirement = Input(Kind.LIBRARY, Root.NONE, os.fsencode(name))
             if not self._input_checker.is_untracked(requirement):
                 changed.append(requirement)

@@ -1,7 +1,7 @@
 """Makes results depend on the files behind values that were loaded once and kept in memory.
 
-A *loader* is a function under `functools.cache`, or one that fills a variable on first use. Its
-*history* lists the files that it has read, for the later runs that use its value.
+A *loader* is a function under `functools.cache` (a *helper*), or one that fills a variable on first
+use. Its *history* lists the files that it has read, for the later runs that use its value.
 
 A loader reads its files only once, but each result that is computed with the loaded value depends
 on them.
@@ -124,8 +124,11 @@ class Loaders:
 
         hidden_inputs: list[HiddenInput] = []
         for memoized in _memoized_functions_of(call):
+            # A helper in a plugin is discovered only during the run, so it has no snapshot.
+            has_snapshot = memoized in self._hits_before
+            has_unseen_values = memoized in filled_before and not has_snapshot
             hidden_inputs += self._record_memoized(
-                call, memoized, arguments, had_unknown_values=memoized in filled_before
+                call, memoized, arguments, has_unseen_values=has_unseen_values
             )
         return hidden_inputs
 
@@ -136,92 +139,83 @@ class Loaders:
         file. So each such variable has a `_History` of the files that went into it. This run
         inherits that history, and then adds its own reads to it.
         """
-        cached_function = innermost(call.reachable_code[0].origin.root)
+        function_analysis = call.reachable_code[0]
+        cached_function = innermost(function_analysis.origin.root)
 
         for variable, all_loaders in _lazy_loads_of(call):
             loaders = list(all_loaders)  # the functions that may load the variable
-            if variable in _histories:  # An earlier run has loaded it.
+            was_loaded_by_earlier_run = variable in _histories
+            if was_loaded_by_earlier_run:
                 self._add_earlier_inputs(_histories[variable])
-                # If the cached function has loaded the variable itself, then what it reads in
-                # later runs has nothing to do with the variable.
+                # The cached function may contain the loading code itself. This run has skipped that
+                # code, so the files that the function has read now did not go into the variable.
                 loaders = [loader for loader in loaders if loader is not cached_function]
 
             history = _histories.setdefault(variable, _History())
             self._remember_inputs(history, loaders, arguments)
 
     def _record_memoized(
-        self, call: Call, memoized: Any, arguments: Sequence[Any], *, had_unknown_values: bool
+        self, call: Call, memoized: Any, arguments: Sequence[Any], *, has_unseen_values: bool
     ) -> list[HiddenInput]:
         """After a run, make its result depend on what it got from a `functools.cache` helper.
 
+        Say that ``load_rates()`` is such a helper, and reads rates.csv only on its first call. A
+        later run opens no file, but its result must still depend on rates.csv.
+
         Args:
-            call: The cached call.
+            call: The call that has just run.
             memoized: The helper.
-            arguments: The arguments of the cached call.
-            had_unknown_values: Whether the helper already held values before this run, but we
-                learned of the helper only during the run.
+            arguments: The values that were passed to the call.
+            has_unseen_values: The helper held values before the run, but has no snapshot of them.
 
         Returns:
-            The reasons, if any, why changes to the helper's values would go unnoticed.
+            The reasons, if any, why the result cannot safely depend on the helper's values.
         """
-        # The helper's counters show what it has done during the run.
-        info = memoized.cache_info()
+        # 1. Find out from the helper's counters whether the run has called it.
+        counters = memoized.cache_info()
         history = _histories.setdefault(
-            memoized, _History(has_run_outside_cached_calls=had_unknown_values)
+            memoized, _History(has_run_outside_cached_calls=has_unseen_values)
         )
-        has_loaded_new_value = info.misses != history.misses_after_last_call
-        has_returned_old_value = info.hits > self._hits_before.get(memoized, 0)
+        has_loaded_new_value = counters.misses != history.misses_after_last_call
+        has_reused_old_value = counters.hits > self._hits_before.get(memoized, 0)
 
-        values, were_values_modified = self._hash_values_again(
-            call,
-            memoized,
-            had_unknown_values=had_unknown_values,
-            has_loaded_new_value=has_loaded_new_value,
-        )
-
-        if has_returned_old_value:  # The files that it has read earlier are inputs of this run.
-            self._add_earlier_inputs(history)
-
-        hidden_inputs: list[HiddenInput] = []
-        was_called = has_returned_old_value or has_loaded_new_value
-        if was_called:
-            if were_values_modified:
-                hidden_inputs.append(_describe_change(memoized))
-            hidden_inputs += self._record_values(memoized, values, history)
-            self._record_folders_in(values)
-
-        # Remember what the helper has read during this run, for the runs that reuse its values.
-        self._remember_inputs(history, [innermost(memoized)], arguments)
-        history.misses_after_last_call = info.misses
-        return hidden_inputs
-
-    def _hash_values_again(
-        self, call: Call, memoized: Any, *, had_unknown_values: bool, has_loaded_new_value: bool
-    ) -> tuple[memo_values.MemoValues, bool]:
-        """Hash the values of a `functools.cache` helper after a run.
-
-        Args:
-            call: The cached call.
-            memoized: The helper.
-            had_unknown_values: Whether it held values before we learned of it during this run.
-            has_loaded_new_value: Whether it has computed a value during this run.
-
-        Returns:
-            The hashed values, and whether the run has modified any of them.
-        """
+        # 2. Hash the helper's values again, to find out whether the run has modified any.
         values = memo_values.values_of(memoized, hash_by={})
-        changes_before = self._changes_before.get(memoized, values.change_count)
-
-        # We can attribute the new values to this run only if we know which ones were there before.
-        was_hashed_before_run = memoized in self._hits_before
-        are_earlier_values_known = was_hashed_before_run or not had_unknown_values
-
+        change_count_before = self._changes_before.get(memoized, values.change_count)
         values.update(
             memoized,
-            is_by_cached_call=are_earlier_values_known,
+            is_by_cached_call=not has_unseen_values,  # an unseen value may be older than this run
             may_change_new_values=has_loaded_new_value and _changes_values_of(call, memoized),
         )
-        return values, values.change_count > changes_before
+        were_values_modified = values.change_count > change_count_before
+
+        # 3. Add the helper's earlier files, and its values, to the inputs of this run.
+        if has_reused_old_value:
+            self._add_earlier_inputs(history)
+        hidden_inputs: list[HiddenInput] = []
+        if has_reused_old_value or has_loaded_new_value:
+            hidden_inputs = self._depend_on_values(
+                memoized, values, history, were_modified=were_values_modified
+            )
+
+        # 4. Remember what the helper has read during this run, for the runs that reuse its values.
+        self._remember_inputs(history, [innermost(memoized)], arguments)
+        history.misses_after_last_call = counters.misses
+        return hidden_inputs
+
+    def _depend_on_values(
+        self,
+        memoized: Any,
+        values: memo_values.MemoValues,
+        history: _History,
+        *,
+        were_modified: bool,
+    ) -> list[HiddenInput]:
+        """Record a helper's values as inputs of this run, and return any problems with them."""
+        problems = [_describe_change(memoized)] if were_modified else []
+        problems += self._record_values(memoized, values, history)
+        self._record_folders_in(values)
+        return problems
 
     def _record_folders_in(self, values: memo_values.MemoValues) -> None:
         """Record the folders that a helper's values name, since native code may have got them."""
@@ -239,15 +233,16 @@ class Loaders:
         watch = self._watch
         codes = [loader.__code__ for loader in loaders if type(loader) is FunctionType]
 
-        # Collect the files that the loaders have opened, or may have passed to native code.
+        # Collect the files that the loaders have opened. Also keep the paths that they have turned
+        # into strings, since native code may have opened those files without our seeing it.
         opened_files: dict[str, Caller] = {}
         for code in codes:
             opened_files |= watch.reads_by_code.get(code, {})
             if len(history.stringified_paths) <= MAX_WATCHED:
                 history.stringified_paths |= watch.stringified_paths_by_code.get(code, set())
 
-        # If a loader has called a cached function, its value inherits that result's tags and
-        # expiry.
+        # A loader may have called another cached function. A result that uses the loaded value must
+        # then expire, or be invalidated by a tag, together with that function's result.
         has_called_cached_function = not watch.cached_callers.isdisjoint(codes)
         if has_called_cached_function and self._inheritance is not None:
             self._inheritance.pass_on_to_loader(history.inherited_by_function)
@@ -285,14 +280,15 @@ class Loaders:
         name = memo_values.name_of(memoized)
         short_name = name.rpartition(".")[2]
         has_too_many = _has_too_many_to_check(memoized, values, history)
-        hashes_by_key = dict(values.valid_states())  # for each value, the hashes that a hit accepts
-        if not hashes_by_key and not has_too_many:
+        # For each of the helper's entries, the hashes with which the result would still be valid.
+        valid_hashes_by_entry = dict(values.valid_states())
+        if not valid_hashes_by_entry and not has_too_many:
             return  # there is nothing to record or to report
         if self._watch.exclusions.excludes_name(f"loaded:{short_name}"):
             return  # the user has opted out with ``untracked=``
 
-        for key, hashes in hashes_by_key.items():
-            self._watch.memo_values[name, key] = hashes
+        for entry_key, valid_hashes in valid_hashes_by_entry.items():
+            self._watch.memo_values[name, entry_key] = valid_hashes
 
         if has_too_many:
             problem = f"more than {memo_values.MAX_ENTRIES} values, too many to check for changes"

@@ -50,17 +50,16 @@ def check_memos(
         seen: The hashes of the inputs that the run has read itself.
     """
     for memo, code_digest in _memos_of(call):
-        # The hash that each input had when we first saw it with this memo.
-        digests_when_filled = _input_digests_of(memo)
+        # The hashes that the inputs had when we first saw them together with this memo.
+        baseline = _input_digests_of(memo)
 
-        # If the run has read an input itself, it has used the current contents and not the memo's.
-        # So accept the input's current hash from now on.
-        for name, digest in seen.items():
-            digests_when_filled.put(name, digest)
+        # A file that the run has read itself was not taken from the memo, so it is not outdated.
+        # Its current hash becomes the new baseline.
+        for input_id, digest in seen.items():
+            baseline.put(input_id, digest)
 
-        inputs = [*_possible_inputs(settings, call, code_digest), *guessed.items()]
-        has_changed_input = _record_and_compare(digests_when_filled, inputs)
-
+        current_inputs = [*_possible_inputs(settings, call, code_digest), *guessed.items()]
+        has_changed_input = _record_and_compare(baseline, current_inputs)
         if has_changed_input:
             yield _describe_stale_memo(memo)
 
@@ -127,8 +126,8 @@ def _possible_inputs(
         function_code = call.reachable_code[0]
         yield settings.prefix, function_code.digest
     else:
-        # Two cached functions with different options hash the same code differently. Using the
-        # options as the id keeps those hashes from being compared, and mistaken for an edit.
+        # Two cached functions may share a memo. If their options differ, so do their hashes of its
+        # code, which would look like an edit. So compare only hashes made with the same options.
         options = (settings.tracking.untracked, *settings.tracking.hash_by)
         yield options, code_digest
 

@@ -96,10 +96,10 @@ class Trust:
         # that list has been accepted, later hits need not verify its signature.
         self._verified_versions: tuple[Input, ...] = ()
 
-        # These two remember why recent calls have missed, by the call's key. The first names the
-        # random generators whose states differed. The second has the changed libraries and secrets,
-        # about which the user is warned before the function runs.
+        # For each key that has recently missed because of a seed, the random generators involved.
         self._generators_by_call = Recent[bytes, list[str]](MAX_REMEMBERED_CALLS)
+        # For each key that has recently missed because of a changed library or secret, that change.
+        # The user is warned about it before the function runs.
         self._changes_to_announce = Recent[bytes, Sequence[Input]](MAX_REMEMBERED_CALLS)
 
     def needs_signature(self, data: bytes) -> bool:
@@ -191,7 +191,7 @@ class Trust:
             return False  # it is malformed
 
         # A trace that lists only libraries can be checked quickly. Any other needs a full check.
-        if not self._is_known_to_hold(trace):
+        if not self._passes_quick_check(trace):
             changed = yield from self._find_changes_without_blocking(
                 encoded_key, signed_trace, trace
             )
@@ -199,8 +199,8 @@ class Trust:
                 self._note_refusal(encoded_key, changed)
                 return False
 
-        # If we have refused another stored result for this call, a warning is waiting to say that
-        # the function will run. It will not run after all, so cancel that warning.
+        # A call may have several stored results. Refusing an earlier one may have queued a warning
+        # that the function must run again. This result is a hit, so cancel that warning.
         if self._changes_to_announce:
             self._changes_to_announce.put(without_variant(encoded_key), ())
 
@@ -214,7 +214,7 @@ class Trust:
         self._keys.scheme.input_checker.report_to_callers(trace)
         return True
 
-    def _is_known_to_hold(self, trace: Trace) -> bool:
+    def _passes_quick_check(self, trace: Trace) -> bool:
         """Return whether a trace lists only unchanged libraries, so that its call is not needed."""
         if trace.libraries.used and self.libraries.find_changed(trace.libraries):
             return False
@@ -295,8 +295,8 @@ class Trust:
         states = {
             Symbol(SymbolKind.GENERATOR, name): generators.current_digest(name) for name in names
         }
-        has_nothing_to_add = states.keys() <= call.inputs.keys()
-        if has_nothing_to_add:
+        key_covers_all_states = states.keys() <= call.inputs.keys()  # also if there are none
+        if key_covers_all_states:
             return None
         return scheme.with_inputs(call, states)
 
@@ -386,8 +386,8 @@ class Trust:
         if known_call is not None:
             return known_call
 
-        # Index all calls in progress at once, since we will next be asked for a batch's other
-        # items.
+        # Index all calls in progress at once. In a batch, each of the other items is looked up
+        # next, and can then be found without another search.
         space = self._api.space
         calls_by_key = {
             without_variant(space.encode_key(call.key)): call for call in scheme.calls_in_progress()

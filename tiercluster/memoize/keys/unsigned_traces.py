@@ -115,7 +115,7 @@ class InputAllowlist:
             case Kind.VARIABLE:
                 return os.fsdecode(recorded.name) in self._allowed_variables
             case Kind.SETTINGS | Kind.CHECKOUT:
-                # We decide ourselves what these two stand for, so they are safe unless repeated.
+                # The reader, not the writer, chooses what is read for these. Allow one of each.
                 return self._counts_by_kind[recorded.kind] == 1
             case Kind.UNTRACKED | Kind.DOUBLE | Kind.UNCHECKED | Kind.GENERATOR:
                 return True  # checking these reads no file or variable
@@ -252,8 +252,8 @@ class InputAllowlist:
         if not self._is_named_by_call(recorded, path):
             return False
 
-        # Our call must mention the pattern too, in either of two spellings: the stored one, or the
-        # one that code would use for this directory.
+        # Our call must mention the glob pattern too: either exactly as it is stored, or in the form
+        # that code would use for this directory.
         pattern = os.fsdecode(recorded.pattern)
         pattern_in_code = self._pattern_as_in_code(pattern, path)
         is_mentioned = pattern in self._glob_patterns or pattern_in_code in self._glob_patterns
