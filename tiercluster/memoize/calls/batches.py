@@ -720,24 +720,28 @@ class BatchedCalls(CachedCalls):
         early_claims = call_state.early_claims
         yield from call_state.claiming.finish()  # the request that ran beside the previous batch
 
-        # Claims that were taken ahead might expire before a slow batch has ended, and are useless
-        # if the keys have changed since.
-        start = call_state.started_item_count  # the index of the next batch's first item
+        # Release the claims that were taken ahead if they are for outdated keys. Do so too if the
+        # batches are slow, because the claims might expire before their batches have ended.
+        next_item = call_state.started_item_count  # an index into ``missing_keys``
         unused = early_claims.unused
-        have_keys_changed = bool(unused) and unused[0].key != call_state.missing_keys[start]
+        have_keys_changed = bool(unused) and unused[0].key != call_state.missing_keys[next_item]
         if have_keys_changed or not call_state.may_claim_ahead:
             yield from early_claims.withdraw()
 
-        # Ask for more when only the next batch has claims left, so that the node takes the new
-        # claims while that batch runs.
         batch_size = self._batching.batch_size
         batches_per_request = MAX_BULK_KEYS // batch_size
-        needs_more = len(early_claims.unused) in (0, batch_size)
-        if not (call_state.may_claim_ahead and needs_more and batches_per_request > 1):
+        if not call_state.may_claim_ahead or batches_per_request <= 1:
             return
 
-        first = start + len(early_claims.unused)
-        keys = call_state.missing_keys[first : first + batches_per_request * batch_size]
+        # Ask for more claims if there are none left. Also ask if there are only enough for the next
+        # batch, so that the node can take the new claims while that batch runs.
+        claimed_count = len(early_claims.unused)
+        if claimed_count not in (0, batch_size):
+            return
+
+        first_unclaimed = next_item + claimed_count
+        key_count = batches_per_request * batch_size
+        keys = call_state.missing_keys[first_unclaimed : first_unclaimed + key_count]
         if keys:
             yield from call_state.claiming.run(early_claims.take(keys))
 
@@ -876,8 +880,9 @@ class BatchedCalls(CachedCalls):
         has_mostly_missed = False
         position = 0
         while position < len(calls):
-            # After many misses, take a large page to get past them quickly. That is safe, because
-            # `_read_page` first asks which of its keys exist, and reads those at the usual pace.
+            # If the last page mostly missed, the next probably will too, so take many keys at once.
+            # That is safe, because `_read_page` first asks which of the keys exist, and
+            # then reads only `pace.keys_per_request` values at a time.
             page_size = MAX_READ_SIZE if has_mostly_missed else pace.keys_per_request
             page = calls[position : position + page_size]
             position += len(page)
@@ -1046,17 +1051,19 @@ class BatchedCalls(CachedCalls):
         """
         mode = call_state.mode
 
-        # An item may have a result that is wrong here, but right for other files or another
-        # environment. Choose a variant that does not overwrite it.
+        # An item that has missed may still have a result for other files or another environment.
+        # Choose an alternative key (a variant), so as not to overwrite that result.
         if mode == switches.ON and self._keys.scheme.searches_all_variants:
             choices = yield from self._variants.choose(item_calls)
             item_calls = [choice.call for choice in choices]
+
         merged_call = shared_call.including(item_calls)
         keys = [call.key for call in item_calls]
 
-        # `fill` below claims the keys, and then calls `compute`, which fills these two lists.
+        # We return the rows as soon as they are sent, possibly before `fill.run` has ended. So
+        # `compute`, which the fill calls once it has claimed the keys, leaves them in a list.
         result_rows: list[Row] = []
-        sampled_indexes: list[int] = []
+        sampled_indexes: list[int] = []  # the rows that get a record, as a sample of the batch
 
         def compute(item_metadata: Sequence[Metadata | None]) -> Procedure[RunResults]:
             run = yield from self._run_batch(batch, merged_call, item_calls)
@@ -1079,12 +1086,11 @@ class BatchedCalls(CachedCalls):
 
         def compute_and_store() -> Procedure[None]:
             outcomes = yield from fill.run(compute)
-
             call_state.forget_sample_if_lost(outcomes, sampled_indexes)
-
             if mode == switches.REFRESH:
                 yield from self._delete_unreplaced(item_calls, outcomes)
 
+        # This may leave the wait for the node's reply until after the next batch; see `overlap`.
         yield from call_state.storing.run(compute_and_store())
         return result_rows
 
@@ -1098,10 +1104,14 @@ class BatchedCalls(CachedCalls):
             merged_call: A call with the inputs of all items in the batch.
             item_calls: A call for each item, with its key.
         """
-        are_keys_current = self._are_keys_still_valid(item_calls)
+        were_keys_valid_at_start = self._are_keys_still_valid(item_calls)
 
         run = begin_run(self._keys, self._trust.libraries, merged_call)
-        stopwatch = Stopwatch(is_thorough=merged_call.check_s > NOTICEABLE_CHECK_S)
+
+        # If hashing the inputs was slow, we need a precise run time to decide whether caching saves
+        # time. ``busy_s`` estimates the run time on an idle machine.
+        were_keys_slow = merged_call.check_s > NOTICEABLE_CHECK_S
+        stopwatch = Stopwatch(is_thorough=were_keys_slow)
         started_at = monotonic()
         result = yield from run.compute(Compute(batch.bind(self._function)))
         elapsed_s = monotonic() - started_at
@@ -1112,7 +1122,7 @@ class BatchedCalls(CachedCalls):
         traces, reason_not_stored = yield from self._try_building_traces(
             run, merged_call, result, batch.items
         )
-        if not are_keys_current:
+        if not were_keys_valid_at_start:
             reason_not_stored = INPUTS_CHANGED
 
         # The modules that the function has imported are part of its keys. Let later calls know.
@@ -1191,7 +1201,8 @@ class BatchedCalls(CachedCalls):
             partial(_with_run_details, run, persist=persist, has_record=has_record)
         )
 
-        # Hot path: usually all rows are alike, and are then built without a loop in Python.
+        # Hot path: usually all rows are alike. This then does what the loop below would do, making
+        # a `Storable` of each row, but without running Python code for each.
         first_metadata = item_metadata[0]
         if first_metadata and self._are_all_storable_alike(run, item_metadata):
             row_metadata = with_run_details(first_metadata, run.traces[0])
@@ -1287,12 +1298,13 @@ def _choose_rows_to_record(
     if first_row is None:
         return []
 
+    # An earlier batch's sample also stands for our rows if they have the same code and shared
+    # arguments (``shared_call.key``), and if both or neither are kept on disk.
     is_persistent = bool(first_row.metadata.persist)
     kind_of_rows = (shared_call.key, is_persistent)
-
-    # One sample is enough for all batches with the same shared key and persistence. But renew it
-    # from time to time, so that it does not expire before the rows that it stands for.
     has_sample = call_state.sampled_kind == kind_of_rows
+
+    # Take a new sample from time to time, so that it does not expire before the latest rows do.
     is_sample_recent = monotonic() < call_state.sampled_at + REWRITE_INTERVAL_S
     if has_sample and is_sample_recent:
         return []

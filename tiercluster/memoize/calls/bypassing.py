@@ -75,8 +75,8 @@ def payoff_for(function: object, options: tuple[object, ...]) -> Payoff:
     if not is_nested:
         return Payoff()
 
-    # The measurements should start afresh if a notebook cell is run again. That creates a new code
-    # object which equals the old one, so compare its id as well.
+    # If a notebook cell is run again, the measurements should start afresh. The cell's new code
+    # object equals the old one, so only ``id(code)`` tells them apart.
     definition = (code, id(code), options)
     payoff = _nested_payoffs.get(definition) or Payoff()
     _nested_payoffs.put(definition, payoff)
@@ -164,8 +164,9 @@ class PayoffMonitor:
         times = _times_of(call, started_at, key, item_count)
         with fork_lock():
             is_slow_again = self._payoff.was_last_check_slow and call.check_s > SLOW_CHECK_S
-            # Both of these record the call's time, and say whether it is time to react.
-            slow_calls = self._payoff.collect_slow_calls(times)  # empty until there are enough
+
+            # Add this call to the totals. The list is empty until enough calls in a row were slow.
+            slow_calls = self._payoff.collect_slow_calls(times)
             is_warning_due = self._payoff.add_moderate_check(call.check_s)
 
         # Before caching can be turned off below, see whether this run mostly waited. The function

@@ -204,7 +204,7 @@ class CachedCalls:
             api = api.with_serializer(caching.serializer)
         self._ttl_s = api.ttl_of(caching.ttl)
         self._stale_s = period("stale", caching.stale_s)
-        self._stored_ttl_s = self._ttl_s
+        self._stored_ttl_s = self._ttl_s  # ``stale=`` keeps a result for longer than its TTL
         if self._ttl_s is not None and self._ttl_s > 0:
             self._stored_ttl_s = self._ttl_s + self._stale_s
         self._lock = single_flight_lock(caching.lock)
@@ -251,7 +251,8 @@ class CachedCalls:
         )
         find_expired = None if self._ttl_s is None else trust.find_expired
         api = SourceApi(api.with_trace_check(trust), self.source, find_expired)
-        if api.store.directory is None and api.options.disk_cache is None:
+        has_no_local_copy = api.store.directory is None and api.options.disk_cache is None
+        if has_no_local_copy:
             api.on_download = partial(warn_about_slow_download, self.caveats)
         self._api = api
         self._variants = Variants(api, self._keys)
@@ -389,23 +390,28 @@ class CachedCalls:
         if not has_key:
             return (yield from self._run_uncached(args, kwargs))
 
+        # If another cached function is calling this one, its result depends on ours.
         outer_run = current_inheritance()
         if outer_run is not None:
             yield from self._pass_dependencies_to(outer_run, [call])
 
-        # A refresh invalidates the old result, so it must reach the cluster even in an outage.
+        # A refresh must try to invalidate the old result even in an outage, so it does not go
+        # through the circuit breaker.
         if mode == switches.REFRESH:
             return (yield from self._recompute(call))
 
         value = yield from self._api.circuit_breaker.guard(self._get_or_compute(call, started_at))
 
-        # A hit leaves the global random generators, and the streams, as the run has left them.
+        # A hit must repeat two side effects of the run: advancing the global random generators,
+        # and reading the streams in the arguments to their ends. The lookup has listed them in
+        # ``scope``.
         scope = current_scope.get()
-        if scope is not None and scope.generator_states:
-            for generator, state in scope.generator_states.items():
-                generators.restore(generator, state)
-        if scope is not None and scope.streams_read:
-            repeat_stream_reads(call, scope.streams_read)
+        if scope is not None:
+            if scope.generator_states:
+                for generator, state in scope.generator_states.items():
+                    generators.restore(generator, state)
+            if scope.streams_read:
+                repeat_stream_reads(call, scope.streams_read)
 
         # If hashing the inputs was slow, reconsider whether caching this function saves time.
         if call.check_s > NOTICEABLE_CHECK_S or payoff.was_last_check_slow:
@@ -450,9 +456,9 @@ class CachedCalls:
         api = self._api
         deadline = first_read_deadline(api)
 
-        # Before a result is computed, its key must be reserved (claimed). `claim.fetch` does that
-        # in the same request as a read that misses. Use a plain read if we may not be the one to
-        # compute (with a lock), or if imports may still change the key.
+        # If the read misses, `claim.fetch` claims the key in the same request. That is too early
+        # with ``lock=``, where another caller may get to compute, and while the function's own
+        # imports may still change the key.
         claim = Claim(api, call.key)
         is_too_early_to_claim = self._lock or call.modules_to_import
         fetch: Fetch = api.fetch if is_too_early_to_claim else claim.fetch
@@ -581,11 +587,10 @@ class CachedCalls:
             choice = yield from self._choose_variant(call, claim)
             if choice.cached is not None:
                 return (yield from self._use_stored_variant(call, choice, started_at))
-            call = (
-                choice.call
-            )  # No variant is usable, so take the key that was chosen for a new one.
+            call = choice.call  # This has the key under which a new result is to be stored.
 
-            # 3. If the stored result came from another random seed, ours has a key of its own.
+            # 3. If the call has missed because the stored result used another random seed, try the
+            # key that also covers our seed.
             call_with_seed = self._trust.with_generator_states(call)
             if call_with_seed is not None:
                 return (yield from self._get_or_compute(call_with_seed, started_at))
@@ -787,34 +792,44 @@ class CachedCalls:
     def _recompute(self, call: Call, *, delete_other_versions: bool = False) -> Procedure[Any]:
         """Run the function for a refresh, and replace the call's cached result.
 
-        Another caller may have begun the same call before the refresh, with outdated data. It must
-        not store its result after ours. A caller can store only if the entry under its key is
-        unchanged, so we overwrite or delete the entry under every key that it may be using.
+        The deletions in steps 1 and 3 prevent this race:
+
+        - A slow caller misses, claims its key, and reads the old data.
+        - The data changes, and the user refreshes the call.
+        - The slow caller stores its outdated result, and later calls get that.
+
+        Overwriting or deleting a key ends the slow caller's claim, so that it cannot store. Usually
+        it has the same key as we do. But a key can also depend on files or imports, which may have
+        changed in between.
+
+        Args:
+            call: The call to refresh.
+            delete_other_versions: Also delete the results of other versions of the code.
         """
         call_with_imports = yield from self._try_deriving_key(self._add_lazy_imports_to_key(call))
         if call_with_imports is not None:
             call = call_with_imports
 
-        # 1. Delete the other keys for these arguments. If keys depend on files or imports, the
-        #    other caller may be using one of them.
-        may_key_change = can_key_change(call)
-        prefix_for_arguments = call.group_prefix
-        if delete_other_versions or may_key_change:
-            yield from self._delete_all_versions(prefix_for_arguments, except_key=call.key)
+        may_have_other_keys = can_key_change(call)
+        arguments_prefix = call.group_prefix  # All keys for these arguments begin with this.
+
+        # 1. Delete the other keys for these arguments, also under the project's former names.
+        if delete_other_versions or may_have_other_keys:
+            yield from self._delete_all_versions(arguments_prefix, except_key=call.key)
         yield from self._invalidate_under_former_names(call.args, call.kwargs)
 
-        # 2. Run the function, and overwrite the entry under our own key.
+        # 2. Run the function, and overwrite our own key.
         self._log.replacement(call, "bypassed: a refresh was requested")
         loader = self._new_loader(call, mode=switches.REFRESH)
         without_lock = LockState()
         outcome = yield from loader.compute_and_store(without_lock)
         yield from self._delete_unreplaced([call], [outcome])
 
-        # 3. If our result was not stored, the other caller may have stored its outdated one first.
-        #    That can be under any key for these arguments, so delete them all.
+        # 3. If our result was not stored, the slow caller may have stored its result first. That
+        #    can be under any key for these arguments, so delete them all.
         was_stored = outcome.status is Status.STORED
-        if may_key_change and not was_stored:
-            yield from self._delete_all_versions(prefix_for_arguments)
+        if may_have_other_keys and not was_stored:
+            yield from self._delete_all_versions(arguments_prefix)
         return outcome.value
 
     def _delete_unreplaced(
@@ -838,12 +853,11 @@ class CachedCalls:
         call_ids = _ids_to_invalidate_after_refresh(calls)
 
         if unreplaced_keys:
-            # `_delete_keys` does both steps below. It also records why these calls will now miss.
+            # These calls will now miss, so use `_delete_keys`, which records why for `explain`.
             yield from self._delete_keys(unreplaced_keys + other_variant_keys, call_ids)
             return
 
-        # All new results are in place, so only delete the other variants, and invalidate the
-        # callers.
+        # All calls have new results and will hit, so there is nothing to record.
         if other_variant_keys:
             yield from self._api.errors.or_recompute(self._api.delete_many(other_variant_keys))
         if call_ids:
@@ -873,7 +887,8 @@ class CachedCalls:
             custom_key = self._keys.key(args, kwargs)
             return (yield from self._delete_keys([custom_key], call_ids=[custom_key]))
         except NoKey as error:
-            # The arguments cannot be hashed, so this call was never cached. Its callers may be.
+            # The arguments cannot be hashed, so this call has no result to delete. But a cached
+            # function that has made this call may have one, which must be invalidated.
             yield from self._report_missing_key(error)
             invalidate_callers = self._call_tags.invalidate(self._api, calls=[])
             yield from self._api.errors.or_miss(invalidate_callers, fallback=None)
@@ -985,7 +1000,7 @@ class CachedCalls:
         if explanation.reason == "hit":
             return explanation
 
-        # If the stored result came from another random seed, ours has a key of its own.
+        # If the stored result used another random seed, try the key that also covers our seed.
         call_with_seed = self._trust.with_generator_states(call)
         if call_with_seed is not None:
             explanation_with_seed = yield from self._explainer.explain(call_with_seed)

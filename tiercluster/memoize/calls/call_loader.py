@@ -169,8 +169,8 @@ class CallLoader:
         except UncheckableInput, SerializationError:  # there is no new key, so keep the old one
             return False
 
-        # A call can keep several results ("variants"), whose keys end in different digits. Use the
-        # same digit as before, so that the two keys differ only if the inputs do.
+        # The last digit of a key selects one of the call's results (its variant). Give the new key
+        # the old key's digit, so that the comparison shows only whether the inputs have changed.
         new_call = self._keys.scheme.in_variant(new_call, old_call.variant)
         if new_call.key == old_call.key:
             return False

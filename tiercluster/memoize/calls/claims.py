@@ -137,12 +137,12 @@ class Claim:
             yield from with_deadline(monotonic() + INTERRUPTED_S, withdraw([self]))
             raise
         finally:
-            # The store reports a version only if it has added our claim entry. Then the key is
-            # ours.
+            # However the read has ended, ``read.claimed`` has a version if the store has added our
+            # claim entry. The state then becomes OWNED.
             self.state = State.UNCLAIMED
             claimed_version = read.claimed
             if claimed_version:
-                _record_claimed_versions([self], read, [claimed_version])  # sets OWNED
+                _record_claimed_versions([self], read, [claimed_version])
 
     def move_to(self, key: Key, *, is_exclusive: bool) -> Procedure[bool]:
         """Claim another key instead of the current one, and return whether that succeeded.
@@ -225,7 +225,7 @@ def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) ->
 
     Args:
         api: The client's operations.
-        claims: Those in the state REQUESTED are handled, and leave that state on success.
+        claims: Only REQUESTED claims are taken. Each becomes OWNED or SHARED if that succeeds.
         is_exclusive: Whether the caller holds the keys' lock, and has missed while holding it.
     """
     # An entry may be deleted between the two steps, so they may have to be repeated.
@@ -241,8 +241,9 @@ def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) ->
         if not with_existing_entry:
             return
 
-        # 2. Use the versions of those existing entries.
-        if is_exclusive:  # the miss has shown that these entries are not usable results
+        # 2. Claim the other keys by the versions of the entries that they have.
+        if is_exclusive:
+            # We have read these keys under the lock, and missed. So their entries are unusable.
             yield from _claim_unusable_entries(with_existing_entry)
         else:
             yield from _claim_existing_entries(api, with_existing_entry)
@@ -285,24 +286,33 @@ class EarlyClaims:
             yield from _claim_existing_entries(self._api, with_existing_entry)
 
     def hand_over(self, keys: Sequence[Key]) -> list[Claim]:
-        """Return a claim for each key of the next batch, using those taken in advance if possible.
+        """Return a claim for each key of the next batch, and remove those claims from `unused`.
 
-        A key may have changed since then. It gets a new claim, and its old one stays in `unused`.
+        `unused` is in the order of the items, so it begins with the claims for this batch. But if
+        an input has changed since they were taken, some items now have other keys. Such an item
+        gets a new claim, which the batch has to take itself.
         """
         if not self.unused:
             return new_claims(self._api, keys)
 
-        next_claims = self.unused[: len(keys)]
-        if [claim.key for claim in next_claims] == keys:
-            del self.unused[: len(keys)]
-            return next_claims
+        batch_size = len(keys)
+        early_claims = self.unused[:batch_size]
+        are_keys_unchanged = [claim.key for claim in early_claims] == keys
+        if are_keys_unchanged:
+            del self.unused[:batch_size]
+            return early_claims
 
-        early_by_key = {claim.key: claim for claim in next_claims}
-        claims = [
-            early_by_key.pop(key) if key in early_by_key else Claim(self._api, key) for key in keys
-        ]
-        self.unused[: len(keys)] = early_by_key.values()  # those that matched no key
-        return claims
+        unmatched_by_key = {claim.key: claim for claim in early_claims}
+        batch_claims = []
+        for key in keys:
+            if key in unmatched_by_key:
+                batch_claims.append(unmatched_by_key.pop(key))
+            else:
+                batch_claims.append(Claim(self._api, key))
+
+        # The claims of the outdated keys remain in `unused`, so that `withdraw` releases them.
+        self.unused[:batch_size] = unmatched_by_key.values()
+        return batch_claims
 
     def withdraw(self) -> Procedure[None]:
         yield from withdraw(self.unused)
@@ -317,19 +327,22 @@ def take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
 
 
 def _take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
-    """Reserve a second key for each of these calls, in addition to its normal key.
+    """Move each claim to an unused variant of its key, and store a claim entry there.
 
-    A call has a few alternative keys ("variants"), so that it can keep several results. Each claim
-    moves to an unused one. It stays UNCLAIMED if there is none.
+    The *variants* of a key are a few alternative keys, under which a call keeps several results.
+    A claim ends as OWNED, or as UNCLAIMED if it gets no variant.
     """
     remaining = claims
     for _ in range(CLAIM_TRIES):
-        yield from _choose_free_variants(api, remaining)  # sets REQUESTED if a key is free
+        # 1. Look for free keys. A claim that finds one becomes REQUESTED.
+        yield from _choose_free_variants(api, remaining)
         with_free_key = _in_state(State.REQUESTED, remaining)
-        if with_free_key:
-            yield from _write_claim_entries(Mode.ADD, with_free_key)  # sets OWNED if it succeeds
 
-        # Try again for the claims whose chosen key another caller has taken first.
+        # 2. Add the claim entries. A claim whose entry is added becomes OWNED.
+        if with_free_key:
+            yield from _write_claim_entries(Mode.ADD, with_free_key)
+
+        # A claim is still REQUESTED if another caller took its key between the steps. Try again.
         remaining = _in_state(State.REQUESTED, remaining)
         if not remaining:
             return
@@ -420,15 +433,15 @@ def _claim_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None
 
     damaged = []
     for index, claim in enumerate(claims):
-        # A large result is stored in parts, some of which may have been evicted. If its entry also
-        # expires while we compute, our compare-and-set will fail.
+        # If a large result has lost parts to eviction, its entry is useless. Do not rely on the
+        # version of such an entry if it may expire while we compute.
         is_damaged = yield from _is_expiring_with_lost_parts(api, claim.key, peek, index)
         if is_damaged:
             damaged.append(claim)
             continue
 
         version = peek.versions[index]
-        if version == 0:  # the entry was deleted meanwhile, and the caller will try again
+        if version == 0:  # The entry has been deleted, so the claim stays REQUESTED.
             continue
 
         claim.version = version
@@ -539,7 +552,8 @@ def _split_by_size(entries: Sequence[Entry], indexes: list[int]) -> Iterator[lis
     There are limits on the number of entries, on the size of their data, and on the size of their
     attached records. Either all of these entries have a record, or none has.
     """
-    # Hot path: a binary search in running totals (offsets) is quicker than adding up in a loop.
+    # Hot path: a binary search in running totals is quicker than adding up sizes in a loop.
+    # ``data_offsets[n]`` is the size of the first n entries: sizes 5, 3, 4 give 0, 5, 8, 12.
     data_sizes = [len(entries[index].data) for index in indexes]
     data_offsets = list(accumulate(data_sizes, initial=0))
 
@@ -547,7 +561,8 @@ def _split_by_size(entries: Sequence[Entry], indexes: list[int]) -> Iterator[lis
     record_sizes = [len(record.value) for record in records]
     record_offsets = list(accumulate(record_sizes, initial=0))
 
-    # A request ends with the entry that reaches one of its limits.
+    # Find where each limit would end the group that begins at ``start``, and take the earliest end.
+    # The entry that reaches a size limit is the last one in its group, so no group is empty.
     start = 0
     while start < len(indexes):
         end_by_count = start + MAX_BULK_KEYS

@@ -87,7 +87,8 @@ class DrawDetector:
         """
         draws = Draws(inputs=[], changes=[], hidden_inputs=[])
 
-        # Some uses leave a generator unchanged, such as an inner hit, or merely reading its state.
+        # A run can depend on a generator without changing its state, as by ``random.getstate()``,
+        # or through a hit of another cached function.
         used_without_change = {*used_by_hits, *_generators_used_without_change(call)}
 
         for name, after in self._after.items():
@@ -97,19 +98,19 @@ class DrawDetector:
             if not is_used:
                 continue
 
-            # 1. The state that a hit must find. It does not matter if the function sets its own
-            #    seed, or only uses the numbers to vary the pauses between retries.
+            # 1. The state that a hit must find. Any will do if the function sets its own seed.
             start_hash = None
             if not sets_own_seed:
                 start_hash = _hash_of_state(before)
-                affects_result = name in used_without_change or not _is_only_for_pauses(
-                    call, name, used_network
-                )
-                if affects_result:
+
+                # Any will also do if the numbers only vary the pauses between retries (jitter).
+                may_be_jitter = name not in used_without_change
+                is_jitter = may_be_jitter and _is_only_for_pauses(call, name, used_network)
+                if not is_jitter:
                     _require_start_state(draws, name, start_hash, after, is_batch=is_batch)
 
-            # 2. The state that a hit must leave behind. An unseeded generator may be in any state.
-            #    A batch's end state does not belong to any single item.
+            # 2. The state that a hit must leave behind. There is none for an unseeded generator,
+            #    whose state is arbitrary. Nor is there in a batch, whose items hit separately.
             end_state = after.pack()  # empty if the state cannot be saved
             if end_state and after.is_seeded() and not is_batch:
                 draws.changes.append(GeneratorChange(name, start_hash, end_state))
@@ -153,8 +154,9 @@ def _require_start_state(
     """Add to ``draws`` that a hit must find a generator in the state with the hash ``start``."""
     draws.inputs.append(Input(Kind.GENERATOR, Root.NONE, os.fsencode(generator), b"", (start,)))
 
-    # No hit can stand in for seeded draws if the final state cannot be stored. Nor can it in a
-    # batch, where an item's numbers depend on its position, which its key does not tell.
+    # After draws from a seeded generator, a hit must leave the state that the run left. It cannot
+    # if that state cannot be stored. It also cannot in a batch: an item's numbers depend on the
+    # item's position, which is not in its key.
     was_seeded = start != UNSEEDED[:STATE_BYTES]
     if was_seeded and (is_batch or not after.pack()):
         draws.hidden_inputs.append(_describe_unrepeatable_draw(generator))

@@ -108,8 +108,8 @@ class Explainer:
         Call this before the result is written. If the record's time were later than the result's, a
         result that has expired normally would seem to have vanished early.
         """
-        # Each tag has a token, which changes when the tag is invalidated. Keep the current tokens,
-        # encoded as the header of an empty value, so that we can tell later if that has happened.
+        # Keep the current tokens of the result's tags, to tell later whether a tag was invalidated.
+        # They are encoded like a stored value that has these tags, but no content.
         if metadata.tokens:
             tag_tokens = in_envelope(b"", RAW, Metadata(metadata.tokens))
         else:
@@ -186,9 +186,9 @@ class Explainer:
             if not is_usable:
                 continue
 
-            # A call can have several results ("variants"), for different input files. Real calls
-            # normally read only the first. If we have found another, tell them to read all
-            # variants, or they would miss although we have promised a hit.
+            # A call can have several results ("variants"), but real calls normally read only the
+            # first. So make them read all variants if we have found a later one. Otherwise
+            # `explain` would report a hit, and the real call would miss.
             is_first_variant = encoded_key == self._api.space.encode_key(call.key)
             if not is_first_variant:
                 self._keys.scheme.searches_all_variants = True
@@ -291,7 +291,8 @@ class Explainer:
 
         # Otherwise, consult the records that the catalog keeps of earlier results.
         explanation = yield from self._explain_from_records(call)
-        has_direct_evidence = bool(entries) or explanation.reason in ("invalidated", "expired")
+        has_stored_result = bool(entries)
+        has_direct_evidence = has_stored_result or explanation.reason in ("invalidated", "expired")
         if has_direct_evidence:
             return explanation
 
@@ -381,7 +382,7 @@ class Explainer:
         # Any remaining records have other keys, so the code or another input must have changed.
         if related.records:
             changed = yield from self._compare_with_most_similar(call, related.records)
-            changed = changed or ["its inputs"]
+            changed = changed or ["its inputs"]  # if the comparison could not name any
             return self.explanation("changed", listed(changed), changed)
 
         return (yield from self._explain_new_arguments(call))
@@ -531,11 +532,14 @@ class Explainer:
 
             # Under another Python, all hashes of code differ, so there is no use in comparing them.
             old_python = python_release_of(record.version)
-            is_other_python = python and old_python and old_python != python  # if both are known
-            if is_other_python:
+            are_both_known = python and old_python
+            if are_both_known and old_python != python:
                 python_change = f"the version of Python (from {old_python} to {python})"
                 changes_by_version[record.version] = [python_change]
-            elif len(changes_by_version) <= MAX_COMPARED_VERSIONS:
+                continue
+
+            is_within_limit = len(changes_by_version) <= MAX_COMPARED_VERSIONS
+            if is_within_limit:
                 changes = yield from self._compare_code_with(record.version, current_hashes)
                 changes_by_version[record.version] = changes
         return changes_by_version
@@ -551,10 +555,8 @@ class Explainer:
 
 def list_inputs(call: Call, packed_trace: bytes) -> tuple[str, ...]:
     """Name what is in a call's key, and then what the run of a stored result has used."""
-    symbols = [
-        *call.inputs,
-        *(symbol for code in call.reachable_code for symbol in code.digests_by_symbol),
-    ]
+    symbols_in_code = [symbol for code in call.reachable_code for symbol in code.digests_by_symbol]
+    symbols = [*call.inputs, *symbols_in_code]
     labels = [readable_paths(symbol) for symbol in symbols if symbol.kind is not SymbolKind.OTHER]
 
     trace = unpack_trace(packed_trace) if packed_trace else None

@@ -154,7 +154,8 @@ class Inheritance:
             # The outer result must not outlive the results that we have used, or our own result.
             if outer is not None:
                 outer.add_tokens(self._source, self._tokens.items(), self.is_complete)
-                outer.add_expiry(self._source, self._expires_at - monotonic())
+                inherited_ttl_s = self._expires_at - monotonic()
+                outer.add_expiry(self._source, inherited_ttl_s)
                 outer.add_expiry(self._source, self._source.ttl_s)
 
     def read_tokens(
@@ -172,7 +173,8 @@ class Inheritance:
         """
         self._called_functions.add(source.name)
 
-        # Note who is calling. A `functools.cache` helper would keep this result for later runs.
+        # The call may come from a helper under `functools.cache`, which keeps the inner result for
+        # later runs. Note the calling code, so that those runs inherit from the result too.
         record_cached_call(sys._getframe())
 
         if not self.is_complete:  # An earlier read has failed, so our result will not be stored.
@@ -297,7 +299,9 @@ class Inheritance:
         if len(self._tokens) > room:
             yield from self._make_room(room)
 
-        has_expired_input = self._expires_at + self._source.stale_s <= monotonic()
+        # With ``stale=``, our result may be served for that long after an inner result expires.
+        usable_until = self._expires_at + self._source.stale_s
+        has_expired_input = usable_until <= monotonic()
         if has_expired_input:
             function = self._first_function_to_expire
             reason = f"a result of {function} has expired during its run"
@@ -352,8 +356,9 @@ class Inheritance:
             self.is_complete = False  # this keeps the result from being stored
             return
 
-        # 2. The new tokens only show invalidations from now on. Check that there was none earlier.
-        self.is_complete = False  # in case the check raises
+        # 2. The new tokens show only later invalidations, so check that the old tokens are still
+        #    current. If they are not, or the cluster cannot tell, the result is not stored.
+        self.is_complete = False
         with suppress(TierclusterError):
             self.is_complete = yield from self._source.api.tags.are_current(old_tokens)
 

@@ -208,9 +208,9 @@ def _record_plugin(frame: FrameType, plugin: Plugin) -> None:
     if is_requested_by_tiercluster:
         return
 
-    # A library that has loaded a plugin may keep it, and use it again without another import. Then
-    # later runs that use the library depend on the plugin too. We do not assume that for a module
-    # which the program had imported before.
+    # A library such as gym may keep a plugin that it has loaded, and never import it again. So all
+    # later runs that use the library depend on the plugin. We assume that only if a run has loaded
+    # the module, and not if the program had imported it before.
     library_may_keep_it = _was_loaded_by_run(plugin)
 
     # Each cached function that is running has a watch, which collects its inputs.
@@ -263,7 +263,8 @@ class PluginInputs:
             return call
 
         strings = collect_call_strings(self._keys.settings.function, call, items)
-        # ``computed_imports`` lists the code's own calls such as ``import_module(name)``.
+
+        # Any module may be loaded if the user's own code has a line like ``import_module(name)``.
         may_run_code_outside_key = call.computed_imports or _may_bring_new_code(plugins, strings)
         if not may_run_code_outside_key:
             # The simple case: the plugins lead to no further code, so check only their own files.
@@ -350,34 +351,39 @@ class PluginInputs:
     def _follow_plugin_code(
         self, call: Call, namespaces: Mapping[Plugin, Namespace], strings: CallStrings
     ) -> Call:
-        """Make the result depend on the globals and the data files that plugins' code may read.
-
-        The globals are recorded here. For the files, this returns the call with the plugins' code
-        added, which the caller then searches for file names.
+        """Record the globals that plugins read, and return the call with the plugins' code added.
 
         Args:
             call: The call, after its run.
-            namespaces: The globals of each loaded module of the user's.
+            namespaces: The globals of each plugin, and of the user's other loaded modules.
             strings: The strings and names in the call's code and arguments.
         """
-        requested = self._find_requested(namespaces, strings)  # by this run
-        all_plugins = requested | {plugin for plugin in namespaces if _is_certainly_plugin(plugin)}
+        plugins_of_this_run = self._find_requested(namespaces, strings)
+        plugins_of_any_run = plugins_of_this_run | set(filter(_is_certainly_plugin, namespaces))
         mentioned_names = _names_mentioned_in(strings)
 
-        # Any function in any plugin may have run, so record the globals that any of them reads.
-        all_code = self._find_code_used_by(
-            all_plugins, namespaces, mentioned_names, whole_files=True
-        )
-        self._keys.code.check_fully_hashed(all_code)
-        self._record_inputs_of_modules(call, all_code)
+        self._record_globals_of_plugins(call, plugins_of_any_run, namespaces, mentioned_names)
 
-        # For file names, use only the plugin functions that the call mentions. An unused function
-        # might name a log file, which changes all the time, and would make every call a miss.
-        likely_used = requested or all_plugins
-        mentioned_code = self._find_code_used_by(
-            likely_used, namespaces, mentioned_names, whole_files=False
+        likely_plugins = plugins_of_this_run or plugins_of_any_run
+        return self._add_mentioned_code(call, likely_plugins, namespaces, mentioned_names)
+
+    def _add_mentioned_code(
+        self,
+        call: Call,
+        plugins: Iterable[Plugin],
+        namespaces: Mapping[Plugin, Namespace],
+        mentioned_names: Collection[str],
+    ) -> Call:
+        """Return a copy of the call that also has the plugins' functions that it mentions by name.
+
+        A call's code is later searched for file names, and the result depends on those files. That
+        is why the other functions are left out. An unused function might name a log file, which
+        changes all the time, and would make every call a miss.
+        """
+        plugin_code = self._find_code_used_by(
+            plugins, namespaces, mentioned_names, whole_files=False
         )
-        return self._extend_call(call, mentioned_code)
+        return self._extend_call(call, plugin_code)
 
     def _extend_call(self, call: Call, plugin_code: Reach) -> Call:
         """Return a copy of the call that also has the plugins' code, for the checks that follow."""
@@ -389,8 +395,20 @@ class PluginInputs:
         extended_call.reachable_code = [*call.reachable_code, plugin_code]
         return extended_call
 
-    def _record_inputs_of_modules(self, call: Call, plugin_code: Reach) -> None:
+    def _record_globals_of_plugins(
+        self,
+        call: Call,
+        plugins: Iterable[Plugin],
+        namespaces: Mapping[Plugin, Namespace],
+        mentioned_names: Collection[str],
+    ) -> None:
         """Record the globals that plugins read, and the main script if they call into it."""
+        # Search the plugins' whole files, since any of their functions may have run.
+        plugin_code = self._find_code_used_by(
+            plugins, namespaces, mentioned_names, whole_files=True
+        )
+        self._keys.code.check_fully_hashed(plugin_code)
+
         calls_into_script = any(script_of(func) for func in plugin_code.definitions.functions)
         if calls_into_script:
             self._record_source_files(_script_files())
@@ -435,8 +453,8 @@ class PluginInputs:
             source = read_or_empty(plugin.path) if whole_files else b""
             parts_to_search.append(_PluginParts(plugin, tuple(names), source))
 
-        # The search can only start from functions, so wrap each plugin in a made-up function. This
-        # is called only if the same search has not been done before.
+        # The search can only start from functions, so wrap each plugin in a made-up function.
+        # Searches are cached by ``parts_to_search``, so the functions are built only on demand.
         def build_functions() -> list[FunctionType | None]:
             return [parts.to_function(namespaces[parts.plugin]) for parts in parts_to_search]
 
@@ -563,7 +581,10 @@ def _files_covered_by_key(strings: CallStrings) -> set[str]:
 
 
 def _is_certainly_plugin(code: Plugin) -> bool:
-    """Return False for a module that the program has merely imported in the ordinary way."""
+    """Return whether code was picked by its name, or is a module that some run has loaded.
+
+    Any other module is one that the program has merely imported in the ordinary way.
+    """
     return isinstance(code, Definition) or _was_loaded_by_run(code)
 
 
@@ -605,10 +626,10 @@ def _find_loaded_code(plugins: Iterable[Plugin], call: Call) -> dict[Plugin, Nam
     A plugin may use any of those modules. The main script is left out, and so are the packages
     whose source files are all in the call's key already.
     """
-    # Start with minimal globals for each plugin, because one that `runpy` has run is not in
-    # `sys.modules`. The loop replaces them with the real globals of the others.
+    # A plugin that `runpy` has run is not in `sys.modules`, so make up globals for each plugin.
     namespaces = {plugin: {"__name__": str(plugin), "__file__": str(plugin)} for plugin in plugins}
 
+    # Each loaded module then either gets its real globals, or is dropped even if it is a plugin.
     for module in list(sys.modules.values()):
         path = file_of(globals_in(module))
         if not path:
@@ -617,7 +638,7 @@ def _find_loaded_code(plugins: Iterable[Plugin], call: Call) -> dict[Plugin, Nam
         if _needs_tracking(module, call):
             namespaces[ModuleFile(path)] = globals_in(module)
         else:
-            namespaces.pop(ModuleFile(path), None)  # in case it is one of ``plugins``
+            namespaces.pop(ModuleFile(path), None)
     return namespaces
 
 
@@ -672,20 +693,19 @@ def _globals_read_by(plugin_code: Reach) -> Iterator[_Global]:
 
     A later hit looks each one up by its qualified name, and compares its value.
     """
-    class_names: dict[object, str] = {
+    class_name_by_id: dict[object, str] = {
         id(cls): f"{module_of(cls)}.{cls.__qualname__}" for cls in plugin_code.definitions.classes
     }
 
     for symbol, variable in plugin_code.variables.items():
-        owner, name = variable.id  # The owner of a class attribute is the `id` of its class.
-
+        owner_id, name = variable.id  # For a class attribute, ``owner_id`` is ``id(cls)``.
         if not name:
-            continue  # A hit could not look it up.
+            continue  # A hit could not look the variable up.
         if variable.summary:
-            continue  # It belongs to a large package, whose source files are checked instead.
+            continue  # The variable is in a large package, whose source files are checked instead.
 
-        is_in_class = owner in class_names
-        qualified_name = f"{class_names[owner]}.{name}" if is_in_class else symbol.name
+        is_in_class = owner_id in class_name_by_id
+        qualified_name = f"{class_name_by_id[owner_id]}.{name}" if is_in_class else symbol.name
         if _should_hit_check(qualified_name, is_in_class=is_in_class):
             yield _Global(symbol, qualified_name, name)
 
@@ -833,15 +853,15 @@ def _load_time_ns(path: str, namespace: Namespace) -> int:
     Python does not record that time. The first estimate is kept until the module is reloaded.
     """
     identity = _identity_of_load(namespace)  # an object that each reload replaces
-    earlier = _load_times.get(path)
-    if earlier is not None and earlier.identity is identity:  # It has not been reloaded since.
-        return earlier.time_ns
+    last_estimate = _load_times.get(path)
+    if last_estimate is not None and last_estimate.identity is identity:
+        return last_estimate.time_ns  # The module has not been reloaded since.
 
     bytecode_status = status_of(namespace.get("__cached__") or "")
     if bytecode_status:
         # Importing an edited module rewrites its bytecode file, so that file's time tells when.
         time_ns = max(bytecode_status.st_ctime_ns, _PROCESS_START_NS)
-    elif namespace.get("__name__") == SCRIPT and earlier is None:
+    elif namespace.get("__name__") == SCRIPT and last_estimate is None:
         time_ns = _PROCESS_START_NS  # The main script was read when the process began.
     else:
         time_ns = time.time_ns()  # There is no evidence, so assume that the code is up to date.

@@ -90,12 +90,20 @@ _TraceSources = tuple[Metadata, tuple[Input, ...], bool]
 
 
 class _RowTemplate(NamedTuple):
-    """What surrounds a packed row in its entry. Rows of the same size and metadata share it."""
+    """The parts of an entry that are the same for all rows of an array.
+
+    A *packed* row is one item's part of a numeric array, as bytes. If it is not compressed, its
+    entry is ``header + row + trace``.
+
+    Attributes:
+        metadata: The metadata that a row must have to fit this template.
+        row_size_bytes: The size that a row must have to fit this template.
+    """
 
     metadata: Metadata
-    row_bytes: int
-    before: bytes
-    after: bytes
+    row_size_bytes: int
+    header: bytes
+    trace: bytes
     flags: int
 
 
@@ -244,10 +252,9 @@ class CacheFill:
         """
         scheme = self._context.keys.scheme
 
-        # The user can name called functions in ``untracked=``, to inherit nothing from them. That
-        # option does not exist for a function with a custom key.
+        # The user can name a called function in ``untracked=``, to inherit nothing from it.
         untracked = Exclusions(scheme.input_checker, ignored_paths=())
-        has_default_key = scheme.has_variants
+        has_default_key = scheme.has_variants  # False with ``key=``, which has no ``untracked=``
         is_untracked = untracked.excludes_name if has_default_key else None
 
         # Run the function, and collect the tags and expiry of the cached results that it uses.
@@ -265,7 +272,8 @@ class CacheFill:
 
         # Our results must not outlive those that they were computed from.
         self._ttl_s = inheritance.limit_ttl(self._ttl_s)
-        # Store which ``untracked=`` entries applied, so that removing one causes a miss.
+
+        # If an entry of ``untracked=`` has applied, then removing that entry must cause a miss.
         self._extra_inputs += tuple(untracked.used_patterns_as_inputs())
 
         if failure is not None:
@@ -362,7 +370,8 @@ class CacheFill:
         """
         to_move = self._results_with_backup_key(results)
 
-        # Narrow that down by asking the cluster. If it cannot answer, moving all of them is safe.
+        # Ask the cluster which results can stay under their normal keys, and which are not needed
+        # any more. If it cannot answer, it is safe to move all results.
         already_cached = set[int]()
         with suppress(TierclusterError):
             to_move = yield from self._select_needing_backup(to_move)
@@ -389,30 +398,28 @@ class CacheFill:
     def _select_needing_backup(
         self, results: dict[int, Storable]
     ) -> Procedure[dict[int, Storable]]:
-        """Return the results that must be stored under a second (backup) key.
+        """Return the results that cannot stay under their normal keys, by the index of the call.
 
-        Another caller is computing the same calls, and will store its results under the normal
-        keys. Ours need backup keys if they may differ from that caller's, since both should be
-        kept.
+        Another caller is computing the same calls, and a key holds only one result. Our result
+        stays under the normal key only if both of these are true:
+
+        1. It has read no files or variables. It then equals the other caller's result, so it does
+           not matter which of the two is kept.
+        2. Nobody has written or deleted the key during our run, so our claim is still intact.
+           Otherwise the compare-and-set that stores the result would fail.
         """
-        # A result that has read no files or variables equals the other caller's, so it does not
-        # matter which of the two is kept.
-        claims_of_equal_results = [
+        claims_without_inputs = [
             self._claims[index]
             for index, result in results.items()
             if not self._has_recorded_inputs(result)
         ]
+        staying_claims = yield from claims.find_intact(claims_without_inputs)
 
-        # Such a result keeps its normal key, unless that key was written or deleted during our run.
-        # Our compare-and-set would then fail.
-        unchanged_claims = yield from claims.find_intact(claims_of_equal_results)
-
-        needing_backup = {}
-        for index, result in results.items():
-            keeps_normal_key = self._claims[index] in unchanged_claims
-            if not keeps_normal_key:
-                needing_backup[index] = result
-        return needing_backup
+        return {
+            index: result
+            for index, result in results.items()
+            if self._claims[index] not in staying_claims
+        }
 
     def _has_recorded_inputs(self, result: Storable) -> bool:
         trace = unpack_trace(result.metadata.trace)
@@ -500,53 +507,51 @@ class CacheFill:
         return choice.call if has_moved else None
 
     def _encode(self, index: int, result: Storable) -> Procedure[EncodedResult]:
-        """Serialize and compress a result into the entry that is to be stored.
-
-        The entry also holds the result's trace: the list of inputs that a later hit must check.
-        """
+        """Turn the result of the call at ``index`` into the entry that is to be stored."""
         codec = self._api.values
-        value_to_encode = result.value
-        users_value = result.value  # what the function has returned, to be searched for paths
+        is_row = result.batch_size is not None  # one item's result, from a batched function
 
-        # A batch's row is either a pair of a type name and the user's value, or an array's raw
-        # bytes.
-        is_row_of_batch = result.batch_size is not None
-        if is_row_of_batch:
-            users_value = rows.part_of(result.value)
-            if not codec.is_built_in:  # the user's own serializer may not accept raw bytes
-                value_to_encode = rows.as_pair(result.value)
+        # Step 2 searches the user's value for paths. In a row, that value has a wrapper around it.
+        users_value = rows.part_of(result.value) if is_row else result.value
 
-        # 1. Serialize the value. That may reveal more inputs, such as the libraries in a pickle.
-        encoded_key = self._claims[index].encoded_key
-        buffers, pickle_inputs, finish_payload = draft_of(codec, value_to_encode, encoded_key)
+        # A row of numbers is packed as bytes, which the user's own serializer may not accept.
+        must_unpack = is_row and not codec.is_built_in
+        value_to_encode: Any = rows.as_pair(result.value) if must_unpack else result.value
 
-        # 2. Add those inputs to the trace.
-        has_project_path = contains_path(self._project_paths, users_value, buffers)
-        metadata = self._complete_trace(result, pickle_inputs, has_project_path=has_project_path)
+        # 1. Serialize the value. This gives a draft, because a pickle cannot be signed yet: its
+        #    signature also covers the trace, the list of inputs that a later hit must check.
+        draft = draft_of(codec, value_to_encode, self._claims[index].encoded_key)
 
-        # 3. Sign a pickle together with the trace, compress it, and add the entry's header.
-        payload, payload_flags = finish_payload(metadata.trace)
+        # 2. Add to the trace what the draft has revealed, such as the libraries in a pickle.
+        has_project_path = contains_path(self._project_paths, users_value, draft.buffers)
+        metadata = self._complete_trace(result, draft.inputs, has_project_path=has_project_path)
+
+        # 3. Sign the draft if it is a pickle, compress it, and add the metadata.
+        payload, payload_flags = draft.finish(metadata.trace)
         payload, payload_flags = yield from self._api.compress(payload, payload_flags, metadata)
-        is_batch = len(self._calls) > 1
-        data, flags = self._api.build_entry(payload, payload_flags, metadata, is_bulk=is_batch)
+        is_bulk = len(self._calls) > 1
+        entry, flags = self._api.build_entry(payload, payload_flags, metadata, is_bulk=is_bulk)
 
-        # The next row of raw bytes can probably reuse this header, and skip the steps above.
-        if is_batch and type(value_to_encode) is bytes and type(data) is bytes:
+        # 4. If this is a packed row, let the next rows copy its entry and skip steps 1 to 3.
+        if is_bulk and type(value_to_encode) is bytes and type(entry) is bytes:
             self._remember_row_template(
-                result, metadata, row=value_to_encode, entry=data, flags=flags
+                result, metadata, row=value_to_encode, entry=entry, flags=flags
             )
-        return self._build_write(index, result, data, flags, size_bytes=sum(map(len, buffers)))
+
+        size_bytes = sum(map(len, draft.buffers))
+        return self._build_write(index, result, entry, flags, size_bytes=size_bytes)
 
     def _encode_like_template(
         self, template: _RowTemplate, results: RunResults, *, start: int
     ) -> list[EncodedResult]:
-        """Quickly encode an array's rows, from the index ``start`` up to the first that differs.
+        """Encode the rows of an array by putting each between the template's header and trace.
 
-        Each row is raw bytes. The entries of rows with the same size and metadata differ only in
-        those bytes. So the ``template`` holds what comes before and after them in an earlier row's
-        entry.
+        This is a shortcut for `_encode`. It begins at the index ``start``, and stops before the
+        first result that does not fit the template.
         """
-        metadata, row_bytes, before, after, flags = template
+        metadata, size_bytes, header, trace, flags = template
+        no_record = None
+
         writes = []
         for index in range(start, len(results)):
             result = results[index]
@@ -554,19 +559,23 @@ class CacheFill:
             if not isinstance(result, Storable):
                 break
 
-            row, call, row_metadata, _, has_record = result
-            is_similar = type(row) is bytes and len(row) == row_bytes and row_metadata is metadata
-            if not is_similar or call.key != claim.key:  # The run may have changed the key.
+            row = result.value
+            fits_template = (
+                type(row) is bytes and len(row) == size_bytes and result.metadata is metadata
+            )
+            if not fits_template:
                 break
+            if result.call.key != claim.key:
+                break  # The run has changed the key, so the new key has to be claimed first.
 
-            data = before + row + after
-            if has_record:
-                writes.append(self._build_write(index, result, data, flags, size_bytes=row_bytes))
+            data = header + row + trace
+            if result.has_record:
+                writes.append(self._build_write(index, result, data, flags, size_bytes=size_bytes))
             else:
-                # Hot path: `_new` builds a named tuple faster than its constructor. Each None says
-                # that the row has no record for listings.
-                entry = _new(Entry, (claim, data, flags, None))
-                writes.append(_new(EncodedResult, (index, entry, metadata, row_bytes, None)))
+                # Hot path: this is `_build_write` for a row without a record. ``_new(Entry, ...)``
+                # is a quicker way to write ``Entry(...)``.
+                entry = _new(Entry, (claim, data, flags, no_record))
+                writes.append(_new(EncodedResult, (index, entry, metadata, size_bytes, no_record)))
         return writes
 
     def _remember_row_template(
@@ -579,10 +588,10 @@ class CacheFill:
         if not is_metadata_shared_by_rows:
             return
 
-        before, found_row, after = entry.partition(row)
-        is_uncompressed = found_row and after == metadata.trace
+        header, found_row, trailer = entry.partition(row)
+        is_uncompressed = found_row and trailer == metadata.trace
         if is_uncompressed:
-            self._row_template = _RowTemplate(result.metadata, len(row), before, after, flags)
+            self._row_template = _RowTemplate(result.metadata, len(row), header, trailer, flags)
 
     def _complete_trace(
         self, result: Storable, pickle_inputs: tuple[Input, ...], *, has_project_path: bool
@@ -611,7 +620,7 @@ class CacheFill:
         if extra_inputs:
             trace = input_checker.add_inputs(trace, extra_inputs)
 
-        # The result's path would be wrong in another checkout of the project, so only ours may hit.
+        # A result such as "/home/ann/project/out.csv" would be wrong in a colleague's checkout.
         if has_project_path:
             trace = input_checker.tie_to_checkout(trace)
 
@@ -622,12 +631,11 @@ class CacheFill:
         if not trace:  # A hit has nothing to check.
             return result.metadata
 
-        # Readers open the files that a trace names, so they must be able to tell who wrote it.
+        # A hit opens the files that the trace names, so it must be able to tell who wrote the list.
         trust = self._context.trust
         metadata = result.metadata._replace(trace=trust.sign(result.call, trace))
 
-        # Reuse this for the batch's next rows, unless it has a signature, which is for only one
-        # key.
+        # A signature is valid for only one key, so the next rows can reuse only an unsigned trace.
         is_row_of_batch = result.batch_size is not None
         if is_row_of_batch and not trust.needs_signature(trace):
             self._completed_metadata[sources] = metadata
@@ -684,10 +692,9 @@ class CacheFill:
             outcomes = self._handle_failed_store(error, writer, writes, results)
         yield from writer.record_stored(writes)
 
-        # Each result without an error was either stored, or refused ("superseded") because its key
-        # was changed or invalidated during the run.
-        # Hot path: locals are quicker than enum members, and `_new` is quicker than
-        # ``Outcome(...)``.
+        # The remaining results have reached the cache. Each was either stored, or refused
+        # (superseded) because its key was written or invalidated during the run.
+        # Hot path: locals are quicker than enum members, and `_new` than ``Outcome(...)``.
         stored_state = State.STORED
         stored_status = Status.STORED
         no_reason = None

@@ -100,7 +100,8 @@ def split(
 
     row_count = _count_rows(result)
     if len(items) == 1 and row_count > 1:
-        # Such a function, which may call `squeeze`, can be right for the caller's longer list.
+        # A function that calls `squeeze` drops the axis of the items if a batch has only one. It
+        # may still be right for the caller's whole list, so this is not a ValueError.
         raise Unsplittable("returns several rows for a single item")
     if row_count != len(items):
         raise ValueError(f"{function_name} returned {row_count} results for {len(items)} items")
@@ -398,17 +399,24 @@ def _join_packed(rows: Sequence[Row]) -> Any:
     numpy = import_module("numpy")
     row_shape = first_array.shape[1:]
     joined = numpy.empty((len(rows), *row_shape), first_array.dtype)
+
+    # Concatenated, the packed rows look like this:
+    #
+    #     | header | numbers of row 0 | header | numbers of row 1 | ...
+    #              ^ offset
+    #              |<------ row stride ------->|
+    #
+    # An array with that offset and stride sees only the numbers, which can then be copied at once.
+    row_stride = len(first_row)
+    strides_within_row = first_array.strides[1:]
     for start in range(0, len(rows), _ROWS_PER_COPY):
         block = packed_rows[start : start + _ROWS_PER_COPY]
-
-        # The joined bytes are: header, numbers, header, numbers, ... View them as an array that has
-        # only the numbers. It starts after the first header, and steps by one packed row.
         joined[start : start + len(block)] = numpy.ndarray(
             shape=(len(block), *row_shape),
             dtype=first_array.dtype,
             buffer=b"".join(block),
             offset=len(header),
-            strides=(len(first_row), *first_array.strides[1:]),
+            strides=(row_stride, *strides_within_row),
         )
     return joined
 
@@ -433,7 +441,7 @@ def _join_arrays(parts: list[Any]) -> Any:
 def _join_masked_arrays(parts: list[Any]) -> Any:
     """Join masked arrays. NumPy's own function would reset the fill value and soften the mask."""
     ma = import_module("numpy.ma")
-    mask = ma.nomask
+    mask = ma.nomask  # NumPy's shorthand for "no element is masked"
     if any(part.mask is not ma.nomask for part in parts):
         mask = _join_arrays([ma.getmaskarray(part) for part in parts])
 
@@ -473,8 +481,8 @@ def _join_data_frames(frames: list[Any]) -> Any:
 def _join_series(parts: list[Any]) -> Any:
     """Concatenate one-row Series, and infer the dtype again if their dtypes differ.
 
-    A batch without a missing value has integers where another has floats, and a batch with nothing
-    but None has objects.
+    The same function can give each batch another dtype: ``[1, 2]`` is int64, ``[1, None]`` is
+    float64, and ``[None, None]`` is object.
     """
     pandas = import_module("pandas")
     dtypes = {part.dtype for part in parts}

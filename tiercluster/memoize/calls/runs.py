@@ -166,8 +166,8 @@ class DefaultKeyRun:
         self._call = call
         self._workers = WorkerDetector()
 
-        # A "hidden input" is something that may affect the result, but that no hit could check. One
-        # example is a helper under `functools.cache` that holds an outdated value.
+        # The reasons not to store the result. Before the run, there can be only one kind: a helper
+        # under `functools.cache` (a *memo*) that holds a value from outdated inputs.
         self._hidden_inputs = list(check_memos(scheme.settings, call, guessed={}, seen={}))
 
         # Copying `sys.modules` is slow, and needed only if the function may import more modules.
@@ -185,14 +185,14 @@ class DefaultKeyRun:
         self._loaders = Loaders(call, self._watch, current_inheritance())
         self._plugins = PluginInputs(scheme, call, self._watch)
 
-        # Files in the arguments are covered by the key. Any other path is a folder or does not
-        # exist yet. Note what is there, so that we can tell which files the run adds.
+        # The key covers the path arguments that are files. For a folder, or a path that does not
+        # exist yet, note what is there now, so that we can tell which files the run adds.
         for path in call.paths:
             if call.is_watched and path not in call.files:
                 self._watch.record_path_argument(path)
 
-        # If a stored result has failed to load, it may have queued states for the random
-        # generators. Only a hit should apply those, so discard them.
+        # Checking a stored result notes the states that a hit must give to the random generators.
+        # If that result then failed to load, the states are still there, and must not be applied.
         scope = current_scope.get()
         if scope is not None:
             scope.generator_states.clear()
@@ -300,10 +300,10 @@ class DefaultKeyRun:
             if name not in self._modules_before and globals_in(module) and is_user_code(module):
                 new_modules.append(name)
 
-        # A package with a ``__getattr__`` may load ``package.name`` only when it is first used. Add
-        # the names that the run has loaded in this way.
-        unloaded_before_run = self._call.modules_to_import.difference(new_modules)
-        new_modules += sorted(filter(is_loaded, unloaded_before_run))
+        # A package with a ``__getattr__`` may load ``package.name`` only when it is first used. So
+        # also add any other name that was waiting to be imported before the run, and now is loaded.
+        other_candidates = self._call.modules_to_import.difference(new_modules)
+        new_modules += sorted(filter(is_loaded, other_candidates))
 
         if new_modules:
             yield from catalog.add_imports(self._scheme.imports_id(calls), new_modules, ttl_s)
@@ -335,8 +335,13 @@ class DefaultKeyRun:
     ) -> Procedure[list[bytes]]:
         """Return the serialized *trace* of each result: the inputs that a later hit must check.
 
-        These are the inputs that only the run has revealed, such as the files that it opened. A
-        single call has one result, and a batch has one for each of its ``items``.
+        A trace has two parts. The files and variables that were read can differ between the items
+        of a batch. The rest, such as the versions of libraries, is common to all items.
+
+        Args:
+            call: The call as `check_inputs` returned it. (``self._call`` is from before the run.)
+            result: What the function returned.
+            items: The items of a batch, each of which gets a trace. Empty for a single call.
 
         Raises:
             HasHiddenInputs: The run has an input that no hit could check.
@@ -345,19 +350,21 @@ class DefaultKeyRun:
         if self._call.is_watched:
             inputs_per_result = yield from self._collect_inputs(call, result, items)
         else:
-            # With ``watch=False``, only look for outdated values in `functools.cache` helpers.
-            inputs_per_result = [()] * _count_results(items)
+            # With ``watch=False``, no files or variables were recorded. Still refuse the result if
+            # a helper under `functools.cache` (a *memo*) holds a value from outdated inputs.
+            no_inputs = ()
+            inputs_per_result = [no_inputs] * _count_results(items)
             self._hidden_inputs += check_memos(self._settings, call, guessed={}, seen={})
 
-        yield from self._inherit_from_workers(call)
+        yield from self._inherit_from_calls_in_other_processes(call)
         common_trace = self._build_common_trace(call, is_batch=bool(items))
 
         # The items of a batch mostly have the same inputs, so each distinct trace is packed once.
-        traces = {
-            inputs: self._pack_trace(common_trace, inputs)
-            for inputs in dict.fromkeys(inputs_per_result)
+        distinct_inputs = dict.fromkeys(inputs_per_result)
+        trace_by_inputs = {
+            inputs: self._pack_trace(common_trace, inputs) for inputs in distinct_inputs
         }
-        return [traces[inputs] for inputs in inputs_per_result]
+        return [trace_by_inputs[inputs] for inputs in inputs_per_result]
 
     def _build_common_trace(self, call: Call, *, is_batch: bool) -> Trace:
         """List what all results of the run depend on, such as libraries and random generators.
@@ -392,25 +399,29 @@ class DefaultKeyRun:
         could not see, and then hashes them all. It returns the inputs of each item of a batch, or
         of the only result of a single call.
         """
-        # 1. An API client that was created earlier has read its environment variables then.
+        # 1. An API client may have read its environment variables in an earlier run, when it was
+        #    created. They affect this run too.
         self._record_settings_of_reused_clients(call)
 
         # 2. Modules that were imported by a computed name ("plugins") have inputs of their own.
         call_with_plugins = self._plugins.record(call, batch_items)
-        self._watch.libraries.update(call_with_plugins.library_modules - call.library_modules)
+        libraries_of_plugins = call_with_plugins.library_modules - call.library_modules
+        self._watch.libraries.update(libraries_of_plugins)
 
-        # 3. Native code opens files unseen, so any string that the function had may name an input.
+        # 3. The watch does not see the files that native code opens. So collect the strings that
+        #    the function had access to, since any of them may be the path of such a file.
         extra_values = (*batch_items, *self._environment_values(call))
         strings = collect_call_strings(self._settings.function, call_with_plugins, extra_values)
         self._note_unobservable_uses(call, strings)
 
-        # 4. A value that was loaded once and kept in memory still depends on the files behind it.
+        # 4. A helper such as ``load_model()`` may have read a file in an earlier run, and kept the
+        #    value in memory. A run that uses the value depends on that file too.
         passed_values = [*batch_items, *(argument.value for argument in call.arguments)]
         self._hidden_inputs += self._loaders.record(
             call_with_plugins, passed_values, self._plugins.helpers_filled_before
         )
 
-        # Hash the inputs. That reads files, which an async client does in a thread.
+        # 5. Hash the inputs. That reads files, which an async client does in a thread.
         checker = self._scheme.input_checker_for(call)
         recording = Recording(self._watch, strings, checker, files_in_key=call.files)
         hash_inputs = partial(recording.collect_inputs, result, batch_items)
@@ -432,13 +443,14 @@ class DefaultKeyRun:
         self._hidden_inputs += self._find_uses_of_old_workers(call, [*states.seen, *states.guessed])
 
     def _note_unobservable_uses(self, call: Call, strings: CallStrings) -> None:
-        """Infer from a call's values what the run has used without raising any event."""
+        """Tell the watch about two things that it cannot see, judging by the call's values."""
         values = [*strings.argument_values, *strings.variable_values]
         if "polars" in call.library_packages and holds_random_query(values):
             self._watch.generators.add("polars")
 
         # By ``queue.put``, the run may have handed work to a thread that we do not observe.
-        if "put" in strings.identifiers and any(type(each) in _UNWATCHED_QUEUES for each in values):
+        may_call_put = "put" in strings.identifiers
+        if may_call_put and any(type(value) in _UNWATCHED_QUEUES for value in values):
             self._watch.has_unwatched_thread = True
 
     def _find_uses_of_old_workers(
@@ -520,8 +532,11 @@ class DefaultKeyRun:
             if value and environment.may_be_setting(name) and not is_secret(name, value):
                 yield value
 
-    def _inherit_from_workers(self, call: Call) -> Procedure[None]:
-        """Account for the cached functions that the run may have called in other processes."""
+    def _inherit_from_calls_in_other_processes(self, call: Call) -> Procedure[None]:
+        """Let the result depend on the cached functions that worker processes may have called.
+
+        We cannot see such calls, so this assumes one for each cached function that the code uses.
+        """
         callees = [
             each for code in call.reachable_code for each in code.definitions.cached_functions
         ]
@@ -569,13 +584,14 @@ class DefaultKeyRun:
         # The run may have unpickled objects whose classes, and so their code, are not in the key.
         hidden_inputs += self._scheme.code.find_code_outside_key(call, self._watch.unpickled)
 
-        undeclared = [
+        # An input without a name cannot be listed in ``untracked=``.
+        not_excluded = [
             hidden
             for hidden in hidden_inputs
             if hidden.name is None or not self._exclusions.excludes_name(hidden.name)
         ]
-        if undeclared:
-            raise HasHiddenInputs(self._settings.name, undeclared)
+        if not_excluded:
+            raise HasHiddenInputs(self._settings.name, not_excluded)
 
     def _find_inputs_outside_key(self, call: Call) -> Iterator[Input]:
         """Yield the secrets that the key leaves out, and the libraries that only a run shows."""

@@ -367,8 +367,9 @@ def _load_once_in_process(loader: Loader, missed_at: float) -> Procedure[Outcome
         if cached is not None:
             return Outcome(cached.value, Status.ALREADY_CACHED)
 
-        # There is still no value, so go round again. A cancelled leader is not a failure.
-        if ending is not Ending.ABANDONED:
+        # There is still no value, so try to become the next leader.
+        was_leader_cancelled = ending is Ending.ABANDONED
+        if not was_leader_cancelled:
             failures += 1
 
     # No value can be expected from the other callers, so compute it without them.
@@ -434,10 +435,9 @@ class SingleFlight:
         self._wait_deadline = deadline
         self._has_stopped_waiting = False
 
-        # The lock is an entry in the cache, and gets a new version with each holder. The second
-        # attribute lets us warn only once about each holder that seems to be stuck.
+        # The lock is an entry in the cache. Its version identifies the current holder.
         self._last_seen_lock_version = ABSENT_VERSION
-        self._last_warned_lock_version = ABSENT_VERSION
+        self._last_warned_lock_version = ABSENT_VERSION  # to warn only once about a stuck holder
 
         # How long to keep retrying if the cluster fails. The deadline is set at the first failure.
         self._outage_tolerance_s = 0.0
@@ -526,15 +526,19 @@ class SingleFlight:
         if cached is not None:
             return cached
 
-        # A holder whose function fails leaves a marker entry. Look at the lock and that marker.
+        # A holder whose function fails leaves a marker entry. The marker's key contains the version
+        # of that holder's lock, so we ask about the holder that the previous poll has seen.
         lock_key = lock_name(self._api, self._encoded_key)
         marker_key = _failure_marker_name(
             self._api, self._encoded_key, self._last_seen_lock_version
         )
         peek = PeekOp((lock_key, marker_key))
         yield peek
-        self._last_seen_lock_version, marker_version = peek.versions
-        self._warn_if_overdue(lock_ttl_s=peek.ttls[0])
+        lock_version, marker_version = peek.versions
+        lock_ttl_s = peek.ttls[0]
+
+        self._last_seen_lock_version = lock_version
+        self._warn_if_overdue(lock_ttl_s=lock_ttl_s)
 
         has_holder_failed = marker_version > ABSENT_VERSION
         would_deadlock = _is_held_by_enclosing_call(lock_key)  # the holder is waiting for us
