@@ -90,9 +90,12 @@ class CallTags(NamedTuple):
             for start in range(0, len(ids), _MAX_IDS_PER_DELETE):
                 yield from api.tags.invalidate_ids(ids[start : start + _MAX_IDS_PER_DELETE])
 
-            # A report that has used many prices replaces their tags with one tag for "any call". It
-            # first reads that tag, and then checks the tags of the single calls once more. We
-            # invalidate in the opposite order, so it notices at least one of the two changes.
+            # The tag for "any call" must come last. A report that has used many prices swaps their
+            # tags for this one: it reads this tag, and then checks the tags of the single calls. If
+            # we invalidated this tag first:
+            # 1. We invalidate "any call".
+            # 2. The report reads the new token of "any call", and finds the single tags unchanged.
+            # 3. We invalidate the single tags, which the report no longer has. It stays valid.
             yield from api.tags.invalidate_ids([self.any])
         except TierclusterError as error:
             self._leave_pending(api, error, calls)  # to be retried later

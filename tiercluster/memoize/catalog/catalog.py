@@ -202,7 +202,8 @@ class Catalog:
         write_class = StoreOp if overwrite else OnceStoreOp
         mode = Mode.SET if overwrite else Mode.ADD
 
-        # The entry must also outlive the records that are stored until it is next written.
+        # The entry must outlive every record of its version. A record outlives its result by
+        # ``retention_s``, and more records are stored until this entry is next written.
         extra_lifetime_s = record.retention_s + REWRITE_INTERVAL_S
         write = write_class(
             mode,
@@ -347,7 +348,7 @@ class Catalog:
             if key is None:
                 continue
 
-            # "*" matches any arguments, and "?" the digit that ends each key.
+            # "*" matches any arguments, and "?" the digit that ends each key (its variant).
             pattern = b"*:%b:%b?" % (key.version, key.inputs)
             scan = scans.KeyScan(self.catalog_api, records_prefix, match=pattern, limit=1)
             while not scan.is_done:
@@ -408,7 +409,7 @@ def add_hits(
     hits_with_known_cost = sum(hits_by_key[key] for key in costs_s)
     known_cost_s = sum(hits_by_key[key] * cost_s for key, cost_s in costs_s.items())
 
-    # A hit whose cost is unknown is taken to have saved the average of the others.
+    # Scale that up to all hits, as if those with unknown costs had saved the same on average.
     total_hits = sum(hits_by_key.values()) + other_hits
     total_cost_s = known_cost_s * total_hits / max(hits_with_known_cost, 1)
     saved_us = round((total_cost_s - overhead_s) * 1e6)

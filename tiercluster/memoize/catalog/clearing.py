@@ -47,14 +47,45 @@ def clear_results(catalog: Catalog, on_keys: OnKeys = ignore_keys) -> Procedure[
     # The cached functions that have called this one have results that depend on the deleted ones.
     yield from CallTags.of_function(catalog.result_prefix).invalidate(catalog.api, calls=None)
 
-    # If a script's project was renamed, results may remain under the old name. The script uses them
-    # only while it finds its token, which proves that they are its own. So delete the tokens.
+    # If a script's project was renamed, results may remain under the old name, which we do not
+    # know. Each copy of the script has a token in the catalog, and uses its old results only while
+    # that token exists. So delete the tokens; see `calls.former_names`.
     is_in_script = "@" in catalog.result_prefix  # as in "function@location:"
     if is_in_script:
         yield from scans.delete_selected(catalog.catalog_api, catalog.copy_tokens_prefix)
 
     yield from catalog.clear(on_keys)
     return count
+
+
+class _KeyKinds:
+    """The kinds of keys that a function's records show. Adding ``key=`` gives it several kinds.
+
+    Attributes:
+        default_key_versions: The versions of the code that have stored results without ``key=``.
+        template_patterns: A pattern for each key template, such as ``key="user:{id}"``.
+        has_key_function: Whether any key came from a function, as in ``key=lambda user: ...``.
+    """
+
+    def __init__(self) -> None:
+        self.default_key_versions = set[str]()
+        self.template_patterns = set[KeyPattern]()
+        self.has_key_function = False
+
+    def add(self, records: Sequence[Record]) -> None:
+        for record in records:
+            if not record.has_custom_key:
+                self.default_key_versions.add(record.version)
+            elif record.pattern is not None:
+                self.template_patterns.add(record.pattern)
+            else:
+                self.has_key_function = True
+
+    @property
+    def are_all_default(self) -> bool:
+        """Whether there are default keys, and no others. False if no record was found."""
+        has_custom_keys = self.has_key_function or bool(self.template_patterns)
+        return bool(self.default_key_versions) and not has_custom_keys
 
 
 def _clear_custom_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
@@ -64,31 +95,24 @@ def _clear_custom_keys(catalog: Catalog, on_keys: OnKeys) -> Procedure[int]:
     result has a record in the catalog, which tells its key. So this scans those records.
     """
     deleted_count = 0
-    versions_with_default_keys = set[str]()
-    key_patterns = set[KeyPattern | None]()
+    key_kinds = _KeyKinds()
 
+    # A key function can return any key, so its results are deleted one by one during the scan.
     scan = scans.KeyScan(catalog.catalog_api, catalog.keys.records_prefix, match=None, limit=None)
     while not scan.is_done:
         page = yield from scan.encoded_keys()
-        records = yield from _read_possibly_custom_records(page, versions_with_default_keys)
-        # Only a result with a default key has a code version. Skip its other records from now on.
-        versions_with_default_keys.update(record.version for record in records if record.version)
+        records = yield from _read_possibly_custom_records(page, key_kinds.default_key_versions)
+        key_kinds.add(records)
+        deleted_count += yield from _delete_results_of_key_function(catalog, records, on_keys)
 
-        # Keys from a template such as "user:{id}" are deleted at the end, by their pattern. Keys
-        # from a key function have no pattern (None), and are deleted now, one by one.
-        custom_records = [record for record in records if record.has_custom_key]
-        key_patterns.update(record.pattern for record in custom_records)
-        deleted_count += yield from _delete_results_without_pattern(
-            catalog, custom_records, on_keys
-        )
-
-    # During an outage, the scan may have missed records, and their results would survive. That
-    # cannot happen with default keys, which the caller deletes by their common prefix.
-    has_only_default_keys = bool(versions_with_default_keys) and not key_patterns
-    if not has_only_default_keys:
+    # During an outage, the scan may have missed records, and their results would survive. Default
+    # keys are not affected, because the caller deletes them by their common prefix.
+    if not key_kinds.are_all_default:
         yield from catalog.api.store.check_listable()  # raises during an outage
 
-    for pattern in key_patterns:
+    if key_kinds.has_key_function:
+        yield from _invalidate_results_of_key_function(catalog)
+    for pattern in key_kinds.template_patterns:
         deleted_count += yield from _delete_results_matching(catalog, pattern, on_keys)
     return deleted_count
 
@@ -105,14 +129,16 @@ def _read_possibly_custom_records(
     return read_records(keys)
 
 
-def _delete_results_without_pattern(
+def _delete_results_of_key_function(
     catalog: Catalog, records: Sequence[Record], on_keys: OnKeys
 ) -> Procedure[int]:
-    """Delete the results that no key pattern matches, and return their number.
+    """Delete the results of those records whose keys came from a key function, and count them.
 
     Invalidating their tag would neither count these results nor free their space.
     """
-    result_keys = [record.key for record in records if record.pattern is None]
+    result_keys = [
+        record.key for record in records if record.has_custom_key and record.pattern is None
+    ]
     if not result_keys:
         return 0
     delete = DeleteOp(catalog.api.space.encode_keys(result_keys))
@@ -121,18 +147,16 @@ def _delete_results_without_pattern(
     return sum(delete.found)
 
 
-def _delete_results_matching(
-    catalog: Catalog, pattern: KeyPattern | None, on_keys: OnKeys
-) -> Procedure[int]:
-    """Delete the results whose keys match a pattern, and return their number.
+def _invalidate_results_of_key_function(catalog: Catalog) -> Procedure[None]:
+    """Invalidate the tag that all results of a key function carry, even those without a record."""
+    function_name = re.split("[@:]", catalog.result_prefix)[0]  # from "function@location:"
+    yield from catalog.api.tags.invalidate(own_tag_of(function_name))
 
-    None stands for the results of a key function. No pattern can find those, so they are
-    invalidated through a tag that they all carry, and are not counted.
-    """
-    if pattern is None:
-        function_name = re.split("[@:]", catalog.result_prefix)[0]
-        yield from catalog.api.tags.invalidate(own_tag_of(function_name))
-        return 0
+
+def _delete_results_matching(
+    catalog: Catalog, pattern: KeyPattern, on_keys: OnKeys
+) -> Procedure[int]:
+    """Delete the results whose keys match the pattern of a key template, and count them."""
     if not pattern.is_valid:
         return 0
 

@@ -187,7 +187,8 @@ class ListedFunction:
 
         for version, record_keys in keys_by_version.items():
             for batch in in_batches(record_keys):
-                # Ask again for each batch, since the records that we read may reveal more.
+                # These tests are inside the loop because reading a batch of records may be what
+                # first shows that the version is batched, or has default keys.
                 if version in self._batched_versions:
                     break  # Most of its results have no record, so `count_rows` counts them.
                 if version in self._default_key_versions:
@@ -252,10 +253,11 @@ class ListedFunction:
         newest_version = self.newest_version
         newest = None if newest_version is None else self._newest_records[newest_version]
 
-        # Say why the function runs uncached, unless it has stored a result since then.
+        # ``newest`` is None if the function has run uncached since it last stored a result.
         uncached_reason = ""
         if self._last_uncached_call and newest is None:
             uncached_reason = self._last_uncached_call.why
+
         return FunctionStats(
             namespace=self.namespace,
             name=self.name,
@@ -470,24 +472,24 @@ class Listing:
         keys_by_function = dict(self._group_by_function(keys))
 
         all_stats = []
-        left_out = set(keys_by_function)  # Each function is removed once it has been dealt with.
+        unfinished = set(keys_by_function)  # what is still here at the end was left out
         with suppress(DeadlineExceeded):
             sizes = yield from _estimate_sizes(keys_by_function, estimate_deadline)
 
-            # A function without a name has no valid entries, so there is nothing to list.
-            named = [function for function in sizes if function.name]
-            left_out -= {function for function in sizes if not function.name}
+            # A function that still has no name has no valid entries, so there is nothing to list.
+            unfinished -= {function for function in sizes if not function.name}
+            listable = [function for function in sizes if function.name]
 
-            named.sort(key=lambda function: sizes[function], reverse=True)
-            for function in named[:MAX_LISTED_FUNCTIONS]:
+            listable.sort(key=lambda function: sizes[function], reverse=True)
+            for function in listable[:MAX_LISTED_FUNCTIONS]:
                 stats = yield from _compute_stats(function, keys_by_function[function], max_keys)
                 if not function.is_empty:
                     all_stats.append(stats)
-                left_out.remove(function)
+                unfinished.remove(function)
 
         has_unread_keys = len(keys) == max_keys
         has_uncounted_rows = any(function.has_uncounted_rows for function in keys_by_function)
-        is_partial = has_unread_keys or has_uncounted_rows or bool(left_out)
+        is_partial = has_unread_keys or has_uncounted_rows or bool(unfinished)
         return _largest_first(all_stats), is_partial
 
     def _find_newest_records(self, versions: Mapping[ListedFunction, set[str]]) -> Procedure[None]:

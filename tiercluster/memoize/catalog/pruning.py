@@ -75,6 +75,7 @@ class Pruning:
             page = yield from scan.encoded_keys()
             self._on_keys(len(page))
 
+            # Select the entries of the versions that still look unused.
             versions_by_key = {}
             for key in page:
                 version = _version_in_key(key)
@@ -122,6 +123,7 @@ def _superseded_versions(last_uses: Mapping[str, float], current: str | None) ->
     """
     if current is None:
         oldest_first = sorted(last_uses, key=lambda version: last_uses[version])
+        # A later version overwrites an earlier one for the same release.
         latest_by_python = {python_release_of(version): version for version in oldest_first}
     else:
         latest_by_python = {python_release_of(current): current}

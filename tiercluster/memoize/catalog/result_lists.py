@@ -92,27 +92,35 @@ def _describe_unlisted_rows(
     """
     oldest_first = sorted(all_records, key=lambda record: record.stored_at)
     newest_by_version = {record.version: record for record in oldest_first}
+    unrecorded_keys = yield from _find_keys_without_record(catalog, stored_records)
 
-    recorded_keys = {catalog.api.space.encode_key(record.key) for record, _ in stored_records}
-    default_key_prefix = catalog.result_prefix + "{"  # the hash of the arguments follows
-    all_keys = yield from scans.all_keys(catalog.api, default_key_prefix)
-    unrecorded_keys = [key for key in all_keys if key not in recorded_keys]
-
-    descriptions = []
+    made_up_records = []
     for batch in in_batches(unrecorded_keys):
-        for row in (yield from peek_stored_results(catalog.api, batch)):
+        rows = yield from peek_stored_results(catalog.api, batch)
+        for row in rows:
             version = code_version_in(row.encoded_key) or NO_VERSION
             newest = newest_by_version.get(version)
             if newest is None or row.is_invalidated:
                 continue
 
-            description = replace(
+            # Where the row's own size or cost is unknown, that of the newest record stands in.
+            record = replace(
                 newest,
                 key=row.encoded_key.removeprefix(catalog.api.space.prefix),
                 arguments="",
                 size_bytes=row.size_bytes or newest.size_bytes,
                 cost_s=cost_in(row.header) or newest.cost_s,
             )
-            descriptions.append(StoredRecord(description, row.saved_bytes))
+            made_up_records.append(StoredRecord(record, row.saved_bytes))
         on_keys(len(batch))
-    return descriptions
+    return made_up_records
+
+
+def _find_keys_without_record(
+    catalog: Catalog, stored_records: Sequence[StoredRecord]
+) -> Procedure[list[bytes]]:
+    """Return the encoded default keys of a function that none of these records describes."""
+    recorded_keys = {catalog.api.space.encode_key(record.key) for record, _ in stored_records}
+    default_key_prefix = catalog.result_prefix + "{"  # the hash of the arguments follows
+    all_keys = yield from scans.all_keys(catalog.api, default_key_prefix)
+    return [key for key in all_keys if key not in recorded_keys]

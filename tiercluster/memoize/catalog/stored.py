@@ -75,7 +75,7 @@ def filter_stored(api: Api, records: Sequence[Record]) -> Procedure[list[StoredR
     entries = zip(records, peek.heads, peek.sizes, strict=True)
     existing = list(compress(entries, has_result))
 
-    # ``record.tokens`` lists the result's tags as they were when the result was stored.
+    # ``record.tokens`` has the format of a header, with the result's tags as they were stored.
     invalidated = yield from find_invalidated(api, (record.tokens for record, _, _ in existing))
     return [
         StoredRecord(record, value_sizes(header, entry_bytes).saved_bytes)
@@ -98,7 +98,10 @@ def peek_stored_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[li
     entries = zip(encoded_keys, peek.heads, peek.sizes, strict=True)
     for key, header, entry_bytes in compress(entries, has_result):
         is_invalidated = header in invalidated
-        sizes = Sizes(0, 0) if is_invalidated else value_sizes(header, entry_bytes)
+        if is_invalidated:
+            sizes = Sizes(value_bytes=0, stored_bytes=0)
+        else:
+            sizes = value_sizes(header, entry_bytes)
         results.append(
             StoredResult(key, sizes.value_bytes, sizes.saved_bytes, header, is_invalidated)
         )
