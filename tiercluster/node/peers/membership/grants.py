@@ -132,7 +132,8 @@ class Grants:
             self._begin_granting(now)
         self._forget_ended_leases(now)
 
-        # Decide which map version the other processes must apply.
+        # Decide which map version the other processes must apply: the last one that has moved
+        # slots, but none from before this node began to grant leases.
         have_slots_moved = view.map.ring_version != view.previous.ring_version
         if is_starting_afresh:
             self._await_all(view.version)
@@ -162,9 +163,8 @@ class Grants:
     def _note_removed_members(self, now: float) -> None:
         """Remember each member that was running when the new tier map removed or replaced it.
 
-        The member may not know of its removal. It can go on serving with leases from other nodes,
-        so it is remembered for as long as the longest lease lasts. If those nodes stop granting
-        leases, this node takes over the wait for the member.
+        The member may not know of its removal, and go on serving with leases from other grantors.
+        If the set of grantors changes before those leases end, this node must wait for the member.
         """
         # Forget the members whose leases have certainly ended.
         self._removed_while_up = [
@@ -173,8 +173,8 @@ class Grants:
 
         # Add the members that this map removes. If they were not remembered:
         # 1. Node A is cut off and removed. It has leases from B and C, but none from us.
-        # 2. We tell A's successor that it may start. It still waits for B or C to agree.
-        # 3. C stops granting leases. Our word is now enough, so both nodes serve the same keys.
+        # 2. We confirm the map to D, the new owner of A's slots. D still needs B or C to agree.
+        # 3. C ceases to be a grantor. Our confirmation is now enough, so A and D both serve.
         for old_member in self._view.previous.up:
             member = self._view.members.get(old_member.id)
             is_removed = member is None or member.state is NodeState.LEFT
@@ -338,17 +338,13 @@ class Grants:
         Returns:
             True only from the call that makes this change, so that the members are told once.
         """
-        is_newly_confirmed = (
-            self.is_grantor and not self.is_map_confirmed and not self._awaited_processes
-        )
-        if is_newly_confirmed:
-            self.is_map_confirmed = True
+        may_confirm = self.is_grantor and not self._awaited_processes
+        if self.is_map_confirmed:
+            require(may_confirm, "only a grantor that awaits nobody confirms a map")
+            return False
 
-        require(
-            not self.is_map_confirmed or (self.is_grantor and not self._awaited_processes),
-            "only a grantor that awaits nobody confirms a map",
-        )
-        return is_newly_confirmed
+        self.is_map_confirmed = may_confirm
+        return may_confirm
 
     @property
     def awaited_members(self) -> list[str]:

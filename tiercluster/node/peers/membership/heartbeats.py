@@ -390,25 +390,27 @@ class Heartbeats:
     def _choose_rotation(self, now: float) -> _Rotation:
         """Choose the extra members to ping at this heartbeat, so that all are pinged in turn.
 
-        Regular pings go mainly to the few nodes that grant leases (the grantors). The other members
-        need a ping now and then, to keep the estimates of their clocks fresh.
+        Regular pings go mainly to the grantors. The other members need a ping now and then, to keep
+        the estimates of their clocks fresh.
         """
-        # A member's own ping says whether it has all its entries. If this node is waiting for that,
-        # it asks the members to ping back. A grantor is pinged by all members anyway.
-        if self._waits_for_others_to_sync and not self._grants.is_grantor:
+        # A member reports in its own pings whether it has all its entries, but it pings mainly
+        # the grantors. So any other node that needs these reports has to ask for a ping back.
+        must_ask_for_pings = self._waits_for_others_to_sync and not self._grants.is_grantor
+        if must_ask_for_pings:
             is_urgent = self.hands_over or self._is_leading_planned_work
             count = MAX_AWAITED_PER_BEAT if is_urgent else 1
             return _Rotation(self._members_to_ask_for_sync(count), wants_ping_back=True)
 
-        # Otherwise, ping one extra member now and then. If too few grantors answer, do so at every
-        # heartbeat: any member may have a newer tier map, with other grantors.
-        if now >= self._next_rotation_at or self._lease.is_missing_grantors(now):
-            self._next_rotation_at = now + ROTATION_INTERVAL_S
-            candidates = [node for node in self._neighbours if node not in self._grantors]
-            members = nsmallest(1, candidates, key=self._last_pinged_at)
-            return _Rotation(members, wants_ping_back=False)
+        # If too few grantors answer, ping an extra member at every heartbeat: any member may have a
+        # newer tier map, with other grantors.
+        is_due = now >= self._next_rotation_at or self._lease.is_missing_grantors(now)
+        if not is_due:
+            return _Rotation(members=[], wants_ping_back=False)
 
-        return _Rotation(members=[], wants_ping_back=False)
+        self._next_rotation_at = now + ROTATION_INTERVAL_S
+        candidates = [node for node in self._neighbours if node not in self._grantors]
+        least_recently_pinged = nsmallest(1, candidates, key=self._last_pinged_at)
+        return _Rotation(least_recently_pinged, wants_ping_back=False)
 
     def _members_to_ask_for_sync(self, count: int) -> list[str]:
         """Choose ``count`` members to ask whether they have all their entries (are fully synced).
@@ -544,10 +546,11 @@ class Heartbeats:
 
         ``leased_until`` is the end of the lease that this node has just granted to the member.
         """
-        # "Fully synced" means that the sender has all its entries. Believe that only if it pings us
-        # regularly, or the news could be long out of date when we rely on it.
-        hears_regularly = self._grants.is_grantor or self._waits_for_others_to_sync
-        is_fully_synced = ping.fully_synced and hears_regularly
+        # The sender may report that it has all its entries. Record that only if more pings will
+        # keep the report up to date: all members ping a grantor, and a node that is waiting for
+        # such reports asks the members to ping it.
+        is_pinged_regularly = self._grants.is_grantor or self._waits_for_others_to_sync
+        is_fully_synced = ping.fully_synced and is_pinged_regularly
 
         report = PingReceived(
             node=ping.node,
@@ -607,8 +610,8 @@ class Heartbeats:
         self._grants.note_applied_map(message.node, message.incarnation, message.map_version, now)
         self._confirm_map_if_safe(now)
 
-        # 3. If the sender grants leases, it may be telling us the same, so that we may serve the
-        #    slots that we have gained.
+        # 3. If the sender grants leases, it may be confirming that all old owners have applied the
+        #    map. We need that confirmation before we serve the slots that we have gained.
         confirms_map = not message.withholds_confirmation
         if confirms_map and message.node in self._view.members:
             self._ownership.confirm(message.node, message.incarnation, message.map_version, now)
@@ -667,7 +670,8 @@ class Heartbeats:
         if granted_s != 0:
             # A grantor on a busy host lengthens its grants and timeouts. Lengthen ours to match.
             self._timeout_multiplier_of[node] = round(granted_s / usual_lease_s, 1)
-            self.set_timeout_multiplier(self._timeout_multiplier)  # Recomputes the maximum.
+            # Our own multiplier is unchanged, but setting it also takes in those of the grantors.
+            self.set_timeout_multiplier(self._timeout_multiplier)
 
 
 def _is_worth_contacting(member: Member, tier_map: TierMap) -> bool:

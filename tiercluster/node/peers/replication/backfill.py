@@ -351,11 +351,13 @@ class Backfill(Job):
 
         keys_in_flight = self._keys_in_flight()
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
-            if self.store.owned[slot] and isinstance(outcome, Found):
-                # If this node repairs itself, it needs only the values that came from a replica.
-                is_already_here = job.node == _THIS_NODE and outcome.tier_index != REMOTE
-                if not is_already_here:
-                    self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
+            if not self.store.owned[slot] or not isinstance(outcome, Found):
+                continue  # The slot has moved away, or the entry is missing or unreadable.
+
+            # If this node repairs itself, it needs only the values that came from a replica.
+            is_already_here = job.node == _THIS_NODE and outcome.tier_index != REMOTE
+            if not is_already_here:
+                self._copy_entry(job, key, slot, outcome, keys_in_flight, now)
 
         self._charge_for_step(job, now)
         self.tiering.make_room(now)
@@ -407,27 +409,38 @@ class Backfill(Job):
         return not self.background.has_clients(now)
 
     def _list_next_keys(self, job: _BackfillJob, now: float) -> None:
-        """Take the next step in finding out which keys to copy.
-
-        If this node is filling its own slots, it asks the replicas for a page of their keys. If it
-        is filling a replica, that replica may still have many entries on its disk. So the two nodes
-        first compare the versions of their entries.
-        """
+        """Take the next step in finding out which keys to copy."""
         self._choose_page_slots(job)
-        comparison = job.comparison
         limits = self._step_limits(job, now)
 
         if job.node == _THIS_NODE:
-            self.replica_reads.keys(
-                prefix=b"",
-                slots=job.page_slots,
-                first=job.position,
-                then=partial(self._on_keys_listed, job, {}),
-                now=now,
-                max_entries=limits.entries,
-            )
-        elif comparison is None or not comparison.slots.issuperset(job.page_slots):
-            # Step 1: ask the replica which versions it has in these slots.
+            self._list_keys_of_replicas(job, limits, now)
+        else:
+            self._find_keys_missing_on_replica(job, limits, now)
+
+    def _list_keys_of_replicas(self, job: _BackfillJob, limits: BatchLimits, now: float) -> None:
+        """Ask the replicas for the next page of their keys, to fill this node's own slots."""
+        prefetched: Fetched = {}  # This listing reads no records from the local disk.
+        self.replica_reads.keys(
+            prefix=b"",
+            slots=job.page_slots,
+            first=job.position,
+            then=partial(self._on_keys_listed, job, prefetched),
+            now=now,
+            max_entries=limits.entries,
+        )
+
+    def _find_keys_missing_on_replica(
+        self, job: _BackfillJob, limits: BatchLimits, now: float
+    ) -> None:
+        """Take the next of three steps in listing the keys that a replica needs.
+
+        The replica may still have many entries on its disk. So the two nodes first compare the
+        versions of their entries.
+        """
+        comparison = job.comparison
+        if comparison is None or not comparison.slots.issuperset(job.page_slots):
+            # Step 1: ask the replica which versions it has in the slots of this page.
             on_reply = partial(self._on_versions_offered, job)
             self.comparisons.request_versions(job.node, job.page_slots, job.position, on_reply, now)
         elif comparison.position < comparison.end:
@@ -646,9 +659,10 @@ class Backfill(Job):
             self.intake.store_or_decline(entry.record(key), slot, entry.expires, now)
             return
 
-        # Decide whether a replica with a full disk may decline the entry.
+        # A replica with a full disk may decline an entry that is marked as optional.
         if key in keys_in_flight or key in self.store.ledger_index.dirty_keys:
-            is_optional = False  # The replica must be able to resend this write if we die.
+            # The last write is not safe everywhere yet. If we die, the replica has to resend it.
+            is_optional = False
         elif entry.flags & PERSISTENT:
             is_optional = True  # The replica can judge the value of such an entry by itself.
         else:

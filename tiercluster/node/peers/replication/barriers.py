@@ -74,12 +74,12 @@ class Barriers:
         The replica has applied the message in memory, but its disk may still have older values of
         the keys. A crash would bring those back, so no client may see the new values yet.
         """
-        # In `lag`, the replica says which changes have an older value on its disk, but only for one
-        # message. For any other message, all changes have to wait.
-        has_older_value = lag.has_row
-        describes_message = message.seq == lag.seq and len(message.ops) == len(has_older_value)
-        if describes_message:
-            ops = list(compress(message.ops, has_older_value))
+        # Only a key with an older value on the replica's disk has to wait. The replica reports that
+        # with a flag for each change, but only for message `lag.seq`. Without flags, all keys wait.
+        older_value_flags = lag.has_row
+        has_flags = message.seq == lag.seq and len(message.ops) == len(older_value_flags)
+        if has_flags:
+            ops = list(compress(message.ops, older_value_flags))
         else:
             ops = message.ops
 
@@ -103,9 +103,11 @@ class Barriers:
     def _must_delay(self, barrier: ReplicaBarrier, keys: Sequence[bytes]) -> bool:
         """Return whether an answer about these keys has to wait for this barrier.
 
-        A barrier stands for something that a replica does not safely have yet. That is either
-        writes to single keys and a prefix delete, or the logs of the keys that have changed in some
-        slots while a node was away.
+        A barrier stands for something that a replica does not safely have yet:
+
+        - ``keys``: writes to single keys.
+        - ``clear``: a prefix delete.
+        - ``slots``: the logs of the keys that have changed in these slots while a node was away.
         """
         if not keys:
             return True  # An answer without keys, such as a listing, may concern any key.

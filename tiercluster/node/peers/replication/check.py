@@ -265,9 +265,9 @@ class DiskComparisons:
         if not may_answer(sorted(requested_slots), version) or self.store.is_loading:
             return RETRY_LATER_ANSWER
 
-        # A previous owner may have sent us writes that the current owner never got. Claim to have
-        # nothing in those slots, so that the owner sends all their values. We delete such a write
-        # at the end of the backfill, unless the owner has sent a value for its key.
+        # Leave out the slots with divergent writes, which a previous owner sent to us but not to
+        # the current owner. The owner then sends all values of those slots. If it sends none for
+        # the key of a divergent write, we delete that key at the end of the backfill.
         divergent_slots = self.sender.uncommitted.slots_of_divergent_writes()
         slots = sorted(requested_slots - divergent_slots)
         start = join_position(request.slot, request.key_hash)

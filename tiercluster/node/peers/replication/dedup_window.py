@@ -128,7 +128,8 @@ class DeduplicationWindow:
         seen_since = max(self.sees_all_writes_since[slot], outgoing_owner_began_at)
         self.sees_all_writes_since[slot] = seen_since
 
-        # B's writes are the only ones from the time when A had certainly stopped serving.
+        # A may have gone on serving for a moment after B got the slot. Record since when B has been
+        # the only node to accept writes, and has also sent them all to us.
         served_alone_since = self._sole_owner_since[slot]
         self._saw_last_owner_since[slot] = max(seen_since, served_alone_since)
 

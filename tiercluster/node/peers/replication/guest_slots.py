@@ -114,8 +114,8 @@ class GuestSlots(Job):
     def tick(self, now: float) -> None:
         """Take the next step in handing over the values that this node has returned with.
 
-        Their slots have moved to other nodes meanwhile. This node stays in those slots as an extra
-        replica (a guest) until all the other nodes have fetched the values.
+        Their slots have moved to other nodes meanwhile. This node stays in those slots as a guest
+        until all the other nodes have fetched the values.
         """
         if not self.slots_to_share:
             return
@@ -125,11 +125,14 @@ class GuestSlots(Job):
         if not guest_slots:
             return
 
-        if not self._can_others_fetch(guest_slots):
-            self._questions = None  # Earlier answers do not cover the values that are yet to come.
-            return
+        if self._can_others_fetch(guest_slots):
+            self._leave_once_fetched(guest_slots, now)
+        else:
+            # More values are yet to become available, so every node will have to be asked again.
+            self._questions = None
 
-        # Ask the other nodes, one at a time, whether they have fetched the values.
+    def _leave_once_fetched(self, guest_slots: set[int], now: float) -> None:
+        """Ask the other nodes in turn whether they have our values, and leave when all have."""
         if self._questions is None:
             self._questions = self._build_questions(guest_slots)
         elif not self._questions:  # Every node has said yes.
@@ -151,22 +154,22 @@ class GuestSlots(Job):
         return self.returns.are_notices_acknowledged(slots)
 
     def _leave(self, slots: set[int]) -> None:
-        """Stop being an extra replica (a guest) of these slots, now that our values are fetched.
+        """Stop being a guest of these slots, now that the other nodes have fetched our values.
 
-        Some of the values that this node returned with may have been unusable, and so be lost. It
-        stays in a slot until it has counted those losses.
+        A slot is not given up yet if some of our values in it were unusable. This node first has to
+        count how many of them are lost, which takes two steps.
         """
         store = self.store
         completeness = store.completeness
 
-        # If nobody knows which keys changed while we were away, our values cannot be used. To count
-        # the losses, we then need the owner's entries to be copied here (a backfill).
+        # Step 1: a backfill shows which keys the owner has. It is needed where our values could not
+        # be restored, because nobody knows which keys changed while we were away.
         slots_needing_backfill = {
             slot
             for slot, suspension in store.ledger_index.suspended_slots.items()
             if suspension.is_unverifiable
         }
-        # In these slots that backfill has finished, but the counting has not.
+        # Step 2: once the backfill has finished, the values that are still missing are counted.
         slots_being_counted = store.missing.slots.keys() - completeness.incomplete
 
         # A slot gets no backfill for as long as it is in `completeness.guest_slots`.

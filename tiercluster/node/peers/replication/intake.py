@@ -103,6 +103,7 @@ class CopyAdmission:
         key = record.key
         is_persistent = record.flags & PERSISTENT
 
+        # Decide what may be evicted for the copy.
         may_evict = self._second_copies.evicts(
             self._view.node, slot, now, is_volatile=not is_persistent
         )
@@ -116,7 +117,8 @@ class CopyAdmission:
         # A copy that only replaces an entry which is already here needs no further room.
         is_on_disk = store.ledger_index.worth(key, slot) != 0
         fits = is_on_disk or self._has_room_for(record, slot, hits, may_evict)
-        if not fits and store.tier_of(key, slot, now) == GONE:  # no tier has the key
+        # Only a new key may be declined. If any tier has the key, the copy replaces that value.
+        if not fits and store.tier_of(key, slot, now) == GONE:
             self._decline(record, slot, may_evict, now)
             return
 
@@ -287,12 +289,13 @@ class CopyAdmission:
             The answer for the offering node.
         """
         # Decide what may be evicted to make room for the entry.
+        is_last_copy = offer.is_last  # The sender is leaving, and may have the only copy.
         will_sender_return = offer.returns
-        if not offer.is_last:
+        if not is_last_copy:
             may_evict = self._second_copies.evicts(self._view.node, slot, now)
-        elif will_sender_return:  # The sender has the only copy, but is just restarting.
+        elif will_sender_return:  # The entry can wait on the sender's disk during its restart.
             may_evict = Evicts.CHEAP
-        else:  # The sender is leaving for good with the only copy.
+        else:  # The entry is lost unless this node takes it.
             may_evict = Evicts.ALWAYS
 
         state = self._answer_offer(key, slot, worth, may_evict, postponed_slots, now)

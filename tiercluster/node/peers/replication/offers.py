@@ -205,13 +205,16 @@ class Offers:
         needs_all_disks = me is not None and counts_as_copy(me)
 
         has_new_role = is_leaving != self.is_leaving or needs_all_disks != self._needs_all_disks
-        if has_new_role or previous_disks != self._other_disks:
-            if needs_all_disks and not self._needs_all_disks:
-                # So far only one disk had to confirm each row, so treat all disks as new.
-                previous_disks = [()] * SLOTS
-            self._start_over(previous_disks)
-            self.is_leaving = is_leaving
-            self._needs_all_disks = needs_all_disks
+        if not has_new_role and previous_disks == self._other_disks:
+            return
+
+        was_one_disk_enough = not self._needs_all_disks
+        if needs_all_disks and was_one_disk_enough:
+            # Any of the other disks may have been left out so far, so treat them all as new.
+            previous_disks = [()] * SLOTS
+        self._start_over(previous_disks)
+        self.is_leaving = is_leaving
+        self._needs_all_disks = needs_all_disks
 
     def _start_over(self, previous_disks: Sequence[tuple[_Disk, ...]]) -> None:
         """Cancel the offers in progress, and plan to offer the rows to the disks that are new."""
@@ -454,10 +457,10 @@ class Offers:
                 self._stop_offering(row_id)  # No other disk could take a copy.
                 continue
 
-            # The offer of a row that may be evicted is delayed for a moment.
             still_exists = bool(self._ledger_index.worths.get(row_id))
-            offer_at = self._eviction_candidates.get(row_id, -inf)
-            if still_exists and offer_at <= self._now:
+            # A row can be offered at once, unless `evict_if_refused` has set a time for it.
+            earliest_offer_at = self._eviction_candidates.get(row_id, -inf)
+            if still_exists and earliest_offer_at <= self._now:
                 locations[row_id] = NeedsFetch(slot, address_of_row(row_id))
 
         return locations
@@ -497,24 +500,31 @@ class Offers:
             rows: The rows' ids, by key.
 
         Returns:
-            The peers' reply (a `RowState`) for each row that is still missing a copy.
+            One reason (a `RowState`) for each row that is still missing a copy.
         """
-        # A peer has reported evicting the keys of these rows. If it now refuses them for lack of
-        # room, they are evicted here too, so that a value has all its copies or none.
-        eviction_candidates = {
-            key: row_id
-            for key, row_id in rows.items()
-            if self._eviction_candidates.get(row_id, inf) <= self._now
-        }
-        failures = yield from self._offer_until_fetched(rows, are_last_copies=False)
-        self._evict_refused(eviction_candidates, failures)
+        rows_to_evict_if_refused = self._select_rows_to_evict_if_refused(rows)
+        reason_by_key = yield from self._offer_until_fetched(rows, are_last_copies=False)
+        self._evict_refused(rows_to_evict_if_refused, reason_by_key)  # also removes their reasons
 
         # A node that is leaving tries again, and tells the peers that no other copy will remain.
-        if failures and self.is_leaving:
-            failed_rows = {key: rows[key] for key in failures}
-            failures = yield from self._offer_last_copies(failed_rows)
+        if reason_by_key and self.is_leaving:
+            uncopied_rows = {key: rows[key] for key in reason_by_key}
+            reason_by_key = yield from self._offer_last_copies(uncopied_rows)
 
-        return list(failures.values())
+        return list(reason_by_key.values())
+
+    def _select_rows_to_evict_if_refused(self, rows: dict[bytes, int]) -> dict[bytes, int]:
+        """Return those of ``rows`` that `evict_if_refused` has scheduled, and whose time has come.
+
+        A peer has reported evicting their keys. If it now refuses the rows for lack of room, they
+        are evicted here too, so that a value has all its copies or none.
+        """
+        scheduled_at = self._eviction_candidates
+        return {
+            key: row_id
+            for key, row_id in rows.items()
+            if row_id in scheduled_at and scheduled_at[row_id] <= self._now
+        }
 
     def _offer_last_copies(self, rows: dict[bytes, int]) -> Steps[dict[bytes, int]]:
         """As a leaving node, offer refused rows again, and say that they are the last copies.
@@ -590,16 +600,22 @@ class Offers:
 
         while rows and self._now < give_up_at:
             replies = yield from self._offer_once(rows, are_last_copies)
-            new_failures = self._settle_rows(rows, replies)
+            new_failures = self._process_replies(rows, replies)
+
+            # For each row, only the reply to the latest offer counts.
             for key in rows:
-                failures.pop(key, None)  # The new reply replaces that to an earlier offer.
+                failures.pop(key, None)
             failures.update(new_failures)
 
             # Go on only with the rows that a peer is still fetching.
-            offered_count = len(rows)
-            rows = {key: rows[key] for key in new_failures if RowState.WANTED in replies[key]}
-            if len(rows) < offered_count:
+            rows_being_fetched = {
+                key: rows[key] for key in new_failures if RowState.WANTED in replies[key]
+            }
+            has_made_progress = len(rows_being_fetched) < len(rows)
+            if has_made_progress:
                 give_up_at = self._now + OFFER_TIMEOUT_S
+
+            rows = rows_being_fetched
             if rows:
                 yield from self._wait_for_fetching(rows)
 
@@ -611,7 +627,7 @@ class Offers:
         while self._now < max(ask_again_at, self._throttle.next_batch_at):
             yield [self._current_pass.next_tick]
 
-    def _settle_rows(
+    def _process_replies(
         self, rows: dict[bytes, int], replies: dict[bytes, set[int]]
     ) -> dict[bytes, int]:
         """Stop offering the rows that now have enough copies, and return why the others do not.
@@ -634,8 +650,10 @@ class Offers:
                 self._stop_offering(row_id)
                 self._settled_row_count += 1
             elif self._ledger_index.worths.get(row_id):  # The row still exists.
-                # Of several reasons, keep the lowest, which is likely to go away soonest.
-                failures[key] = min(states - {RowState.HELD}, default=RowState.LACKING)
+                # Keep the reason that is likely to go away soonest. In ascending order, they are
+                # WANTED, LACKING, FULL and TOO_LARGE.
+                reasons = states - {RowState.HELD}
+                failures[key] = min(reasons, default=RowState.LACKING)
 
         return failures
 
@@ -670,8 +688,9 @@ class Offers:
             self._throttle.spend(estimate_work_s(checks=len(keys)), self._now)
 
         replies = yield requests
-        # Wait for the next tick, which cancels this pass if the disk has failed meanwhile. Acting
-        # on the replies may evict rows.
+
+        # The caller may evict rows because of these replies, which it must not do if our disk has
+        # failed meanwhile. So wait for the next tick, which cancels this pass in that case.
         yield [self._current_pass.next_tick]
 
         states_by_key = defaultdict[bytes, set[int]](set)

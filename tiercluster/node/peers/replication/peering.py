@@ -182,8 +182,9 @@ class Peering(Job):
         if not slots_to_hide:
             return
 
-        # Rows can be restored only with a log, or a deleted key could come back. Nobody keeps one
-        # for a slot that is hidden merely because we have skipped a map.
+        # Set aside only the slots for which the other nodes keep a log. Without a log, restoring
+        # could bring back a deleted key. For example, there is no log if a slot is hidden merely
+        # because this node has skipped a map.
         slots_set_aside_earlier = store.ledger_index.suspended_slots.keys()  # These have a log.
         slots_with_log = self._slots_logged_by_others() | slots_set_aside_earlier
         restorable_slots = slots_with_log & set(slots_to_hide)
@@ -199,7 +200,7 @@ class Peering(Job):
         """
         old = self._map
         me = self._view.me
-        # If a map since the old one has made this node start empty, the others log every slot.
+        # If this node has lost all its slots since the old map, the others log them all.
         has_held_nothing_meanwhile = me is None or me.emptied_version > old.version
         if has_held_nothing_meanwhile:
             return set(range(SLOTS))
@@ -224,7 +225,8 @@ class Peering(Job):
         old = self._map
         new = self._view.map
         self._map = new
-        if self._replica_state.incarnation:  # This node stores slots in the new map.
+        is_storing_slots = bool(self._replica_state.incarnation)
+        if is_storing_slots:
             self._last_held_version = new.version
 
         # The logs that the previous process has saved are valid for this one map only.
@@ -232,20 +234,28 @@ class Peering(Job):
         self._saved_logs = {}
         self._review_need_for_logs(old, new, now)
 
-        if new.holders_version <= old.version:
-            return []  # No slot has changed its owner or replicas.
+        have_holders_changed = new.holders_version > old.version
+        if not have_holders_changed:
+            return []
 
         moved_slots = self._update_logs(old, new)
-        for slot in saved_logs.keys() & moved_slots:
-            self._logs[slot].prepend_saved(saved_logs[slot])
-
-        # The changes that were unconfirmed at the last stop have now been entered in the logs.
-        if not self._store.is_frozen_for_shutdown:
-            self._in_flight_at_stop = {}
+        self._merge_history_of_last_stop(moved_slots, saved_logs)
 
         owned_slots = [slot for slot in moved_slots if self._store.owned[slot]]
         slots_with_losses = self._note_losses()
         return self._restore_and_export({*owned_slots, *slots_with_losses})
+
+    def _merge_history_of_last_stop(
+        self, moved_slots: list[int], saved_logs: Mapping[int, SlotHistory]
+    ) -> None:
+        """Continue the logs that the previous process has saved, after `_update_logs` has run."""
+        for slot in saved_logs.keys() & moved_slots:
+            self._logs[slot].prepend_saved(saved_logs[slot])
+
+        # `_update_logs` has added the changes that were unconfirmed at the last stop to the logs.
+        # A node that is stopping right now still needs them, to save them on its disk.
+        if not self._store.is_frozen_for_shutdown:
+            self._in_flight_at_stop = {}
 
     def _review_need_for_logs(self, old: TierMap, new: TierMap, now: float) -> None:
         """Decide from a new tier map for how long to keep the logs of changed keys."""
@@ -327,15 +337,14 @@ class Peering(Job):
         if begins_interval:
             self._interval_start_versions[slot] = change.new.holders_version
 
-        # Only a node that has kept its copy of the slot throughout has seen every change.
-        if self._view.node not in self._replica_state.holders_by_slot[slot]:
-            self._logs.pop(slot, None)
-            return
-        if slot in self._replica_state.reset_slots:  # Our copy starts from scratch.
+        # Discard our log unless we have stored the slot without a break, and so seen every change.
+        is_held_here = self._view.node in self._replica_state.holders_by_slot[slot]
+        is_copy_new = slot in self._replica_state.reset_slots
+        if not is_held_here or is_copy_new:
             self._logs.pop(slot, None)
 
         is_first_map = change.old.version == 0
-        if begins_interval and not is_first_map:
+        if is_held_here and begins_interval and not is_first_map:
             self._begin_log_interval(slot, old_holders, new_holders, change, previous_start)
 
     def _begin_log_interval(
@@ -381,8 +390,8 @@ class Peering(Job):
         """
         log = self._logs[slot]
 
-        # A returning node restores its old values only if the owner may be missing some. That
-        # includes the values that could not be copied from a node whose disk has failed.
+        # Record if the owner may be missing values, because a returning node restores its old
+        # values only then. Values are also missing if they could not be copied from a failed disk.
         has_any_disk_failed = any(node in change.without_disk for node in previous_nodes)
         if self._is_incomplete_owner(slot) or has_any_disk_failed:
             log.note_owner_incomplete()
@@ -391,7 +400,7 @@ class Peering(Job):
         is_copy_new = slot in self._replica_state.reset_slots
         may_have_missed_changes = is_copy_new and change.may_have_skipped_maps
         if may_have_missed_changes or self._recovers_from_replica(slot, change.old):
-            log.forget_until(log.began)
+            log.forget_until(log.began)  # up to the start of the current interval
 
     def _is_one_change(self, old: TierMap, new: TierMap) -> bool:
         """Return whether owners and replicas went directly from those in ``old`` to ``new``.

@@ -220,7 +220,8 @@ class ReplicationReceiver(Job):
         else:
             applied_seq = 0  # Nothing of this stream has been applied yet.
 
-        if not refusal and message.seq > applied_seq:
+        is_new_message = message.seq > applied_seq  # neither a duplicate nor a query
+        if is_new_message and not refusal:
             if message.seq == applied_seq + 1:
                 self._apply(message, request.body, now)
                 applied_seq = message.seq
@@ -228,7 +229,7 @@ class ReplicationReceiver(Job):
                 refusal = _GAP
 
         pressure = self.tiering.pressure
-        rest_ms = 0
+        rest_ms = 0  # for how long the owner should pause its backfill
         if refusal:
             self._refused += 1
         elif OP_COPY in message.kinds:
@@ -351,42 +352,51 @@ class ReplicationReceiver(Job):
         news about the copying of whole slots (a backfill).
         """
         # Hot path: the steps that every message needs are written out, to save calls.
-        source = self._sources.get(message.node)
-        if source is None or source.epoch != message.epoch:
-            source = self._begin_stream(message)
-        if message.seq != source.applied + 1:  # `replicate` has refused or skipped any other
+        # 1. Advance our position in this owner's stream. A new epoch means a new stream.
+        stream = self._sources.get(message.node)
+        if stream is None or stream.epoch != message.epoch:
+            stream = self._begin_stream(message)
+        if message.seq != stream.applied + 1:
             raise InvariantError("a stream is applied in order, each message once")
-        source.applied = message.seq
+        stream.applied = message.seq
         self.applied_messages += 1
 
-        # 1. Note what the message shows about the owner and its clients.
-        if message.durable:  # the number of the last commit to the owner's disk
-            self.contact.note_commit(message.node, message.durable)
+        # 2. Record how far the owner's disk has got, and whether clients are writing.
+        owners_last_commit = message.durable
+        if owners_last_commit:
+            self.contact.note_commit(message.node, owners_last_commit)
         self.replica_state.dedup_window.note_message_from(message.node, now)
-        all_zeros = bytes(len(message.idempotency_keys))
-        if message.idempotency_keys != all_zeros:  # Only a client's write has such a key.
+
+        # A change that no client has made has an idempotency key of all zeros.
+        has_client_write = message.idempotency_keys != bytes(len(message.idempotency_keys))
+        if has_client_write:
             self.replica_state.dedup_window.note_write(now)
             if now >= self.background.clients_busy_until:
-                self.background.note_request(now)
+                self.background.note_request(now)  # Background work makes way for clients.
 
-        # 2. Apply the changes. TTLs count from the sending, so that delays do not lengthen them.
+        # 3. Apply the changes. TTLs count from the sending, so that delays do not lengthen them.
         sent_at = min(message.sent_ms / 1000, now) if message.sent_ms else now
-        if message.logs:  # of the keys that changed while a node was away
+        if message.logs:  # These list the keys that have changed while a node was away.
             self.peering.adopt_owner_logs(message.node, message.logs)
         batch = self._apply_ops(message, body, sent_at, now)
-        if message.kept:  # hidden entries on our disk that the owner declares current
-            self._apply_keeps(message, sent_at, now)
+        if message.kept:
+            self._unhide_current_entries(message, sent_at, now)
         prefix_delete = None
         if message.cleared and message.prefix:
             prefix_delete = self._apply_clear(message, now)
 
-        # 3. Track the changes that are not yet on our disk, on the owner's, or on all replicas.
-        if self.store.ledger_index.dirty_keys or self.store.ledger_index.cleared_selectors:
-            self._note_lag(source.lag, message)
-        if message.position > message.replicated or message.lag or self.uncommitted:
-            self._add_to_uncommitted(message, batch, prefix_delete)
+        # 4. Keep track of the changes until they are safe everywhere.
+        ledger = self.store.ledger_index
+        is_our_disk_behind = ledger.dirty_keys or ledger.cleared_selectors
+        if is_our_disk_behind:
+            self._note_required_commit(stream.lag, message)
 
-        if message.backfilled:  # slots that are now completely copied
+        is_any_replica_behind = message.position > message.replicated
+        is_owners_disk_behind = message.lag
+        if is_any_replica_behind or is_owners_disk_behind or self.uncommitted:
+            self._remember_for_resending(message, batch, prefix_delete)
+
+        if message.backfilled:  # These slots have now been copied completely.
             self._finish_backfill(message, now)
         self.tiering.make_room(now)
 
@@ -423,14 +433,14 @@ class ReplicationReceiver(Job):
         complete_slots = set(message.backfilled) - self.store.completeness.incomplete
         self._forget_divergent_writes(complete_slots)
 
-    def _apply_keeps(self, message: Replicate, sent_at: float, now: float) -> None:
+    def _unhide_current_entries(self, message: Replicate, sent_at: float, now: float) -> None:
         """Make visible the entries on this disk that their owner has declared current."""
         self.unchecked_entries.note_backfill_progress(now)
         for keep in keeps_in(message, sent_at):
             if 0 <= keep.slot < SLOTS and self.replica_state.owner_of(keep.slot) == message.node:
                 self.comparisons.unhide_confirmed_entries(keep)
 
-    def _note_lag(self, lag: CommitLag, message: Replicate) -> None:
+    def _note_required_commit(self, lag: CommitLag, message: Replicate) -> None:
         """Record which disk commit will make a message's changes durable on this replica.
 
         Until that commit, a crash could bring back the older values on this disk. ``lag`` is
@@ -438,7 +448,8 @@ class ReplicationReceiver(Job):
         """
         ledger = self.store.ledger_index
 
-        # For each change, the number of the commit that it waits for, or 0 if it need not wait.
+        # For each change, find the commit that replaces the key's older value on our disk. The
+        # number is 0 if the change need not wait for any commit.
         commits = [
             ledger.commit_needed_for((key,)) if is_change(kind, flags) else 0
             for key, kind, flags in zip(message.keys, message.kinds, message.flags, strict=True)
@@ -454,7 +465,9 @@ class ReplicationReceiver(Job):
         lag.note(message.seq, required_commit, has_row=has_older_value)
         ledger.note_awaited(required_commit)
 
-    def _add_to_uncommitted(self, message: Replicate, batch: Batch, clear: Clear | None) -> None:
+    def _remember_for_resending(
+        self, message: Replicate, batch: Batch, clear: Clear | None
+    ) -> None:
         """Remember a message's changes, so that this replica can resend them if the owner dies.
 
         Another replica, or the owner's own disk, may still be missing them. ``batch`` has the
@@ -466,12 +479,12 @@ class ReplicationReceiver(Job):
         # If the owner's disk is behind, the changes are kept until that disk completes a commit.
         owner_lag = message.lag
         required_commit = 0
-        if owner_lag and message.seq <= owner_lag.seq:
+        if owner_lag and message.seq <= owner_lag.seq:  # The lag covers messages up to its `seq`.
             required_commit = owner_lag.required_commit
         self.uncommitted.add(message.incarnation, message.position, ops, clear, required_commit)
 
-        # Each message also says how much of the stream all replicas have, and how far the owner's
-        # disk has got. Forget the earlier changes that are safe in both respects.
+        # Forget the changes that are now on all replicas, and also on the owner's disk. If the
+        # owner reports no lag, all its commits count as completed.
         completed_commit = message.durable if owner_lag else math.inf
         self.uncommitted.mark_replicated(message.incarnation, message.replicated, completed_commit)
 
@@ -501,8 +514,9 @@ class ReplicationReceiver(Job):
         kinds = message.kinds  # one byte for each change: a put, a backfill's copy, a delete, ...
         if self.store.change_log.slots:  # Changes are being logged for an absent node.
             self._log_changed_keys(kinds, batch)
+
+        # A full disk may decline a backfill's copies. If ours will not, treat them as puts.
         if OP_COPY in kinds and self.intake.accepts_all(message.flags):
-            # No copy will be declined, so the copies can be stored like ordinary writes.
             kinds = kinds.replace(bytes((OP_COPY,)), bytes((OP_PUT,)))
 
         # Hot path: a message with only puts (OP_PUT is 0) usually goes to the hot tier in one step.
@@ -511,8 +525,9 @@ class ReplicationReceiver(Job):
         if not is_stored:
             self._apply_one_by_one(kinds, batch, now)
 
-        # Remember the writes, to recognize their retries if this node becomes the owner. The ids of
-        # the writes are joined end to end, and one byte in each marks whether it is a plain `set`.
+        # Remember the writes, to recognize their retries if this node becomes the owner. Each write
+        # has an idempotency key of a fixed size, in which the byte after the client's id marks a
+        # plain `set`. The keys are joined end to end, so the slice picks that byte from each.
         markers = message.idempotency_keys[CLIENT_ID_BYTES::IDEMPOTENCY_KEY_BYTES]
         plain_set_count = markers.count(PER_KEY_RETRY_FLAG)
         if plain_set_count > 0:

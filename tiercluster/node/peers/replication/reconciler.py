@@ -296,7 +296,8 @@ class Reconciler(Job):
                 missing_keys.append(key)
 
         if note.node in self.view.others_up:
-            # RESEND_VALUE tells the owner to keep these rows, and to offer them again.
+            # The request for these rows takes the form of an eviction report. With RESEND_VALUE,
+            # the owner keeps its own rows, and offers them to us again.
             self._report_evicted(note.node, missing_keys, RESEND_VALUE)
 
     def _note_read_without_row(self, key: bytes, slot: int, hits: int) -> None:
@@ -310,8 +311,10 @@ class Reconciler(Job):
         previous_worth = ledger.worth(key, slot) if ledger.is_used else 0  # 0 without a row
         self.store.note_read_elsewhere(key, slot, hits)
 
-        if not previous_worth or is_valuable(band_of_worth(previous_worth)):
-            return  # The value is not on this disk, or was already known to need its copies.
+        if not previous_worth:
+            return  # This disk has no row to offer.
+        if is_valuable(band_of_worth(previous_worth)):
+            return  # The row needed its copies even before these reads.
 
         row = ledger.find(key, slot)
         if row is not None:
@@ -323,38 +326,48 @@ class Reconciler(Job):
     def note_evicted(self, keys: Keys) -> None:
         """Tell the other nodes with copies that this disk has evicted these persistent entries.
 
-        Normally all copies of an entry are evicted together. But if only this node is short of
-        space, the others keep theirs. The slot is then marked as partly stored here, which makes a
-        miss ask the other nodes.
-
-        Args:
-            keys: Pairs of a key and its slot.
+        Depending on the slot, the other nodes must keep their copies, must evict them too, or may
+        decide for themselves. ``keys`` has pairs of a key and its slot.
         """
         if not self.view.map.is_replicating or self.store.is_frozen_for_shutdown:
             return
 
-        budget = self.store.budget
         is_joining = is_new(self.view, self.view.node)
-        others_may_evict: Keys = []  # Each other holder decides whether to evict these keys too.
-        others_must_keep: Keys = []  # The other holders keep these keys, and offer them again.
+        slots_stored_for_absent_node = self.second_copies.extra_slots
+        slots_with_larger_peer_disk = self.second_copies.kept_by_larger_disk(self.view.node)
+        # If this disk has less space than configured, its evictions say nothing about other disks.
+        has_configured_space = not self.store.budget.is_short_of_space
+        others_must_keep: Keys = []
+        others_decide: Keys = []
 
         for key, slot in keys:
-            if is_joining or slot in self.second_copies.extra_slots:
-                # This node's copy was a surplus one, so the others must not evict theirs.
+            was_surplus_copy = is_joining or slot in slots_stored_for_absent_node
+            may_survive_elsewhere = was_surplus_copy or slot in slots_with_larger_peer_disk
+            if may_survive_elsewhere:
+                # From now on, a miss in this slot has to ask the other nodes.
                 self.store.completeness.note_partly_stored((slot,))
+
+            if was_surplus_copy:
                 others_must_keep.append((key, slot))
-            elif slot in self.second_copies.kept_by_larger_disk(self.view.node):
-                # Another node has a larger disk, and may well have room for the entry.
-                self.store.completeness.note_partly_stored((slot,))
-                others_may_evict.append((key, slot))
-            elif self.store.owned[slot] and not budget.is_short_of_space:
+            elif self.store.owned[slot] and has_configured_space and not may_survive_elsewhere:
                 self.sender.evict(slot, key)  # The replicas follow an owner's ordinary eviction.
             else:
-                others_may_evict.append((key, slot))
+                others_decide.append((key, slot))
 
-        for node, node_keys in self._group_by_other_holder(others_may_evict).items():
-            self._report_evicted(node, node_keys, budget.reported_limit)
-        for node, node_keys in self._group_by_other_holder(others_must_keep).items():
+        self._let_others_decide_on_eviction(others_decide)
+        self._ask_others_to_keep(others_must_keep)
+
+    def _let_others_decide_on_eviction(self, keys: Keys) -> None:
+        """Report evicted keys with this disk's size limit, which each holder compares with its own.
+
+        A holder with a similar disk evicts the keys too, and one with room to spare keeps them.
+        """
+        for node, node_keys in self._group_by_other_holder(keys).items():
+            self._report_evicted(node, node_keys, self.store.budget.reported_limit)
+
+    def _ask_others_to_keep(self, keys: Keys) -> None:
+        """Report keys that are not on this disk, so that the other holders keep and offer them."""
+        for node, node_keys in self._group_by_other_holder(keys).items():
             self._report_evicted(node, node_keys, RESEND_VALUE)
 
     def _mark_slots_partly_stored(self) -> None:
@@ -377,8 +390,7 @@ class Reconciler(Job):
         # The log may take such an entry, but evicts it without telling the other holders.
         self.store.completeness.note_partly_stored(slot for _, slot in keys)
 
-        for node, node_keys in self._group_by_other_holder(keys).items():
-            self._report_evicted(node, node_keys, RESEND_VALUE)
+        self._ask_others_to_keep(keys)
 
     def _report_evicted(self, node: str, keys: list[bytes], disk_state: tuple[int, bool]) -> None:
         """Tell a node that these keys are not on this disk.

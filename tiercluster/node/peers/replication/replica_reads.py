@@ -217,7 +217,7 @@ class ReplicaReads:
             return outcomes
 
         if reply is None:
-            # The first missing reply starts the timer. A later one may find that it has run out.
+            # Start to time the replica's silence, unless an earlier missing reply has done so.
             contact = self.sender.contact
             contact.start_silence_timers((node,), now)
 
@@ -232,6 +232,7 @@ class ReplicaReads:
     ) -> None:
         """Merge one replica's outcomes into ``results``, where the first value found wins."""
         for key, outcome in zip(keys, outcomes, strict=True):
+            # `ReplicationSender.watch` removes a key from the results if this node changes it.
             has_changed_since_request = key not in results
             if outcome is None or has_changed_since_request:
                 continue
@@ -390,13 +391,14 @@ class ReplicaReads:
         """
         replica_count_by_slot = listing.replica_count_by_slot
         lacking_count_by_slot = Counter(slot for page in listing.pages for slot in page.lacking)
-        self.replica_state.note_lost_on_all_replicas(
+        slots_lacking_on_all_replicas = (
             slot
             for slot, lacking_count in lacking_count_by_slot.items()
             if lacking_count == replica_count_by_slot[slot]
         )
+        self.replica_state.note_lost_on_all_replicas(slots_lacking_on_all_replicas)
 
-        # Replace what was known about these slots by the new reports.
+        # Record afresh which of the listed slots are complete on at least one replica.
         self._complete_on_replica.difference_update(listing.slots)
         for page in listing.pages:
             self._complete_on_replica.update(

@@ -217,11 +217,7 @@ class ReplicaState:
         has_skipped_maps = not new.follows(old)
         may_have_missed_writes = has_skipped_maps and not new.has_kept_slots(self._node, old)
 
-        # A node starts empty whenever it rejoins. It must also do so if a skipped map has declared
-        # its entries invalid, for example because all its storage tiers had failed.
-        has_rejoined = me.incarnation != self.incarnation
-        was_emptied = 0 < old.version < me.emptied_version
-        starts_empty = has_rejoined or was_emptied
+        starts_empty = self._must_start_empty(me, old)
         if starts_empty:
             self._drop_all()
             self.incarnation = me.incarnation
@@ -234,6 +230,17 @@ class ReplicaState:
             old, me, may_have_missed_writes=may_have_missed_writes, starts_empty=starts_empty
         )
         return True
+
+    def _must_start_empty(self, me: Member, old: TierMap) -> bool:
+        """Return whether this node must drop all its slots before it applies the new map.
+
+        It must whenever it rejoins. It also must if any map after ``old`` has declared its entries
+        invalid, for example because all its storage tiers had failed.
+        """
+        has_rejoined = me.incarnation != self.incarnation
+        is_first_map = old.version == 0
+        was_emptied = not is_first_map and me.emptied_version > old.version
+        return has_rejoined or was_emptied
 
     def _should_store_slots(self, me: Member) -> bool:
         """Return whether the member with our id is this process, and serves or is being filled."""
@@ -324,13 +331,15 @@ class ReplicaState:
         self._holders_signature = None  # Makes the next `use_map` compare the holders.
         self._use_holders(saved_map, me.guest_slots)
 
-        # A slot that is no longer valid gets a new epoch as its minimum, which hides its entries.
+        # Begin a new epoch. Making it a slot's minimum hides all entries that are in the slot now.
         self.epoch += 1
         for slot, slot_holders in enumerate(self.holders_by_slot):
-            if self._node in slot_holders:
-                is_still_valid = slot in saved_min_epochs
-                self.min_epochs[slot] = saved_min_epochs[slot] if is_still_valid else self.epoch
-                self._forget_writes(slot, CopyEvent.RESUMED)
+            if self._node not in slot_holders:
+                continue
+
+            is_still_valid = slot in saved_min_epochs
+            self.min_epochs[slot] = saved_min_epochs[slot] if is_still_valid else self.epoch
+            self._forget_writes(slot, CopyEvent.RESUMED)
 
         # The slots that were not saved in full need their entries copied from other nodes.
         held_slots = {
@@ -459,7 +468,7 @@ class ReplicaState:
         if self.holders_by_slot is old_holders_by_slot and not may_have_missed_writes:
             return
 
-        # The epoch is a counter by which older entries are hidden. It rises at most once per map.
+        # Hiding a slot's entries takes a new epoch. All slots that this map affects share one.
         next_epoch = self.epoch + 1
         has_skipped_maps = not self._map.follows(old)
 
@@ -591,9 +600,10 @@ class ReplicaState:
             return CopyEvent.GAINED  # A replica copies from the owner.
 
         if has_skipped_maps:
-            # Any of the replicas may have received entries in the meantime.
+            # If anyone stored the slot, it may have been copied to any of the replicas meanwhile.
             others_may_have_entries = bool(old_holders and replicas)
         else:
+            # Only a node that stored the slot before, and still does, can supply its entries.
             others_may_have_entries = any(node in old_holders for node in new_holders)
 
         if others_may_have_entries:

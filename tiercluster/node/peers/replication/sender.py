@@ -234,7 +234,9 @@ class ReplicationSender(Job):
         """
         obsolete_streams: list[Stream] = []
         for node, stream in list(self._streams.items()):
-            if node not in self.owned.peers or peer_incarnations[node] != stream.to:
+            # A replica that has rejoined has a new incarnation, and needs a new stream.
+            is_current = node in self.owned.peers and peer_incarnations[node] == stream.to
+            if not is_current:
                 obsolete_streams.append(self._streams.pop(node))
 
         for node in self.owned.peers:
@@ -506,6 +508,7 @@ class ReplicationSender(Job):
         keys, it says so in ``reply.lag``. A barrier then delays our answers about those keys until
         the replica reports a commit. ``messages`` are those that the reply confirms.
         """
+        # Messages are numbered without gaps, and `stream.seq` is the number of the newest one.
         last_confirmed_seq = stream.seq - len(stream.unconfirmed)
         if reply.applied < last_confirmed_seq:
             return  # A later reply has overtaken this one.
@@ -881,9 +884,10 @@ class ReplicationSender(Job):
             self._answers.confirmed(map(key_of, message.ops))
             self._answers.count_confirmation(message.held)
 
-        if self._replicated_position < self._position:
-            # A position counts the bytes queued so far. All replicas have everything before the
-            # oldest message that one of them has not confirmed, or not yet written to its disk.
+        # Work out how many of the queued bytes are now safe on all replicas. They end at the oldest
+        # message that some replica has not confirmed, or has not yet written to its disk.
+        has_pending_bytes = self._replicated_position < self._position
+        if has_pending_bytes:
             pending_positions = [
                 stream.unconfirmed[0].position
                 for stream in self._streams.values()
@@ -926,8 +930,8 @@ class ReplicationSender(Job):
         if has_commit_to_report:
             return POLL_S
 
-        # The replica may be waiting to hear that its changes are safe everywhere. Or we are waiting
-        # (at a barrier) for news of its disk, which may have got lost.
+        # The replica keeps recent changes until we tell it that they are safe everywhere. And while
+        # a barrier waits for its disk, we keep asking, in case its report of the commit was lost.
         if stream.needs_status_update or self._barriers.count(stream):
             return STATUS_UPDATE_DELAY_S
 

@@ -522,7 +522,8 @@ class Stream:
             delay_s = min((now - self.waiting_since) * REFUSED_PAUSE_FRACTION, QUERY_S)
             self._schedule_query(max(delay_s, REFUSED_PAUSE_S), now)
         elif reply.is_of_query and self._phase is Phase.QUERYING:
-            # We asked what has arrived. Messages keep their order, so the others were lost.
+            # This answers our query. Messages arrive in order, so any earlier message that is still
+            # unconfirmed was lost.
             self._phase = Phase.RESENDING
 
         return confirmed_messages
@@ -545,6 +546,7 @@ class Stream:
             self.ops -= len(message.ops)
             popped.append(message)
 
+        # For example, if 5 was popped last and the newest message is 8, exactly 3 must remain.
         if popped and popped[-1].seq + len(self.unconfirmed) != self.seq:
             raise InvariantError("a stream's messages are numbered without gaps")
         if not self.unconfirmed and (self.size or self.ops):

@@ -40,29 +40,36 @@ class UncheckedEntries(Job):
     def release(self, now: float) -> None:
         """Drop the hidden, possibly stale entries that no owner is going to confirm.
 
-        After an absence, this node's entries are "unchecked" until their owners say which are still
-        current. There is no point in waiting if a slot has moved away, or has been copied anew.
+        An owner confirms entries while it copies their slot to this node. So waiting is pointless
+        if the slot has moved away, if the copying has finished, or after a timeout.
         """
         store = self._store
         if not store.unchecked or store.is_frozen_for_shutdown:
-            self._deadline = math.inf
+            self._deadline = math.inf  # There is nothing to wait for.
             return
 
-        # Start the timeout, unless it is already running.
+        is_overdue = self._check_timeout(now)
+
+        # Discard what is on disk for the slots that have moved away, unless it may be needed again.
+        moved_slots = {slot for slot in store.unchecked if store.min_epochs[slot] == EPOCH_NOT_KEPT}
+        reserved_slots = self._reserve_slots_for_later(moved_slots, is_overdue=is_overdue)
+        store.forget_packed(moved_slots - reserved_slots)
+
+        # In the slots that this node still stores, discard only the unconfirmed entries.
+        slots_being_copied = store.completeness.incomplete
+        slots_still_waiting = reserved_slots if is_overdue else reserved_slots | slots_being_copied
+        store.end_checks(store.unchecked - slots_still_waiting)
+
+    def _check_timeout(self, now: float) -> bool:
+        """Return whether the wait for the owners has timed out. Start the timer if it is stopped.
+
+        A timeout stops the timer, so the next call begins a new wait.
+        """
         self._deadline = min(self._deadline, now + UNCHECKED_TIMEOUT_S)
         is_overdue = now > self._deadline
         if is_overdue:
             self._deadline = math.inf
-
-        # Drop the entries of slots that have moved away, unless they may still be needed.
-        moved_slots = {slot for slot in store.unchecked if store.min_epochs[slot] == EPOCH_NOT_KEPT}
-        slots_to_keep = self._reserve_slots_for_later(moved_slots, is_overdue=is_overdue)
-        store.forget_packed(moved_slots - slots_to_keep)
-
-        # While a slot is still being copied here, its owner may yet confirm the entries.
-        if not is_overdue:
-            slots_to_keep = slots_to_keep | store.completeness.incomplete
-        store.end_checks(store.unchecked - slots_to_keep)  # This removes the unchecked entries.
+        return is_overdue
 
     def _reserve_slots_for_later(self, slots: set[int], *, is_overdue: bool) -> set[int]:
         """Return those of these slots whose hidden entries must be kept, although they have moved.
