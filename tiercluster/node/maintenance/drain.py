@@ -153,8 +153,8 @@ class Drains(Job):
         if previous is not None and previous.generation == generation:
             return
 
-        # The previous drain may have finished without its report reaching the tier map. The new
-        # drain then has to report the same lost entries again.
+        # The previous drain may have finished without its report reaching the tier map. Count its
+        # lost entries as unreported again, so that the new drain's report includes them.
         unreported_result = previous.result if previous is not None else None
         if unreported_result is not None and self._losses_accounted_for is not None:
             self._losses_accounted_for -= unreported_result.left_behind
@@ -336,12 +336,17 @@ class Drains(Job):
         for member in self.view.map.serving:
             if member is me:
                 continue
-            if member.is_draining_all_tiers or member.id in self.sender.contact.handing_over:
+
+            is_leaving = (
+                member.is_draining_all_tiers or member.id in self.sender.contact.handing_over
+            )
+            has_earlier_drain = any(
+                (tier.since_version, member.id) < our_position
+                for tier in member.tiers
+                if tier.admin is AdminState.DRAINING
+            )
+            if is_leaving or has_earlier_drain:
                 return False
-            for record in member.tiers:
-                position = (record.since_version, member.id)
-                if record.admin is AdminState.DRAINING and position < our_position:
-                    return False
 
         return True
 
@@ -356,12 +361,13 @@ class Drains(Job):
         if has_any_missed_our_writes:
             return False
 
-        # Each must have reported, under the current tier map, that it has all its entries.
+        # Each other member must have reported that it has all its entries. A report counts only if
+        # it was made under the current tier map, and there must be at least one.
         synced_version_by_member = self.sender.contact.fully_synced_version
         synced_versions = {
             synced_version_by_member.get(member.id) for member in members_that_must_sync(others)
         }
-        if synced_versions != {view.version}:  # This includes the case that there are no others.
+        if synced_versions != {view.version}:
             return False
 
         # No other member may be about to give up its copies.

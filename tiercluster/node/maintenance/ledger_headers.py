@@ -81,7 +81,7 @@ class LedgerHeaders:
         stamp = self._wall.stamp(now)
         header = Header.of(self._store, self._encoded_snapshot, stamp, keys_in_flight)
 
-        # Those changes will soon be replicated, and this header must then be replaced. That does
-        # not happen if the node is stopping.
+        # A header that lists such keys is provisional: it must be replaced once their changes have
+        # been replicated. A node that is stopping does not replace its header any more.
         is_provisional = bool(keys_in_flight) and not self._store.is_frozen_for_shutdown
         return NewHeader(header.encode(), self._ownership.tier_map, is_provisional)

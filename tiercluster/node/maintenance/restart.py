@@ -394,28 +394,34 @@ class Startup(Job):
             self._empty_log(now)
 
     def _use_opened_disk(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
-        """Combine the opened disk with the changes that the last stop could not write to it.
+        """Record what is on a disk that has just opened. ``ledger`` describes its database."""
+        ledger = self._merge_missed_changes(ledger)
 
-        A stopping node saves such "missed changes" in a separate file, in case its disk is failing.
-        They apply only to the ledger for which they were saved. ``ledger`` describes the ledger
-        that was found on the disk.
-        """
-        missed_changes = self.missed_changes
-        if ledger is None or missed_changes is None:
-            self.missed_changes = None
-            self._record_disk_contents(opened, ledger)
+        if self.missed_changes is not None and _has_outdated_marker(opened, self.missed_changes):
+            # The disk must be treated as after a crash:
+            # 1. Process A stopped cleanly, and left a marker that says so.
+            # 2. Process B ran without the disk, so the index that A saved is out of date.
+            # Opening the disk has deleted A's marker, so a second attempt will not find it.
+            self.begin()
             return
 
-        updated_ledger = missed_changes.apply_to_summary(ledger)
-        if not missed_changes.belong_to(updated_ledger):
+        self._record_disk_contents(opened, ledger)
+
+    def _merge_missed_changes(self, ledger: FoundLedger | None) -> FoundLedger | None:
+        """Return the description of the ledger, updated with the changes that it has missed.
+
+        A stopping node saves its uncommitted changes in a separate file, in case its disk is
+        failing. They are valid only for the ledger that the node had then. If that ledger is gone,
+        or is at another commit, the changes are discarded.
+        """
+        if ledger is None or self.missed_changes is None:
             self.missed_changes = None
-            self._record_disk_contents(opened, updated_ledger)
-        elif _has_outdated_marker(opened, missed_changes):
-            # The disk's marker says that it was closed cleanly, but a later process has run without
-            # the disk. Opening has removed that marker, so open it again, now as after a crash.
-            self.begin()
-        else:
-            self._record_disk_contents(opened, updated_ledger)
+            return ledger
+
+        updated_ledger = self.missed_changes.apply_to_summary(ledger)
+        if not self.missed_changes.belong_to(updated_ledger):
+            self.missed_changes = None
+        return updated_ledger
 
     def _record_disk_contents(self, opened: ColdOpened, ledger: FoundLedger | None) -> None:
         """Remember what the previous process has left on the disk, and tell the control worker.
@@ -424,7 +430,7 @@ class Startup(Job):
         the database of persistent entries. Whether to reuse them is decided after this node has
         joined.
         """
-        self._reopen_at = inf
+        self._reopen_at = inf  # No further attempt to open the disk is needed.
         self._found_ledger = ledger
         self.found_on_disk = opened
 
@@ -440,11 +446,12 @@ class Startup(Job):
 
         index = self.found_on_disk.index
         if index:
-            self._prepare_index(index, ledger)  # Decoding is slow, so do it before joining.
+            self._prepare_index(index, ledger)
+            if self._has_values:
+                # Report under which tier map the values were saved. The node can then refuse to
+                # join another cluster, which would erase them.
+                report = replace(report, values_map=read_snapshot(index).map)
 
-        if index and self._has_values:
-            # Name the values' tier map, so that the node joins no cluster that would erase them.
-            report = replace(report, values_map=read_snapshot(index).map)
         self.outbox.control(report)
 
     @property
@@ -497,12 +504,13 @@ class Startup(Job):
         Returns:
             Whether saved entries, or a ledger, were discarded together with the index.
         """
-        if self.state is DiskState.MISSING:
+        if self.state is DiskState.MISSING:  # Stop trying to open the disk for its old contents.
             self.state = DiskState.DECIDED
             self._reopen_at = inf
 
         if has_ledger:
-            # Keep the index. Only the non-persistent entries are gone, so their files are empty.
+            # The persistent entries have survived, so keep the index. Only record that the log,
+            # which had all other entries, is now empty.
             if self.found_on_disk is not None:
                 self.found_on_disk = replace(self.found_on_disk, oldest=0, size_bytes=0)
             return False
@@ -632,7 +640,7 @@ class Startup(Job):
         if has_index:
             saved_map = disk.snapshot.map
             if self._has_values and not self.view.map.descends_from(saved_map):
-                # Had the disk opened earlier, the node would not have joined.
+                # Normally a node with such a disk refuses to join, but this disk opened too late.
                 return Validity.FOREIGN
             if saved_map.cluster_id != self.view.map.cluster_id:
                 return Validity.UNWANTED
@@ -664,11 +672,14 @@ class Startup(Job):
     def _is_expected_disk(self, me: Member, disk: _OpenedDisk) -> bool:
         """Return whether the opened disk is the one that the tier map records as still current."""
         if self.has_crashed and self._found_ledger is not None:
-            # A crash leaves no marker, so the ledger identifies the disk.
+            # A crash leaves no marker, but the ledger lists the processes that have used it. The
+            # process that the tier map remembers must be one of them.
             is_from_last_process = process_of(me.saved_incarnation) in self._found_ledger.processes
             is_invalidated = self.view.map.invalidates_ledger(me.id, disk.snapshot.map)
             return me.has_crashed and is_from_last_process and not is_invalidated
 
+        # After a clean stop, the marker says which incarnation of this node has closed the disk.
+        # It also has the disk's generation, which rises whenever the disk is emptied.
         expected_marker = (me.saved_incarnation, me.tier(Tier.COLD).generation)
         return disk.opened.marker == expected_marker
 
@@ -684,7 +695,9 @@ class Startup(Job):
 
     def _hide_until_checked(self, disk: _OpenedDisk, slots: Sequence[int]) -> None:
         """Hide the saved entries of these slots until other nodes confirm that they are current."""
-        # The ledger of persistent entries is invalid if writes were acknowledged without it.
+        # Persistent entries are also set aside, to be restored later if their keys are unchanged.
+        # That is unsafe if the tier map has declared the ledger invalid, which happens when writes
+        # are acknowledged without it.
         me = self.view.members[self.view.node]
         is_ledger_invalid = (
             self.has_crashed and disk.snapshot.map.version <= me.ledger_invalid_until
@@ -710,30 +723,34 @@ class Startup(Job):
     def _find_baselines(self, snapshot: SlotSnapshot, slots: Sequence[int]) -> dict[int, Baseline]:
         """Return, by slot, the last tier map version and commit at which the disk was up to date.
 
-        Other nodes use this "baseline" to tell which keys have changed since. ``snapshot`` has the
-        slots and the tier map that the previous process saved. Slots that it did not store are left
-        out.
+        Other nodes use this "baseline" to tell which keys have changed since. Slots that the
+        previous process did not store are left out.
         """
-        node = self.view.node
-        stopped_map = self.view.previous
-
-        # If this node served until the whole cluster stopped, its disk was up to date until then.
-        # Having kept its slots is not enough:
-        # 1. This node is voted out, and the owner of a slot then deletes a key.
-        # 2. All nodes crash. Only our disk survives, so the map never takes our slots away.
-        # 3. With the stop as the baseline, the key would seem unchanged, and would be restored.
-        has_served_until_stop = node in stopped_map.stop.served
-        if has_served_until_stop and self._held_slots_until_stop(snapshot):
-            current_until = stopped_map.version
-        else:
-            current_until = snapshot.map.version
-        baseline = Baseline(current_until, self.store.ledger_index.durable_commit)
+        version = self._last_up_to_date_version(snapshot)
+        baseline = Baseline(version, self.store.ledger_index.durable_commit)
 
         if self.has_crashed:
-            # After a crash ``snapshot`` lists only the owned slots, so look the others up.
+            # After a crash, the snapshot lists only the owned slots, so look in its tier map.
             saved_holders = holders_and_guests(snapshot.map)
-            return {slot: baseline for slot in slots if node in saved_holders[slot]}
+            return {slot: baseline for slot in slots if self.view.node in saved_holders[slot]}
         return {slot: baseline for slot in slots if slot in snapshot.slots}
+
+    def _last_up_to_date_version(self, snapshot: SlotSnapshot) -> int:
+        """Return the version of the last tier map under which the disk was known to be up to date.
+
+        That is the map that was saved on the disk, unless this node went on serving its slots until
+        the whole cluster stopped.
+        """
+        stopped_map = self.view.previous
+
+        # The node must have served until the stop. Merely having kept its slots is not enough:
+        # 1. This node is voted out, and the owner of a slot then deletes a key.
+        # 2. All nodes crash. Only our disk survives, so the map never takes our slots away.
+        # 3. The key has not changed since the stop, so our old value would be restored.
+        has_served_until_stop = self.view.node in stopped_map.stop.served
+        if has_served_until_stop and self._held_slots_until_stop(snapshot):
+            return stopped_map.version
+        return snapshot.map.version
 
     def _can_be_checked(self, disk: _OpenedDisk) -> bool:
         """Return whether other nodes can tell which entries on this disk are still current.
@@ -766,24 +783,27 @@ class Startup(Job):
         at once. In the others they could differ from another node's, so they are hidden until
         confirmed.
         """
-        store = self.store
-        header = disk.header
         snapshot = disk.snapshot
         valid_slots = self._valid_slots(snapshot)
-        is_ledger_missing = bool(header.ledger_commits) and not self._is_ledger_current(header)
+        should_have_ledger = bool(disk.header.ledger_commits)
+        is_ledger_missing = should_have_ledger and not self._is_ledger_current(disk.header)
 
+        # Load the entries. Missing ones could be from any slot, so other nodes must refill all.
         lost_count = self._load_all_entries(disk, now)
         if is_ledger_missing or lost_count > 0:
-            # The missing entries could be from any slot, so have other nodes fill all slots.
             snapshot = replace(snapshot, incomplete=snapshot.slots)
-        self._hide_invalid_slots(disk, valid_slots)
+
+        # Hide the entries that may be stale.
+        invalid_slots = [slot for slot in range(SLOTS) if slot not in valid_slots]
+        self._hide_until_checked(disk, invalid_slots)
+        self._resume_ownership(disk, valid_slots)
 
         # Continue replication, beginning with the changes that replicas may have missed.
-        store.resume_checks(snapshot.incomplete)
+        self.store.resume_checks(snapshot.incomplete)
         unreplicated = read_unreplicated(disk.opened.index, self.wall, now)
         self._resume_replication(snapshot, unreplicated, min_epochs=[0] * SLOTS)
         if is_ledger_missing:
-            store.completeness.mark_rows_unknown(valid_slots)
+            self.store.completeness.mark_rows_unknown(valid_slots)
 
     def _load_all_entries(self, disk: _OpenedDisk, now: float) -> int:
         """Load the saved entries of all slots, and return how many turned out to be lost."""
@@ -791,19 +811,22 @@ class Startup(Job):
         self.adopt(disk.opened, range(SLOTS), now)
         return self.store.removed_counts.total() - removed_before
 
-    def _hide_invalid_slots(self, disk: _OpenedDisk, valid_slots: frozenset[int]) -> None:
-        """Hide the loaded entries outside ``valid_slots``, as other nodes may have newer ones."""
-        self._hide_until_checked(disk, [slot for slot in range(SLOTS) if slot not in valid_slots])
+    def _resume_ownership(self, disk: _OpenedDisk, valid_slots: frozenset[int]) -> None:
+        """Prepare to serve the slots that this node owned before the restart, and still owns.
 
+        ``valid_slots`` are those whose values on this disk may be served. For any other slot, the
+        node has to use the values of a replica.
+        """
         owned_slots = self._still_owned_slots(disk.snapshot)
         self._inherit_change_logs(disk, owned_slots)
 
-        # If a replica's values replace ours, answer nobody until our disk records that. Otherwise:
-        # 1. A replica has a newer value than our disk, and a client reads it.
-        # 2. All nodes crash again, and our disk still shows its older value as valid.
-        # 3. The client now reads the older value.
-        slots_taken_from_replicas = owned_slots - valid_slots
-        if slots_taken_from_replicas:
+        # Before a client sees a replica's value, our disk must record that its own values are
+        # invalid. The next commit does that, so delay all answers until then. Otherwise:
+        # 1. Our disk has x = 1 and a replica has x = 2. A client reads x = 2.
+        # 2. All nodes crash again, and our disk still shows x = 1 as valid.
+        # 3. The client now reads x = 1.
+        slots_using_replica_values = owned_slots - valid_slots
+        if slots_using_replica_values:
             self.store.ledger_index.delay_all_answers()
 
     def _inherit_change_logs(self, disk: _OpenedDisk, owned_slots: frozenset[int]) -> None:
@@ -886,26 +909,35 @@ class Startup(Job):
         """Return the slots whose saved entries may be served at once after a clean stop.
 
         The last writes may have reached only some of a slot's nodes. So this node's copy is valid
-        only if it takes precedence over the other copies, or cannot differ from them.
+        only if it takes precedence over the other copies, or if the owner can make them equal.
+        """
+        valid_slots = self._slots_where_our_copy_wins(snapshot)
+        if self._has_missed_no_write(snapshot):
+            return valid_slots.union(self._slots_whose_owner_can_resend(snapshot))
+        return valid_slots
+
+    def _slots_where_our_copy_wins(self, snapshot: SlotSnapshot) -> frozenset[int]:
+        """Return the saved slots in which this node's copy takes precedence over all other copies.
+
+        The node must either still own the slot, or come first among the slot's holders that have
+        kept all their entries.
         """
         saved_holders = holders_and_guests(snapshot.map)  # by slot, the owner and then the replicas
-        intact_members = self._intact_members()  # those that have kept all their entries
-
-        # Our copy takes precedence if we own the slot, or are the first of its intact holders.
+        intact_members = self._intact_members()
         slots_where_first = {
             slot
             for slot in snapshot.slots
             if _first_among(saved_holders[slot], intact_members) == self.view.node
         }
-        valid_slots = self._still_owned_slots(snapshot) | slots_where_first
-        if not self._has_missed_no_write(snapshot):
-            return valid_slots
+        return self._still_owned_slots(snapshot) | slots_where_first
 
-        # In the other slots, the owner resends its last writes, which makes the copies equal.
+    def _slots_whose_owner_can_resend(self, snapshot: SlotSnapshot) -> list[int]:
+        """Return the saved slots whose owner can resend any last writes that replicas lack."""
+        saved_holders = holders_and_guests(snapshot.map)
         unreliable_owners = self._members_unable_to_resend()
-        return valid_slots.union(
+        return [
             slot for slot in snapshot.slots if _owner(saved_holders[slot]) not in unreliable_owners
-        )
+        ]
 
     def _members_unable_to_resend(self) -> set[str]:
         """Return the members that have crashed while their replicas may have lacked some writes."""
@@ -971,36 +1003,46 @@ class Startup(Job):
         resumed_map = self._map_to_resume_from(snapshot, new_incarnations)
         valid_slots = self._valid_slots(snapshot)
         valid_min_epochs = {slot: min_epochs[slot] for slot in valid_slots}
-        self._take_over_slots(snapshot, resumed_map, valid_min_epochs)
+        self._restore_slot_state(snapshot, resumed_map, valid_min_epochs)
+        self._hide_possibly_stale_entries()
 
         self._resend_changes(unreplicated, new_incarnations)
 
-        # Do not resend in a slot whose owner may have gone on without us: that would undo writes.
+        # Take the changes of invalid slots out of the queue again. Their owners may have accepted
+        # newer writes without us, which the resent changes would overwrite.
         invalid_slots = set(range(SLOTS)) - valid_slots
         self.sender.uncommitted.pop(invalid_slots)
 
-    def _take_over_slots(
+    def _restore_slot_state(
         self, snapshot: SlotSnapshot, resumed_map: TierMap, valid_min_epochs: dict[int, int]
     ) -> None:
-        """Start to store the slots of the previous process again, and hide possibly stale entries.
+        """Restore this node's record of which slots it stores, and which are missing entries.
 
-        ``valid_min_epochs`` has the slots whose entries are still valid. Each has the epoch (a
-        counter stored with each entry) below which its entries were hidden already.
+        Args:
+            snapshot: The slots that the node stored when it stopped.
+            resumed_map: The tier map from which replication continues.
+            valid_min_epochs: The slots whose entries are still valid, each with its minimum epoch.
         """
-        store = self.store
-        replica_state = self.replica_state
-
+        # To report losses, the node tracks the slots in which it can name every persistent entry.
+        # It cannot do that as a replica that was still missing entries when it stopped.
+        valid_slots = valid_min_epochs.keys()
         incomplete_replica_slots = snapshot.incomplete - snapshot.owned
-        store.completeness.mark_rows_known(valid_min_epochs.keys() - incomplete_replica_slots)
-        replica_state.resume(resumed_map, valid_min_epochs, snapshot.incomplete)
+        self.store.completeness.mark_rows_known(valid_slots - incomplete_replica_slots)
 
-        # Hide the entries of the other slots. Set aside the persistent ones first, so that those
-        # which have not changed can be restored later.
+        self.replica_state.resume(resumed_map, valid_min_epochs, snapshot.incomplete)
+
+    def _hide_possibly_stale_entries(self) -> None:
+        """Hide the entries of the slots that `ReplicaState.resume` has not accepted as valid."""
+        store = self.store
+
+        # First set aside the persistent entries, so that the unchanged ones can be restored later.
         self.peering.suspend()
-        store.set_min_epochs(replica_state.min_epochs, replica_state.epoch)
-        if not store.is_disk_readable:
+        store.set_min_epochs(self.replica_state.min_epochs, self.replica_state.epoch)
+
+        if not store.is_disk_readable:  # Any slot may have entries on the unreadable disk.
             store.completeness.mark_incomplete(store.kept_slots, COLD)
-        self.receiver.use_min_epochs()
+
+        self.receiver.use_min_epochs()  # Changes in the hidden slots must not be resent.
 
     def _new_incarnations(self, snapshot: SlotSnapshot) -> dict[str, str]:
         """Map the old incarnation of each member that is back with its disk to its new one."""
@@ -1009,8 +1051,9 @@ class Startup(Job):
             for member in self.view.map.members
             if member.saved_incarnation
         }
-        # Our own `saved_incarnation` may name a process that has started and crashed since the
-        # save.
+
+        # Add the incarnation under which our snapshot was saved. The tier map may not remember it,
+        # because a later process may have started and crashed since then.
         new_incarnations[snapshot.incarnation] = self.view.incarnation
         return new_incarnations
 

@@ -379,14 +379,16 @@ class Shutdown(Job):
         has_marker = clean_stop.marker is not None and not isinstance(outcome, Failure)
         saved_count = self._correct_saved_count(saved_count, outcome)
 
-        # The changes that the disk has missed go into the report, and are saved elsewhere.
+        # Changes that never reached the ledger go into the report, to be saved in a separate file.
         missed_changes = self._collect_missed_changes(now)
-        if missed_changes is None:  # Pass on any that the previous process has left.
+        if missed_changes is None:
+            # Pass on any changes that the previous process saved, and this one has not used.
             missed_changes = self.startup.missed_changes
         else:
             missed_changes = missed_changes._replace(has_marker=has_marker)
             if not has_marker:
-                saved_count = self._committed_rows  # Only the persistent entries survive.
+                # The next start will be like one after a crash: only persistent entries survive.
+                saved_count = self._committed_rows
 
         lost_count = max(0, total_count - saved_count)
         is_intact = has_marker and lost_count == 0
@@ -426,9 +428,9 @@ class Shutdown(Job):
         if header is None or not header.map.keeps_missed_changes:
             return None
 
-        has_ledger = any(self.ledger_writer.commits_on_disk) and not self.startup.is_undecided
-        if not has_ledger:
-            return None
+        has_ledger = any(self.ledger_writer.commits_on_disk)
+        if not has_ledger or self.startup.is_undecided:
+            return None  # There is no ledger, or this process has not taken it into use yet.
 
         return MissedChanges.of(
             self.store, header.encoded, self.process_id, self.snapshot.owned, now
@@ -462,9 +464,9 @@ class Shutdown(Job):
         # If this process has not loaded the disk yet, its index would say that the disk is empty.
         if self.startup.is_opening or self.startup.has_crashed:
             return _NO_CLEAN_STOP
-        if (
-            self.ledger_writer.has_stale_rows
-        ):  # Entries have changed in memory, but not on the disk.
+
+        # If entries have changed in memory but not on the disk, the disk has outdated values.
+        if self.ledger_writer.has_stale_rows:
             return _NO_CLEAN_STOP
 
         previous_stop = self._find_untouched_clean_stop()
