@@ -304,7 +304,9 @@ def _is_real_disk(current: _MountedDisk, previous: _MountedDisk, *, has_values: 
         return True
     if has_values and not previous.source:  # The source is unknown, but the values show a disk.
         return True
-    # Accept the previous source, or a shorter suffix of it. A longer one means a missing disk.
+
+    # Accept the previous source, or a shorter suffix of it. For example, a change from "/mnt/ssd"
+    # to "/" shows that a disk has been mounted. The opposite change shows that it is missing.
     return previous.source.endswith(current.source.rstrip("/"))
 
 

@@ -315,7 +315,8 @@ class LedgerTables:
 
         with self._connection:
             self._run("BEGIN")
-            if not commit.is_retry:  # On a retry, the node has missed the previous result.
+            # A retry keeps the list of removed rows, because the node has not received it yet.
+            if not commit.is_retry:
                 self._forget_previously_removed_rows()
 
             # The entries that store the versions of tags are evicted in the order of their use.
@@ -468,8 +469,8 @@ class LedgerTables:
         entry_rows = []
         block_rows = []
         for put, block in zip(puts, blocks, strict=True):
-            # A stamp is a row's place in the order of all writes. It protects the row from
-            # eviction, so older writes get 0 instead.
+            # Rows with a stamp above 0 are evicted last. Only a recent write deserves that
+            # protection, so any other is stored with stamp 0.
             is_recent_write = put.stamp >= oldest_protected_stamp
             stamp = put.stamp if is_recent_write else 0
             entry_rows.append(
@@ -571,8 +572,8 @@ class LedgerTables:
     def _evict_lowest_ranked(self, max_bytes: int, up_to: Rank) -> list[Rank]:
         """Evict the least valuable rows until the database fits, and return their ranks.
 
-        Large values share the disk, but are stored outside the database. ``up_to`` is the rank of
-        the least valuable of those. Rows that rank higher stay, since that value should go first.
+        No row that ranks above ``up_to`` is evicted. That is the rank of the least valuable large
+        value, which is stored in files on the same disk, and should be evicted before such rows.
         """
         # A rank is the pair (stamp, priority). The stamp is 0 except for recent writes, which go
         # last.

@@ -473,7 +473,9 @@ class _Transfer:
 
         The report comes first, so that the node knows the outcome when the client's call returns.
         """
-        if self._is_answered:  # It was refused for lack of a thread, but stayed in the queue.
+        # If the system could not start a thread, the transfer was refused. But it stayed in the
+        # thread pool's queue, so another thread may still call this.
+        if self._is_answered:
             return
 
         was_connected = True

@@ -96,7 +96,8 @@ class DiskActivity:
         if silent_s < MAX_SILENCE_S and oldest_s < MAX_OPERATION_S:
             return None
 
-        # A disk with the only copies of some values gets longer limits. Finding that out is slow.
+        # A disk with the only copies of some values gets longer limits. Finding out whether it has
+        # such copies is slow, so that is done only after one of the usual limits is reached.
         timeout_factor = self._timeout_factor
 
         if silent_s >= MAX_SILENCE_S * timeout_factor:

@@ -170,7 +170,8 @@ class Prober:
         elif state.phase is Phase.IN_USE:  # The tier has just gone out of service.
             self._begin_recovery(state, now, jitter)
         else:
-            # A tier may have returned and failed again between two maps.
+            # The tier was already being recovered. If it was out of service and now has a newer
+            # DOWN record, it has failed again, perhaps after a return in a map that we skipped.
             has_new_failure = has_record_changed and record.health is Health.DOWN
             has_failed_again = was_out_of_service and has_new_failure
             self._continue_recovery(state, record, now, jitter, has_failed_again=has_failed_again)

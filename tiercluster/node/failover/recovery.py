@@ -176,8 +176,8 @@ class Recovery(Job):
         """
         tier = self._tier_health.tiers[tier_index]
 
-        # The tier's circuit breaker counts its openings and closings in an epoch. Ignore the
-        # failure if that has changed since the operation began, or if the tier is out of service.
+        # Ignore the failure if the tier is already out of service, or if its circuit breaker has
+        # opened or closed since the operation began. Each such change raises the breaker's epoch.
         began_in_epoch = operation.breaker_epoch
         is_outdated = began_in_epoch is not None and began_in_epoch != tier.breaker.epoch
         if is_outdated or not tier.is_readable:
@@ -229,8 +229,9 @@ class Recovery(Job):
         while remedies.recent_shrink_times and remedies.recent_shrink_times[0] <= window_start:
             remedies.recent_shrink_times.popleft()
 
-        # If no write has succeeded since the last shrink, although this one fits the lower limit,
-        # another program is taking whatever we free. So treat the shrinks as used up.
+        # Suppose that no write has succeeded since the last shrink, and this write has failed even
+        # though it was within the lower limit. Then another program is taking whatever space we
+        # free. Report that the limit on shrinks is reached, so that another strategy is chosen.
         is_shrinking_useless = operation.had_room and remedies.is_shrink_unconfirmed
         shrink_count = SHRINK_LIMIT if is_shrinking_useless else len(remedies.recent_shrink_times)
 

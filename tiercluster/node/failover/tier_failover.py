@@ -295,26 +295,31 @@ class TierFailover:
 
         ``steps`` are the conclusions from the tests (probes) of this node's failed tiers.
         """
-        proposals: dict[Tier, Proposal] = {}
+        proposals = self._unrecorded_failure_proposals(member)
 
-        # Report the tiers that have failed here, but that the map still shows as in service.
+        for step in steps:
+            record = member.tier(step.tier)
+            proposal = self._proposal_for_step(record, step)
+
+            # The result of a probe normally waits until the tier's failure is in the map. But the
+            # cluster may refuse to mark a tier as failed, and mark it as suspect instead. Such a
+            # tier could never recover if the result had to wait.
+            must_wait = step.tier in proposals and not record.suspect
+            if proposal is not None and not must_wait:
+                proposals[step.tier] = proposal
+
+        return list(proposals.values())
+
+    def _unrecorded_failure_proposals(self, member: Member) -> dict[Tier, Proposal]:
+        """Propose `TierFailed` for each tier that has failed here, but is in service in the map."""
+        proposals: dict[Tier, Proposal] = {}
         for tier, trip in self._trips.items():
             record = member.tier(tier)
             if record.health is Health.UP and record.admin is not AdminState.OUT:
                 proposals[tier] = self._failure_proposal(
                     record, trip.report.kind, trip.report.evidence
                 )
-
-        # Report the results of the probes. A failure from above goes first, unless the cluster has
-        # refused to accept it (the tier is "suspect"). Otherwise that tier could never recover.
-        for step in steps:
-            record = member.tier(step.tier)
-            proposal = self._proposal_for_step(record, step)
-            is_failure_pending = step.tier in proposals and not record.suspect
-            if proposal is not None and not is_failure_pending:
-                proposals[step.tier] = proposal
-
-        return list(proposals.values())
+        return proposals
 
     def _failure_proposal(
         self, record: TierRecord, reason: str, facts: Evidence, *, is_slow: bool = False

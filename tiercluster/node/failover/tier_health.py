@@ -200,10 +200,10 @@ class TierHealth:
             if tier_state.is_usable:
                 writable.append(tier_index)
             elif tier_state.is_draining and not tier_state.is_read_only:
-                # A draining tier is written only as a last resort. The disk always is that, because
-                # its drain may take long and there is no tier below it.
-                is_last_resort = tier_state.tier is Tier.COLD or not is_any_usable
-                if is_last_resort:
+                # A draining memory tier takes entries only if no other tier is usable. A draining
+                # disk always does, because its drain may take long and there is no tier below it.
+                is_still_needed = tier_state.tier is Tier.COLD or not is_any_usable
+                if is_still_needed:
                     writable.append(tier_index)
         return tuple(writable)
 
