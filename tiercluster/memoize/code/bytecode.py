@@ -195,7 +195,7 @@ def _formats_implicitly(
     instructions: Sequence[Instruction], names_read: Collection[str], strings: Collection[str]
 ) -> bool:
     """Return whether code turns a value into text without calling `str` or `format` by name."""
-    # Look for the fields "%s", "%r" and "%(name)s".
+    # Look for the fields "%s", "%r" and "%(name)s". We know the last one by its ending, ")s".
     has_percent_field = any("%s" in text or "%r" in text or ")s" in text for text in strings)
     calls_print = "print" in names_read
 
@@ -204,12 +204,14 @@ def _formats_implicitly(
             return True
         if has_percent_field and instruction.matches("BINARY_OP", "%"):  # ``"%s" % value``
             return True
-
-        # Python passes the names of a call's keyword arguments as a tuple.
-        may_be_keywords = type(instruction.argument) is tuple
-        if calls_print and may_be_keywords and "file" in instruction.argument:
-            return True  # ``print(value, file=file)``
+        if calls_print and _may_pass_keyword(instruction, "file"):  # ``print(value, file=file)``
+            return True
     return False
+
+
+def _may_pass_keyword(instruction: Instruction, keyword: str) -> bool:
+    """Return whether an instruction may load a call's tuple of keywords, including this one."""
+    return type(instruction.argument) is tuple and keyword in instruction.argument
 
 
 def _has_bare_except(instructions: Sequence[Instruction]) -> bool:
@@ -228,8 +230,8 @@ def _include_nested_code(outer: CodeAnalysis, nested_code: CodeType) -> CodeAnal
     # only the lookups whose keys come from the enclosing function.
     inner_uses = tuple(use.with_known_keys(nested_code.co_freevars) for use in inner.uses)
 
-    # ``f"{year}.csv"`` is stored as a template, in which the text PARAMETER marks a field that is a
-    # parameter. The inner function's parameters are not the outer one's, so remove those marks.
+    # In the template for ``f"{year}.csv"``, the character PARAMETER marks ``year`` as a parameter.
+    # A parameter of the inner function is not one of the outer function, so remove the mark.
     inner_strings = {text.replace(PARAMETER, "") for text in inner.strings}
     closure_variables = outer.assigned_closure_variables | inner.assigned_closure_variables
 
@@ -290,10 +292,13 @@ def _parse_import(instructions: Sequence[Instruction], index: int) -> Iterator[I
 
     ``index`` is the position of the IMPORT_NAME.
     """
-    level = instructions[index - 2].argument
-    is_from = bool(instructions[index - 1].argument)  # a plain ``import`` loads None here
+    load_dots = instructions[index - 2]
+    load_names = instructions[index - 1]
+    level = load_dots.argument
+    is_from = bool(load_names.argument)  # a plain ``import`` loads None instead of the names
     module = instructions[index].argument
 
+    # The attributes read since the last store. ``import a.b.c as x`` reads two: ``b`` and ``c``.
     attribute_path: tuple[str, ...] = ()
     for instruction in instructions[index + 1 :]:
         if instruction.name == "IMPORT_FROM":

@@ -128,7 +128,7 @@ def _find_dependent_statements(
 
     def is_tainted(use: Use) -> bool:
         if not use.is_global and use.name in tainted_locals:
-            return True
+            return True  # such as ``delay`` after ``delay = random.random()``
         return use.access is not Access.WRITE and is_traced_read(use)
 
     # In a loop, a statement can taint an earlier one. So repeat until nothing more is found.
@@ -176,15 +176,23 @@ def _is_harmless(statement: _Statement, later_statements: Sequence[_Statement]) 
         return jump_target > last.offset  # an ``if`` jumps forward, and a ``while`` backward
 
     if last.name == "STORE_FAST":  # ``a = value``
-        # ``f(a := value)`` also leaves the value on the stack, from where it may go anywhere.
+        # A plain assignment leaves nothing on the stack. The one in ``f(a := value)`` leaves a copy
+        # of the value there, which ``f`` may then use in any way.
         left_on_stack = sum(instruction.stack_effect or 0 for instruction in statement.instructions)
         return left_on_stack == 0
 
     if last.name == "POP_TOP":  # a call whose result is discarded, such as ``print(value)``
         return bool(statement.uses) and _is_message_or_pause(statement)
 
-    # The only other harmless statement is a ``return None`` that skips no real work. Python adds
-    # one to each branch of an ``if`` at the end of a function.
+    return _is_final_return_of_none(statement, later_statements)
+
+
+def _is_final_return_of_none(statement: _Statement, later_statements: Sequence[_Statement]) -> bool:
+    """Return whether a statement is a ``return None`` that skips no real work.
+
+    If a function ends with ``if calls > 9: print(calls)``, Python adds a ``return None`` to both
+    branches. The condition decides which one runs, but the result is None either way.
+    """
     is_at_end = all(later.is_return_of_none for later in later_statements)
     return statement.is_return_of_none and is_at_end
 

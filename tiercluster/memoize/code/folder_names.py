@@ -33,6 +33,7 @@ _READ_LAST_SEGMENT = frozenset(
     )
 )
 _SEARCHES = frozenset(("search", "match", "fullmatch", "findall"))
+_SEGMENTS_IN_SEARCH = 2  # a text search is assumed to see the file's name, and that of its folder
 _PARAMETERS = "*"  # stands for any parameter of a function
 
 
@@ -98,15 +99,16 @@ def reads_folder_name(codes: Sequence[CodeType], depths: Mapping[Variable, int])
     while variables_to_follow:
         variable = variables_to_follow.pop()
         for use in _uses_of_path_in(variable, codes):
+            # Any folder above ours also gets the depth 0, since reading its name matters too.
             depth = max(lowest_depths[variable] - use.levels_up, 0)
 
             if use.target is None:  # the code reads the path's last segment, as with ``.name``
                 if depth == 0:
-                    return True  # that segment is the folder's name, or that of a folder above it
+                    return True
                 continue
 
-            # The code stores the path in another variable. Follow that one too, unless we have
-            # done so with a path that was at least as close to the folder.
+            # The code stores the path in another variable, so follow that variable too. If it has
+            # been followed before, do so again only if this path is closer to the folder.
             if depth < lowest_depths.get(use.target, ANY_DEPTH):
                 lowest_depths[use.target] = depth
                 variables_to_follow.append(use.target)
@@ -180,9 +182,10 @@ class _PathTracer:
 
             case [("GET_ITER", _), ("FOR_ITER", _), *_] | [_, ("BINARY_OP", "[]"), *_]:
                 # ``for x in variable`` or ``variable[key]``. The variable may hold a list of paths,
-                # so follow the item, which is ready two instructions later.
+                # so follow the item.
                 container = variable._replace(is_container=True)
-                yield from self._trace_path(container, load_index + 2)
+                item_index = load_index + 2  # the FOR_ITER or BINARY_OP that pushes the item
+                yield from self._trace_path(container, item_index)
                 yield from self._trace_path(variable, load_index)  # or it may be a path itself
 
             case _:
@@ -226,11 +229,12 @@ class _PathTracer:
             if call.function == "dirname":
                 return _Conversion(call.call_index, levels_up=1)
 
+        # In each case, the expression ends with the last instruction that the pattern lists.
         match self._instructions_after(index):
             case [("LOAD_ATTR", "parent"), *_]:
                 return _Conversion(index + 1, levels_up=1)  # path.parent
             case [("LOAD_ATTR", "parents"), ("LOAD_CONST", int(number)), ("BINARY_OP", "[]"), *_]:
-                return _Conversion(index + 3, levels_up=number + 1)  # path.parents[1]
+                return _Conversion(index + 3, levels_up=number + 1)  # parents[0] is the parent
             case [("LOAD_CONST", ".."), ("BINARY_OP", "/"), *_]:
                 return _Conversion(index + 2, levels_up=1)  # path / ".."
             case [("LOAD_ATTR", name), ("CALL", 0), *_] if name in _KEEP_SAME_PATH:
@@ -240,16 +244,16 @@ class _PathTracer:
         return None
 
     def _count_segments_read(self, index: int) -> int:
-        """Return how many of a path's last segments the code may read as text.
+        """Return how many segments, counted from the end of a path, the code may read as text.
 
-        The instruction at ``index`` loads the path. If that is "app/data/a.csv", then ``path.name``
-        reads one segment, and ``path.parts[-2]`` gets as far as two. We assume that a text search
-        reads two: the name of the file, and that of its folder.
+        The instruction at ``index`` loads the path. For "app/data/a.csv", ``path.name`` reads
+        "a.csv", so the result is 1. ``path.parts[-2]`` reads "data", so the result is 2. The result
+        is `ANY_DEPTH` if the code may read any segment, and 0 if it reads none.
         """
         call = self._calls_by_argument_index.get(index)
         if call is not None:  # the path is passed to a function
             if call.function in _SEARCHES:
-                return 2  # re.search(pattern, path)
+                return _SEGMENTS_IN_SEARCH  # re.search(pattern, path)
             if call.has_one_argument and call.function in _READ_LAST_SEGMENT:
                 return 1  # basename(path)
             return 0
@@ -264,7 +268,7 @@ class _PathTracer:
             case [("LOAD_ATTR", name), *_] if name in _READ_LAST_SEGMENT:
                 return 1  # path.name
             case [("CONTAINS_OP", _), *_]:
-                return 2  # "test" in path
+                return _SEGMENTS_IN_SEARCH  # "test" in path
             case [("LOAD_CONST", slice()), *_] | [_, _, ("BUILD_SLICE" | "BINARY_SLICE", _), *_]:
                 return 1  # path[-4:]
         return 0
@@ -314,12 +318,13 @@ class _PathTracer:
             if instruction.name == "CALL_KW":
                 argument_count += 1  # the names of the keywords are passed as a further argument
 
-            # Find the range of instructions for each argument. They are listed from last to first.
+            # The function is loaded right before its first argument.
             arguments = list(operand_spans(self._instructions, index, argument_count))
-            first_argument = arguments[-1]
+            first_argument = arguments[-1]  # `operand_spans` lists them from last to first
             load_of_function = self._instructions[first_argument.start - 1]
 
             function_name = str(load_of_function.argument)
             call = _Call(function_name, call_index=index, has_one_argument=argument_count == 1)
             for argument in arguments:
-                yield argument.end - 1, call
+                last_instruction_index = argument.end - 1
+                yield last_instruction_index, call

@@ -69,9 +69,10 @@ def _is_shifting_load(
         return False
 
     # ``retry(function, *args)`` moves nothing, since ``retry`` will call ``function(*args)``.
-    before_args = instructions[index - 2]
-    is_variable = before_args.name != "LOAD_CONST"
-    if is_variable and before_args.argument in wrapped_names:
+    last_leading_argument = instructions[index - 2]  # the "load b" above
+    is_variable = last_leading_argument.name != "LOAD_CONST"
+    passes_wrapped_function = is_variable and last_leading_argument.argument in wrapped_names
+    if passes_wrapped_function:
         return False
 
     leading_argument_count: int = build_list.argument

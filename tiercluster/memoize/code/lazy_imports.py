@@ -56,56 +56,79 @@ def pending_import_of(namespace: Mapping[str, Any], name: str) -> PendingImport 
         target = _follow(namespace[name], followed=())
         return target if type(target) is PendingImport else None
 
-    # After ``lazy import package.name``, the package gets that attribute at its first use.
-    if name not in namespace and "__path__" in namespace:
-        submodule = f"{namespace.get('__name__')}.{name}"
-        lazy_modules = list(getattr(sys, "lazy_modules", ()))
-        if any(f"{module}.".startswith(f"{submodule}.") for module in lazy_modules):
-            return PendingImport(submodule, submodule)
+    # After ``lazy import shop.rates``, the package ``shop`` has no placeholder for ``rates``. It
+    # has no such global at all until the first use, and only `sys.lazy_modules` shows the import.
+    may_be_submodule = name not in namespace and "__path__" in namespace
+    if not may_be_submodule:
+        return None
+
+    submodule = f"{namespace.get('__name__')}.{name}"
+    for lazy_module in list(getattr(sys, "lazy_modules", ())):
+        is_submodule_or_inside_it = f"{lazy_module}.".startswith(f"{submodule}.")
+        if is_submodule_or_inside_it:
+            return PendingImport(module=submodule, target=submodule)
     return None
 
 
 def _follow(placeholder: Any, followed: tuple[int, ...]) -> Any:
-    """Return the value that a placeholder stands for, or a `PendingImport`.
+    """Return the value that a placeholder stands for, or a `PendingImport` if it is not loaded.
 
-    ``followed`` has the ids of the placeholders that have led to this one.
+    For ``lazy from shop import rates``, we look up the module ``shop``, and then its attribute
+    ``rates``. That attribute may be another placeholder, which we follow in turn. To avoid going
+    in circles, ``followed`` has the ids of the placeholders that have led to this one.
     """
     followed = (*followed, id(placeholder))
-    name, attribute_path = _parse(placeholder)
-    target = ".".join([name, *attribute_path])
+    module, attribute_path = _parse(placeholder)
+    target = ".".join([module, *attribute_path])
 
-    # Importing ``a.b.c`` first imports ``a`` and ``a.b``.
-    for module in accumulate(name.split("."), lambda parent, child: f"{parent}.{child}"):
-        if sys.modules.get(module) is None:
-            return PendingImport(module, target)
+    unloaded_module = _first_unloaded_module(module)
+    if unloaded_module is not None:
+        return PendingImport(unloaded_module, target)
 
-    value: Any = sys.modules[name]
+    value: Any = sys.modules[module]
+    dotted_name = module
     for attribute in attribute_path:
-        name = f"{name}.{attribute}"
+        dotted_name = f"{dotted_name}.{attribute}"
         namespace = globals_in(value)
 
-        # After ``lazy from . import rates``, the package's global is this very placeholder.
-        if attribute in namespace and id(namespace[attribute]) not in followed:
+        # The attribute is either a global or a submodule. If ``shop`` itself has
+        # ``lazy from . import rates``, its global is the very placeholder that we are following,
+        # so the submodule is meant.
+        is_global = attribute in namespace and id(namespace[attribute]) not in followed
+        if is_global:
             value = namespace[attribute]
         else:
-            value = sys.modules.get(name) or PendingImport(name, target)
+            value = sys.modules.get(dotted_name) or PendingImport(dotted_name, target)
 
         if is_lazy(value):
             value = _follow(value, followed)
         if type(value) is PendingImport:
-            break
+            return value
     return value
+
+
+def _first_unloaded_module(name: str) -> str | None:
+    """For "a.b.c", return the first of "a", "a.b" and "a.b.c" that is not loaded, if any."""
+    for module in accumulate(name.split("."), lambda parent, child: f"{parent}.{child}"):
+        if sys.modules.get(module) is None:
+            return module
+    return None
 
 
 def _parse(placeholder: Any) -> tuple[str, list[str]]:
     """Return the module that a placeholder starts at, and the attributes to read from there."""
-    # A placeholder has no attributes, and its `repr` is ambiguous. But one for an attribute refers
-    # to its owner's placeholder and the attribute's name. One for a module refers to the module's
-    # absolute name, and to the tuple of the imported names if the statement begins with ``from``.
-    parts = {type(part): part for part in gc.get_referents(placeholder)}
-    if _PLACEHOLDER_TYPE in parts:
-        module, attribute_path = _parse(parts[_PLACEHOLDER_TYPE])
-        return module, [*attribute_path, parts[str]]
+    # A placeholder has no attributes, and its `repr` is ambiguous. So ask the garbage collector
+    # which objects it refers to, and tell those apart by their types.
+    parts_by_type = {type(part): part for part in gc.get_referents(placeholder)}
+    name = parts_by_type[str]
 
-    is_from = tuple in parts
-    return parts[str] if is_from else parts[str].partition(".")[0], []
+    # A placeholder for an attribute refers to the attribute's name, and its owner's placeholder.
+    if _PLACEHOLDER_TYPE in parts_by_type:
+        module, attribute_path = _parse(parts_by_type[_PLACEHOLDER_TYPE])
+        return module, [*attribute_path, name]
+
+    # A placeholder for a module refers to the module's absolute name. In a ``from`` statement, it
+    # also refers to the tuple of the imported names.
+    is_from = tuple in parts_by_type
+    module = name if is_from else name.partition(".")[0]  # ``import a.b`` assigns the package ``a``
+    return module, []

@@ -86,10 +86,11 @@ def _classify_use(instructions: Sequence[Instruction], load_index: int) -> _Dict
     while instructions[index].name in _KEY_PARTS:
         values_added += instructions[index].stack_effect or 0
         index += 1
+    has_key = values_added == 1
 
-    if values_added == 1 and instructions[index].matches("BINARY_OP", SUBSCRIPT):
+    if has_key and instructions[index].matches("BINARY_OP", SUBSCRIPT):
         return _DictUse(_Action.READ, index)  # ``memo[key]``
-    if values_added == 1 and instructions[index].name == "STORE_SUBSCR":
+    if has_key and instructions[index].name == "STORE_SUBSCR":
         return _DictUse(_Action.STORE, index)  # ``memo[key] = value``
     return _DictUse(_Action.OTHER, index)
 

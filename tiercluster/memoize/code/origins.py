@@ -331,10 +331,12 @@ def home_of(function: Any) -> Home:
     if not script_globals:
         return Home()
 
-    # After ``python -m shop.train``, the name "shop.train" identifies the script.
+    # After ``python -m shop.train``, the name "shop.train" identifies the script. That does not
+    # apply to ``python train.py``, which has no spec, or to "shop.__main__".
     spec = script_globals.get("__spec__")
     module = spec.name if isinstance(spec, ModuleSpec) else SCRIPT
-    has_own_name = module.rpartition(".")[2] not in SCRIPTS  # unlike "shop.__main__"
+    last_part_of_name = module.rpartition(".")[2]
+    has_own_name = last_part_of_name not in SCRIPTS
     file = script_globals.get("__file__")
     if has_own_name and file:
         return Home(checkout=_find_project_root(module, file), module=module)

@@ -144,7 +144,7 @@ class _UseClassifier:
         """
         self._instructions = instructions
 
-        # An instruction loads such a parameter either as a local or as a closure variable.
+        # The instructions that would load such a parameter, as a local or as a closure variable.
         self._file_name_parameter_loads = [
             (opname, name)
             for opname in ("LOAD_FAST", "LOAD_DEREF")
@@ -161,7 +161,7 @@ class _UseClassifier:
         joins = list(_arguments_of_joins(instructions))
         self._join_argument_indexes = {index for arguments in joins for index in arguments}
 
-        # The same without nested calls: in ``Path(ROOT, download(url))``, only ``ROOT``.
+        # Only the arguments that contain no further call: ``ROOT`` in ``Path(ROOT, fetch(url))``.
         self._direct_join_indexes = set(_indexes_of_plain_arguments(instructions, joins))
 
     def classify(self) -> Iterator[_Use]:
@@ -255,15 +255,17 @@ class _UseClassifier:
         following = self._instructions[index + 1 : index + 6]  # the longest pattern below has five
         is_inside_join_call = index in self._join_argument_indexes
 
+        # ``segment`` is the instruction that loads whatever is appended to the folder.
         match [_operation_of(instruction) for instruction in following]:
-            case [load_name, ("BINARY_OP", "/"), *_]:  # ``folder / name``
-                return load_name in self._file_name_parameter_loads
+            case [segment, ("BINARY_OP", "/"), *_]:  # ``folder / name``
+                return segment in self._file_name_parameter_loads
 
-            case [_, ("LOAD_CONST", "/"), load_name, _, ("BUILD_STRING", _)]:
-                return load_name in self._file_name_parameter_loads  # ``f"{folder}/{name}"``
+            case [_, ("LOAD_CONST", "/"), segment, _, ("BUILD_STRING", _)]:
+                # ``f"{folder}/{name}"``, in which an instruction after each field formats it.
+                return segment in self._file_name_parameter_loads
 
-            case [load_name, *rest] if is_inside_join_call:  # ``join(folder, name, ...)``
-                is_parameter = load_name in self._file_name_parameter_loads
+            case [segment, *rest] if is_inside_join_call:  # ``join(folder, name, ...)``
+                is_parameter = segment in self._file_name_parameter_loads
                 return is_parameter and _is_passed_unchanged(following_operations=rest)
         return False
 
@@ -295,8 +297,11 @@ class _UseClassifier:
         start = index
         while self._instructions[start].name == "LOAD_ATTR":  # ``f"{settings.x}/a.csv"``
             start -= 1
-        starts_file_name = start in self._file_name_end_by_start
-        return starts_file_name and str(self._instructions[index + 2].argument).startswith("/")
+        if start not in self._file_name_end_by_start:
+            return False  # the value is not at the start of an f-string that names a file
+
+        text_after_field = self._instructions[index + 2].argument  # ``index + 1`` formats the value
+        return str(text_after_field).startswith("/")
 
 
 def _is_passed_unchanged(following_operations: Sequence[tuple[str, Any]]) -> bool:
@@ -351,13 +356,14 @@ def _indexes_of_literal_keys(instructions: Sequence[Instruction]) -> Iterator[in
         else:
             continue
 
-        # Each operand is a range of instructions. They are listed from last to first, so every
-        # second one is a key: value, key, value, key.
+        # The operands are listed from last to first: value, key, value, key for a dict, and
+        # container, key for ``in``. Either way, every second one is a key.
         operands = list(operand_spans(instructions, index, operand_count))
         key_operands = operands[1::2]
         for start, end in key_operands:
             key = instructions[start]
-            is_literal = end - start == 1 and _loads_word(key)
+            is_single_instruction = end - start == 1
+            is_literal = is_single_instruction and _loads_word(key)
             if is_literal and "/" not in key.argument:  # a key with a slash may be a path
                 yield start
 

@@ -1,4 +1,9 @@
-"""Finds the strings in bytecode, and turns f-strings and t-strings into templates: ``{}.csv``."""
+"""Finds the strings in bytecode, and turns f-strings and t-strings into templates: ``{}.csv``.
+
+``t"part_{day}.csv"`` has one *field*, ``{day}``, between two literal *pieces*, "part_" and ".csv".
+It compiles to three steps: create a tuple of the pieces, create a tuple of the fields, and combine
+the two tuples with BUILD_TEMPLATE.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,18 @@ class _TStringText(NamedTuple):
 
     pieces: list[str]
     indexes: range
+    is_certain: bool
+
+
+class _PossiblePieces(NamedTuple):
+    """An instruction that may create the tuple of a t-string's literal pieces.
+
+    Attributes:
+        position: The index of the instruction.
+        is_certain: Whether the tuple is known to lie right below the t-string's fields.
+    """
+
+    position: int
     is_certain: bool
 
 
@@ -73,60 +90,91 @@ def _t_string_templates(
     instructions: Sequence[Instruction], index: int, parameters: Collection[str]
 ) -> Iterator[str]:
     """Yield the template of the t-string that the BUILD_TEMPLATE at ``index`` creates."""
+    fields_tuple_index = index - 1
     for text in _t_string_texts(instructions, index):
         first_piece, *other_pieces = text.pieces
+        field_count = len(other_pieces)
         if text.is_certain:
-            spans = operand_spans(instructions, index - 1, count=len(other_pieces))
+            spans = operand_spans(instructions, fields_tuple_index, count=field_count)
             fields = [_t_string_field(instructions[start:end], parameters) for start, end in spans]
+            fields.reverse()  # `operand_spans` yields the last field first
         else:
-            fields = ["{}"] * len(other_pieces)
+            fields = ["{}"] * field_count  # we cannot tell where the code for each field begins
 
-        pairs = zip(reversed(fields), other_pieces, strict=True)  # the spans come last first
+        pairs = zip(fields, other_pieces, strict=True)
         yield first_piece + "".join(field + piece for field, piece in pairs)
 
 
 def _t_string_texts(instructions: Sequence[Instruction], index: int) -> Iterator[_TStringText]:
-    """Yield the literal text for the BUILD_TEMPLATE at ``index``, or all candidates for it.
+    """Yield the literal pieces of the t-string that the BUILD_TEMPLATE at ``index`` creates.
 
-    The code creates a tuple of the literal pieces, and then a tuple of the fields between them.
+    Normally there is one result, such as ["part_", ".csv"]. If we cannot tell which tuple holds the
+    pieces, we yield each tuple that has the right number of strings.
     """
-    fields = instructions[index - 1]
-    field_count = fields.argument if fields.name == "BUILD_TUPLE" else 0
+    fields_tuple = instructions[index - 1]
+    field_count = fields_tuple.argument if fields_tuple.name == "BUILD_TUPLE" else 0
+    piece_count = field_count + 1  # one piece before each field, and one at the end
 
-    values_added = 0
-    has_jumps = False
+    for position, is_certain in _find_possible_pieces(instructions, index):
+        start, pieces = _literal_strings_ending_at(instructions, position)
+        if len(pieces) != piece_count:
+            continue
+
+        yield _TStringText(pieces, indexes=range(start, position + 1), is_certain=is_certain)
+        if is_certain:
+            return
+
+
+def _find_possible_pieces(
+    instructions: Sequence[Instruction], index: int
+) -> Iterator[_PossiblePieces]:
+    """Search backwards from the BUILD_TEMPLATE at ``index`` for the tuple of literal pieces.
+
+    That tuple has exactly one value above it on the stack: the tuple of the fields. So we count
+    the values that the instructions push. A field such as ``{a if b else c}`` contains a jump,
+    which makes the count unreliable. Any tuple before such a jump may then be the right one.
+    """
+    values_above = 0
+    is_count_reliable = True
     for position in reversed(range(index)):
         instruction = instructions[position]
-        if instruction.name in ("LOAD_CONST", "BUILD_TUPLE") and (has_jumps or values_added == 1):
-            start, pieces = _literal_strings_ending_at(instructions, position)
-            if len(pieces) == field_count + 1:
-                yield _TStringText(pieces, range(start, position + 1), is_certain=not has_jumps)
-                if not has_jumps:
-                    return
+        if instruction.name in ("LOAD_CONST", "BUILD_TUPLE"):
+            if not is_count_reliable:
+                yield _PossiblePieces(position, is_certain=False)
+            elif values_above == 1:
+                yield _PossiblePieces(position, is_certain=True)
 
-        # After a jump, as in ``{a if b else c}``, the depth of the stack is unknown.
-        has_jumps = has_jumps or instruction.is_jump
-        values_added += instruction.stack_effect or 0
+        if instruction.is_jump:
+            is_count_reliable = False
+        values_above += instruction.stack_effect or 0
 
 
 def _literal_strings_ending_at(
     instructions: Sequence[Instruction], index: int
 ) -> tuple[int, list[str]]:
-    """Return where the code for the tuple at ``index`` starts, and the tuple's literal strings."""
+    """Read the tuple that the LOAD_CONST or BUILD_TUPLE at ``index`` creates.
+
+    Returns:
+        The index of the first instruction of the tuple's code, and the tuple's literal strings.
+    """
     instruction = instructions[index]
     if instruction.name == "LOAD_CONST":
         is_tuple = type(instruction.argument) is tuple
-        return index, _strings_in_constant(instruction.argument) if is_tuple else []
+        strings = _strings_in_constant(instruction.argument) if is_tuple else []
+        return index, strings
 
-    # The compiler does not turn a long tuple into one constant.
-    start = max(index - instruction.argument, 0)
+    # A long tuple does not become one constant. Each item gets a LOAD_CONST of its own.
+    item_count = instruction.argument
+    start = max(index - item_count, 0)
     constants = [item.argument for item in instructions[start:index] if item.name == "LOAD_CONST"]
     return start, _strings_in_constant(tuple(constants))
 
 
 def _t_string_field(instructions: Sequence[Instruction], parameters: Collection[str]) -> str:
     """Convert the instructions for one field of a t-string to text, like `_template_piece`."""
-    # The first constant is the field's source. The arguments 2 and 3 mean that it has no ``!r``.
+    # A field compiles to: load its value, load its source text, load its format if it has one, and
+    # BUILD_INTERPOLATION. The argument of that instruction is 2 without a format, and 3 with one. A
+    # conversion such as ``!r`` gives other numbers.
     match names_and_arguments(instructions):
         case [("LOAD_FAST" | "LOAD_DEREF", name), _, ("BUILD_INTERPOLATION", 2)]:
             if name in parameters:  # ``{day}``
@@ -192,10 +240,11 @@ def _concatenation_template(
     while True:
         right, left = operand_spans(instructions, index, count=2)
         template = _template_term(instructions[right.start : right.end], parameters) + template
-        index = left.end - 1
-        if not instructions[index].matches("BINARY_OP", "+"):
-            break
-    return _template_term(instructions[left.start : left.end], parameters) + template
+
+        index = left.end - 1  # the last instruction of the left operand
+        is_left_another_sum = instructions[index].matches("BINARY_OP", "+")
+        if not is_left_another_sum:
+            return _template_term(instructions[left.start : left.end], parameters) + template
 
 
 def _template_term(instructions: Sequence[Instruction], parameters: Collection[str]) -> str:

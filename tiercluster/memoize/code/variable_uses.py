@@ -127,10 +127,13 @@ def trace_use(instructions: Sequence[Instruction], load_index: int) -> Use:
     """
     load = instructions[load_index]
     tracer = _ValueTracer(instructions, load_index)
-    for index in range(load_index + 1, len(instructions) - 1):
-        if not tracer.step(index):
+    last_index = len(instructions) - 1  # not simulated, since each step looks one instruction ahead
+    for index in range(load_index + 1, last_index):
+        is_still_on_stack = tracer.step(index)
+        if not is_still_on_stack:
             break
 
+    next_two_instructions = instructions[load_index + 1 : load_index + 3]
     return Use(
         name=load.argument,
         is_global=load.name in GLOBAL_LOADS,
@@ -139,7 +142,7 @@ def trace_use(instructions: Sequence[Instruction], load_index: int) -> Use:
         joined_segments=tuple(tracer.joined_segments),
         assigned_part=tracer.assigned_part,
         lookup_chain=tuple(_parse_selectors(instructions, load_index + 1)),
-        context_methods=_context_methods(instructions[load_index + 1 : load_index + 3]),
+        context_methods=_context_methods(next_two_instructions),
     )
 
 
@@ -244,6 +247,7 @@ class _ValueTracer:
         ``value += 1``.
         """
         # The count is 0 if the value is on top of the stack, and 1 if a key or operand is above it.
+        # ``+=`` on an attribute or item starts by copying its target, to read it and then store it.
         match self._values_above_on_stack, current.name:
             case 0, "STORE_ATTR":  # value.name = ...
                 return str(current.argument)
@@ -252,7 +256,7 @@ class _ValueTracer:
             case 1, "STORE_SUBSCR":  # value[key] = ...
                 return SUBSCRIPT
             case 1, "COPY" if current.argument == 2 and following.matches("COPY", 2):
-                return SUBSCRIPT  # value[key] += ...
+                return SUBSCRIPT  # value[key] += ..., which copies both the value and the key
             case 1, "BINARY_OP" if self._stores_same_variable(following):  # value += ...
                 return ""
         return None

@@ -50,7 +50,8 @@ def checks_before_writing(code: CodeType, writer: CodeType) -> bool:
     if is_writer_a_helper and writer.co_name not in analyze(code).names_read:
         return False  # the code never calls the writer
 
-    # Go through the code in order. Once a name has been written, reading it is no longer a check.
+    # Go through the code in order, and look for a read of a name that the writer assigns. A read
+    # after the assignment is not a check, so drop each name from the set once it has been written.
     not_yet_written: set[str | None] = {write.name for write in writes_in(writer)}
     for statement in statements_of(code):
         for use in statement.uses:
