@@ -149,16 +149,17 @@ def _passed_names(code: CodeType) -> frozenset[str]:
     In ``run(tools.search)``, ``run`` is called, and ``tools`` only leads to an attribute. So the
     result has only "search".
     """
-    # Each instruction records where its expression starts in the source. All the instructions for
-    # ``a.b()`` have the same start, so each one can overrule the one before it.
+    # Each instruction records where its expression starts in the source. In ``a.b()``, the
+    # expressions ``a``, ``a.b`` and ``a.b()`` all start at the same place. So we keep one name for
+    # each start: first "a", then "b" in its place, and finally none, because ``b`` is called.
     names_by_start: dict[object, str] = {}
     for instruction in dis.get_instructions(code):
         positions = instruction.positions
         start = positions and (positions.lineno, positions.col_offset)
         if instruction.opname in _NAME_LOADS:
-            names_by_start[start] = instruction.argval  # in ``a.b``, "b" replaces "a"
+            names_by_start[start] = instruction.argval
         elif instruction.opname.startswith("CALL"):
-            names_by_start.pop(start, None)  # the name is called, so it is not passed on
+            names_by_start.pop(start, None)
 
     names = set(names_by_start.values())
     for constant in code.co_consts:

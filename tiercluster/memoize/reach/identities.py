@@ -59,8 +59,8 @@ class _Objects:
         This is one step of a breadth-first search. An object's number is its position in that
         search. Unlike its id, the position is the same in every process.
         """
-        # Hot path: most values are numbers and strings, whose identity does not matter. Deciding by
-        # class lets `compress` drop them in C.
+        # Hot path: most values are numbers and strings, whose identity does not matter. So decide
+        # once for each class, and let `compress` skip the values of such classes in C.
         classes = list(map(type, values))
         classes_with_identity = {cls for cls in set(classes) if not _is_identified_by_hash(cls)}
         classes_with_attributes = {
@@ -149,7 +149,8 @@ def find_shared_objects(
 
     shared: list[Any] = _find_in_variables(positions, uses)
 
-    # Also tell ``f(a, a)`` from ``f(a, b)``, whose hashes may be equal if ``a`` is immutable.
+    # Code that tests ``x is y`` can also tell ``f(a, a)`` from ``f(a, copy(a))``. The hash of the
+    # arguments may not show that difference if ``a`` is immutable, so add their positions.
     argument_positions = [positions[id(arg)] for arg in arguments if id(arg) in positions]
     has_repeated_argument = len(set(argument_positions)) < len(argument_positions)
     if uses_is_or_id and has_repeated_argument:

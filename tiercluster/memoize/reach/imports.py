@@ -270,7 +270,8 @@ class _EarlyImporter:
         analysis = analyze(function.__code__)
         self._instructions_searched += analysis.size
 
-        # Go through the code's imports and its uses of variables, in order.
+        # Go through the code's imports and its uses of variables, in order. We know the values of
+        # its closure variables, and learn those of the local names that it imports.
         local_values = closure_of(function)
         for event, is_unconditional in analysis.events:
             always_happens = is_always_called and is_unconditional
@@ -278,12 +279,14 @@ class _EarlyImporter:
                 local_values[event.variable] = self._resolve_import(
                     event, function.__globals__, always_happens=always_happens
                 )
-            else:
-                variables = function.__globals__ if event.is_global else local_values
-                if always_happens:
-                    self._resolve_if_lazy(variables, event.name)
-                value = _value_or_unknown_module(variables, event.name)  # it may be a helper
-                self._search_use(event, value, remaining_depth, always_happens=always_happens)
+                continue
+
+            # The code uses a variable. If that leads to a helper, search the helper's imports too.
+            variables = function.__globals__ if event.is_global else local_values
+            if always_happens:
+                self._resolve_if_lazy(variables, event.name)
+            value = _value_or_unknown_module(variables, event.name)
+            self._search_use(event, value, remaining_depth, always_happens=always_happens)
 
     def _resolve_if_lazy(self, namespace: dict[str, Any], name: str) -> None:
         """Carry out the ``lazy import`` of a global that every call uses, as that use would."""

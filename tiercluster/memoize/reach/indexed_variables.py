@@ -95,7 +95,8 @@ class IndexedVariables:
         # First hash the code in the items, such as their classes.
         function_reach, digests = self._add_code_of_items(items)
 
-        # Then add the hashes of the items themselves.
+        # Then add the hashes of the items themselves. A variable that the first step has hashed
+        # whole is no longer among the ``indexed_variables``.
         reachable_code = [function_reach]
         for variable_symbol, item in items:
             is_variable_hashed_whole = variable_symbol not in function_reach.indexed_variables
@@ -250,8 +251,9 @@ class _ItemCache:
         The hash from an earlier call is reused if the item is unchanged. Return None if the item
         cannot be hashed apart from the rest of its variable.
         """
-        # For ``tables[name][row]``, look in the cache under ``(name,)``, and then ``(name, row)``.
-        # The shorter key is used if all of ``tables[name]`` had to be hashed, as an array has to.
+        # Say that the code reads ``tables[name][row]``. If ``tables[name]`` is an array, it is
+        # hashed whole, and cached under ``name`` alone. Otherwise one row is cached under both
+        # ``name`` and ``row``. So extend the key by one argument at a time, and try each length.
         selecting_arguments = {}
         cache_key: tuple[Any, ...] = ()
         for name in self._parameters:
@@ -283,8 +285,8 @@ class _ItemCache:
         selection = self._select(arguments)
         hashed_item = self._hash_item_alone(selection, arguments)
 
-        # The cache keeps the item alive, so it must drop a large item once the program has deleted
-        # it. Comparing these ids later shows whether the variable still has the item.
+        # After ``del documents[3]``, our cache entry would keep a large document in memory. With
+        # these ids, `_remember` can tell that the variable no longer has it, and drop the entry.
         is_cheap_to_keep = hashed_item is not None and selection.has_only_small_primitives
         value_ids = None if is_cheap_to_keep else [id(value) for value in selection.values]
 
@@ -315,7 +317,7 @@ class _ItemCache:
 
         # Checking all items is slow, so do that only if the oldest or the newest one is gone.
         in_order = list(items.values())
-        oldest_and_newest = in_order[:1] + in_order[-1:]
+        oldest_and_newest = in_order[:1] + in_order[-1:]  # empty if nothing is cached yet
         if not all(self._is_still_in_variable(old) for old in oldest_and_newest):
             items = {key: old for key, old in items.items() if self._is_still_in_variable(old)}
 
@@ -341,7 +343,8 @@ class _ItemCache:
         if is_plain_data:
             hashed_item = self._function_reach.hash_selected_part(self._variable, arguments)
         else:
-            # If the function itself has loaded a model into the item, its key must not change.
+            # Normally the whole variable is hashed now. But the item may have been plain data until
+            # the function loaded a model into it. The key must then stay as it was before the load.
             hashed_item = self._hash_if_changed_by_function(item, arguments)
         if hashed_item is None:
             return None

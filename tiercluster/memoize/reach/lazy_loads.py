@@ -138,15 +138,16 @@ def find_lazy_loads(
     """
     lazy_loads = []
     for part in _changed_parts(before, after):  # the name of an attribute, or WHOLE_VARIABLE
-        # Loading only adds something. A dict that has gained only numbers or strings counts too, if
-        # the code uses it as a table of earlier results.
+        # A load replaces a placeholder such as None, or adds objects to a container.
         has_grown = after[part].has_grown_since(before.get(part))
         if not has_grown and part is WHOLE_VARIABLE:
+            # A dict that gains only numbers or strings, as in ``squares[n] = n * n``, is loaded too
+            # if the code uses it as a table of earlier results.
             has_grown = _is_growing_memo(variable, before[part], after[part], functions)
         if not has_grown:
             return []  # the run has replaced or removed something
 
-        name = part or variable
+        name = part or variable  # `WHOLE_VARIABLE` is None
         loaders = _find_loaders(name, after[part], functions)
         if not loaders:
             return []  # the code does not look like loading on first use
@@ -193,7 +194,9 @@ def _find_loaders(
         if depends_on_arguments and writer.__code__.co_name == "__init__":
             continue  # a constructor only sets the initial value
         if depends_on_arguments:
-            return []  # the first call decides what all later calls get, so this is real state
+            # In ``if _model is None: _model = load(name)``, the first call's ``name`` decides what
+            # all later calls get. So the variable affects results, and must stay in the key.
+            return []
 
         if _is_written_after_check(writer, functions):
             loaders.append(writer)

@@ -65,10 +65,11 @@ def find_plain_lookup(value: Any, selector: Selector) -> PlainLookup | None:
     if not _is_plain_class(cls):
         return None
 
-    # Any other object may store the attribute itself, or inherit the lookup from `dict`, or merely
-    # forward the lookup, as in ``return self.table[key]``.
     if selector.lookup is Lookup.ATTRIBUTE:
         return _find_attribute_lookup(value, selector.key)
+
+    # ``value[key]`` and ``value.get(key)`` are safe if the class has inherited them from `dict`, or
+    # if its method only forwards the lookup, as in ``return self.table[key]``.
     if _inherits_from_dict(cls, _METHODS[selector.lookup]):
         runs_code_if_missing = hasattr(cls, "__missing__")  # as a `defaultdict` does
         return PlainLookup(dict.get, is_plain_if_missing=not runs_code_if_missing)
@@ -127,8 +128,9 @@ def _is_stored_attribute(value: Any, name: str) -> bool:
     is_slot = type(class_member) is MemberDescriptorType
     is_named_tuple_field = type(class_member).__name__ == "_tuplegetter"
     if is_slot or is_named_tuple_field:
-        # A slot may be empty. We then get the default back, so pass one that we can recognize.
-        return _get_stored_attribute(value, name, default=class_member) is not class_member
+        # A slot may be empty. The slot's own descriptor serves as a marker for that case.
+        empty_marker = class_member
+        return _get_stored_attribute(value, name, default=empty_marker) is not empty_marker
 
     is_computed = hasattr(type(class_member), "__get__")  # as a property is
     return not is_computed and has_instance_dict(cls) and name in vars(value)

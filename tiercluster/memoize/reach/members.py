@@ -73,6 +73,7 @@ def libraries_with_fields_in(cls: type) -> set[str]:
         if not is_user_code(relative):
             continue
         for name, member in vars(relative).items():
+            # Methods are descriptors too, but they are not fields.
             is_descriptor = hasattr(type(member), "__get__") and not _wraps_function(member)
             if is_descriptor and not is_generated_member(relative, name, member):
                 field_packages.add(package_of(type(member)))
@@ -159,9 +160,7 @@ def unwrap_descriptor(member: Any) -> Any:
         return cls, unwrap_descriptor(member.__func__)
 
     if issubclass(cls, property | DynamicClassAttribute):
-        # The user's own subclass of `property` may have further attributes. Include those, except
-        # for the docstring.
-        own_attributes = (attributes(member) | {"__doc__": None}) if is_user_code(cls) else False
+        own_attributes = _attributes_of_property(member)
         return cls, member.fget, member.fset, member.fdel, own_attributes
 
     # Django has its own `cached_property`, so compare the name of the class.
@@ -176,6 +175,13 @@ def unwrap_descriptor(member: Any) -> Any:
         return cls, {for_type: unwrap_descriptor(overload) for for_type, overload in overloads}
 
     return member
+
+
+def _attributes_of_property(member: Any) -> Any:
+    """Return the attributes to hash of a property, whose class may be a subclass of the user's."""
+    if not is_user_code(type(member)):
+        return False  # this stands for "no attributes" in cache keys, so it must stay as it is
+    return attributes(member) | {"__doc__": None}  # editing a docstring must not change the key
 
 
 def _wraps_function(member: Any) -> bool:

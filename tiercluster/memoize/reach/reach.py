@@ -157,7 +157,7 @@ class Reach(Findings):
         self.digest = b""
         self.work = 0
         self._loader_digests: dict[str, set[bytes]] = {}
-        self._with_reader: Reach | None = None
+        self._reach_with_annotations: Reach | None = None
 
     def is_current(self) -> bool:
         """Return whether the code and the variables are unchanged since the walk."""
@@ -220,27 +220,35 @@ class Reach(Findings):
         return _build_ignoring_harmless_changes(self.origin._replace(extension=extension))
 
     def with_docstring_reader(self) -> Reach | None:
-        """Return a reach that also covers what the annotations of the exposed functions name.
+        """Return a wider reach, for a call in which a library may read docstrings and annotations.
 
-        That is needed if the walk could not know that a library gets those functions, as when the
-        library's client is an argument. Return None if nothing would be added.
+        In ``client.chat(tools=[search])``, a library builds a schema from the annotations of
+        ``search``, so the classes that they name affect the result. The walk normally adds those
+        classes itself. But if ``client`` is an argument, the walk has not seen the library, so we
+        repeat the walk, and tell it that there is one.
+
+        Returns:
+            The wider reach, or None if this reach already covers everything in it.
         """
         if self._covers_annotations:
             return None
 
-        wider = self._with_reader
+        wider = self._reach_with_annotations  # from an earlier call
         if wider is None or not wider.is_current():
             origin = self.origin._replace(has_docstring_reader=True)
             wider = _build_ignoring_harmless_changes(origin)
 
-        if wider.digest == self.digest:  # The annotations name nothing of the user's.
+        if wider.digest == self.digest:
+            # The annotations name nothing more of the user's, so later calls can skip the walk.
             self._covers_annotations = True
             return None
-        self._with_reader = wider
+
+        self._reach_with_annotations = wider
         return wider
 
     @cached_property
     def _covers_annotations(self) -> bool:
+        """Whether the walk has followed the annotations that a library may read, if any exist."""
         functions = [each for each in self.exposed_definitions if type(each) is FunctionType]
         return knows_docstring_reader(self) or not any(each.__annotate__ for each in functions)
 
@@ -295,45 +303,51 @@ class Reach(Findings):
         return accept_harmless_changes(before=self, after=after_run)
 
     def adds_only_constants(self, earlier: Sequence[Reach], old_modules: Collection[int]) -> bool:
-        """Return whether the inputs that a run has added, by importing modules, were constant.
+        """Return whether all inputs that were found only after a run are constants.
 
-        If a cached function imports a module while it runs, we can hash that module only
-        afterwards. This object has those later hashes. They are right for the result only if the
-        module's variables still have the values that the run saw.
+        Say that a cached function runs ``import config``, and reads ``config.RATE``. We can hash
+        ``RATE`` only after the run, and ``self`` is the reach that was made then. Its hash may be
+        used for the result only if ``RATE`` cannot have changed since the function read it.
 
         Args:
             earlier: The call's code and variables, as they were found before the run.
             old_modules: The ids of the globals of all modules that were loaded before the run.
         """
-        old_variable_ids = set[VariableId]()
-        lazy_globals = set[VariableId]()
-        old_paths = set[str]()
-        old_depends_on = set[Any]()
-        for before in earlier:
-            old_variable_ids.update(variable.id for variable in before.variables.values())
-            lazy_globals.update(before.imports.lazy_globals)
-            old_paths.update(before.files.paths)
-            old_depends_on.update(before.dependencies)
+        old_variable_ids = {old.id for reach in earlier for old in reach.variables.values()}
+        lazy_globals = {old for reach in earlier for old in reach.imports.lazy_globals}
 
         for variable in self.variables.values():
-            is_new = variable.id not in old_variable_ids
-            # A global that the run has imported lazily is as new as the imported module.
-            owners_before = () if variable.id in lazy_globals else old_modules
-            if is_new and self._may_have_changed(variable, owners_before):
+            if variable.id in old_variable_ids:
+                continue
+
+            # The global of a ``lazy import`` is in an old module, but got its value in this run.
+            predates_run = variable.id.owner in old_modules and variable.id not in lazy_globals
+            if self._may_have_changed(variable, predates_run=predates_run):
                 return False
 
-        # Data files and ``depends_on`` values can change at any time, so there must be no new ones.
-        data_files = self.files.paths - self.imports.source_files
-        return old_paths.issuperset(data_files) and old_depends_on.issuperset(self.dependencies)
+        # Data files and ``depends_on`` values can change at any time, so they are never constants.
+        return not self._adds_files_or_dependencies(earlier)
 
-    def _may_have_changed(self, variable: HashedVariable, old_modules: Collection[int]) -> bool:
-        """Return whether a variable may have changed during the run that first led to it."""
-        owner, name = variable.id
+    def _adds_files_or_dependencies(self, earlier: Sequence[Reach]) -> bool:
+        """Return whether this reach has a data file or a ``depends_on`` that ``earlier`` lacks."""
+        old_paths = {path for reach in earlier for path in reach.files.paths}
+        old_dependencies = {dependency for reach in earlier for dependency in reach.dependencies}
+
+        data_files = self.files.paths - self.imports.source_files
+        has_new_files = not old_paths.issuperset(data_files)
+        return has_new_files or not old_dependencies.issuperset(self.dependencies)
+
+    def _may_have_changed(self, variable: HashedVariable, *, predates_run: bool) -> bool:
+        """Return whether a variable that was found only after a run may have changed during it.
+
+        ``predates_run`` says that the variable is a global from before the run began.
+        """
+        name = variable.id.name
         if not name:
             return False  # it is not a real variable, but a value such as the bases of a class
 
         # Another thread may have assigned a setting in a module that was already loaded.
-        is_old_setting = owner in old_modules and not variable.definitions
+        is_old_setting = predates_run and not variable.definitions
         is_assigned_by_code = bool(self.writes.functions_assigning.get(name))
         return variable.is_mutable or is_old_setting or is_assigned_by_code
 
@@ -529,11 +543,12 @@ def _merge_copies(
 ) -> dict[str, bytes] | None:
     """Return the hashes by name, with equal copies of a function or variable listed only once.
 
-    When cloudpickle loads an object of a script's class, it makes copies of the class's methods. A
-    copy of ``f`` would be hashed as "f #2", which would change the cache key.
+    When cloudpickle loads an object of a script's class, it makes copies of the class's methods.
+    The walk would label a copy of ``f`` as "f #2", which would change the cache key.
 
-    So we repeat the search, and treat all things of one name as one. If two of them turn out to
-    differ, we try again, and keep that name apart. Return None if too many attempts fail.
+    So we repeat the walk, and hash both ``f`` and its copy under the label "f". If their hashes
+    differ, they are not copies after all. We then try again, and let that name keep its numbers.
+    Return None if too many attempts fail.
     """
     names_to_keep_apart = set[str]()
     for _ in range(MAX_MERGING_WALKS):

@@ -95,7 +95,8 @@ class Selection:
         self.arguments_used = 0  # how many arguments have served as keys
         self.guards = Guards()
 
-        # How far each chain got. A missing key or an early stop must change the hash too.
+        # How each chain has ended, which is hashed too. An entry is the number of lookups made, or
+        # the class names of the containers if a key was missing, or None if an argument is needed.
         self._chain_endings: list[int | list[str] | None] = []
         self._item_identity: tuple[Any, ...] = ()  # the keys used, or the id of the item found
 
@@ -121,46 +122,47 @@ class Selection:
         return digest_of(self._chain_endings), *self.values
 
     def _follow(self, lookup_chain: LookupChain) -> None:
-        """Make the lookups in a chain such as ``.rates[country]``, and record the final value.
+        """Make the lookups in a chain such as ``config.rates[country]``, and record the result.
 
-        We must not run the user's code, such as a property. If a lookup would do so, we stop before
-        it, and record the container instead. All of that container is then hashed.
+        We must not run the user's code. So if ``rates`` is a property, the chain stops early, at
+        ``config``, and all of ``config`` is hashed. Each ``break`` below is such an early stop.
         """
         value = self._getter()
-        steps: list[_Step] = []
+        steps: list[_Step] = []  # the lookups made so far, which later calls will repeat
+
+        # All chains of a selection use the same arguments as keys. Do not count them twice.
         self.arguments_used = 0
         self._item_identity = ()
 
         for selector in lookup_chain:
-            # 1. Find a way to make this lookup without running any code.
             lookup = self._find_lookup(value, selector)
             if lookup is None:
+                break  # the lookup may run code, or the value has a ``hash_by`` rule
+
+            if not selector.key_is_variable:  # ``.rates`` or ``["EU"]``
+                key = selector.key
+            elif self._arguments is not None:  # ``[country]``, during a call
+                key = self._arguments[selector.key]
+                self._count_argument_as_key(container=value)
+            else:  # ``[country]``, before there is a call that supplies ``country``
+                self._stop_at_argument(lookup_chain, steps, container=value)
+                return
+
+            is_unsafe_argument = key is MISSING  # the caller has replaced it; see `is_safe_key`
+            is_invalid_index = type(value) in (list, tuple) and not hasattr(key, "__index__")
+            if is_unsafe_argument or is_invalid_index:
                 break
 
-            # 2. Find the key, which is a literal (``rates["EU"]``) or an argument.
-            key = selector.key
-            if selector.key_is_variable:
-                if self._arguments is None:  # there is no call yet to supply the argument
-                    self._stop_at_argument(lookup_chain, steps, value)
-                    return
-                key = self._arguments[selector.key]
-                self._record_argument_lookup(value)
-
-            # 3. Get the item or attribute.
-            is_invalid_index = type(value) in (list, tuple) and not hasattr(key, "__index__")
-            if key is MISSING or is_invalid_index:
-                break  # the key is unusable
             item = lookup.accessor(value, key, MISSING)
             if item is MISSING and not lookup.is_plain_if_missing:
-                break  # a method such as ``__missing__`` would run
+                break  # the real lookup would run a method such as ``__missing__``
 
-            # 4. Remember the step, so that later calls can repeat it, and go on from the item.
             if selector.lookup is Lookup.ATTRIBUTE:
                 self._watch_for_property(type(value), key)
             steps.append(_Step(type(value), lookup.accessor, key))
             value = item
             if selector.key_is_variable:
-                self._update_item_identity(key, value)
+                self._update_item_identity(key, item)
 
         self._stop_at_value(lookup_chain, steps, value)
 
@@ -175,7 +177,7 @@ class Selection:
         has_hash_by_rule = not is_builtin and isinstance(container, self._hash_by_classes)
         return None if has_hash_by_rule else lookup
 
-    def _record_argument_lookup(self, container: Any) -> None:
+    def _count_argument_as_key(self, container: Any) -> None:
         if self.arguments_used == 0:
             self.indexed_container = container
         self.arguments_used += 1
@@ -187,7 +189,9 @@ class Selection:
                 self.guards.expect(partial(vars(base).get, name), vars(base).get(name))
 
     def _update_item_identity(self, key: Any, item: Any) -> None:
-        # Several keys may lead to the same object, so an object is identified by itself.
+        """Record which item an argument has selected, for the selection's ``identity``."""
+        # Normally the keys identify the item. But ``models["a"]`` and ``models["b"]`` may be the
+        # same object, so an instance of a user's class is identified by its id.
         is_user_object = type(item) not in _BUILT_IN_TYPES and is_user_code(type(item))
         self._item_identity = (id(item),) if is_user_object else (*self._item_identity, key)
 

@@ -142,8 +142,10 @@ def duckdb_tables_read_by(texts: Collection[str], identifiers: Collection[str]) 
             # Blank out strings, comments and other places where "from" does not name a table.
             query = _SQL_WITHOUT_TABLES.sub("()", text)
             tables_read.update(_SQL_FIRST_TABLE.findall(query))
-        for created_names in _SQL_CREATED_TABLE.findall(text):
-            tables_created.update(created_names)
+
+        # The pattern has a group for "with sales as ...", and one for "create table sales".
+        for groups in _SQL_CREATED_TABLE.findall(text):
+            tables_created.update(groups)
 
     return tables_read - tables_created
 
@@ -168,26 +170,31 @@ def library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
     ``from random import choice``, the use ``choice(items)`` gets "random.choice".
     """
     analysis = analyze(function.__code__)
-
-    # A local name can refer to a library through the closure, or through an import statement.
-    library_names_by_local = {
-        name: _library_name_of(value) for name, value in closure_of(function).items()
-    }
-    for statement in analysis.imports:
-        # ``import a.b`` assigns the package ``a``.
-        module = statement.module if statement.is_from else statement.module.partition(".")[0]
-        library_names_by_local[statement.variable] = ".".join([module, *statement.attribute_path])
+    library_names_by_local = _library_names_of_locals(function, analysis.imports)
 
     for use in analysis.uses:
         if use.is_global:
             full_name = _library_name_of(read_global(function.__globals__, use.name))
-            pending = pending_import_of(function.__globals__, use.name)
-            if pending:
-                full_name = pending.target
+            lazy_import = pending_import_of(function.__globals__, use.name)
+            if lazy_import:  # the global has no value yet, so take the name from its import
+                full_name = lazy_import.target
         else:
             full_name = library_names_by_local.get(use.name)
+
         if full_name:
             yield use, full_name
+
+
+def _library_names_of_locals(
+    function: FunctionType, imports: Iterable[Import]
+) -> dict[str, str | None]:
+    """Return the full name of what each closure variable and each imported local refers to."""
+    full_names = {name: _library_name_of(value) for name, value in closure_of(function).items()}
+    for statement in imports:
+        # ``import a.b`` assigns the package ``a``.
+        module = statement.module if statement.is_from else statement.module.partition(".")[0]
+        full_names[statement.variable] = ".".join([module, *statement.attribute_path])
+    return full_names
 
 
 def _library_name_of(value: Any) -> str | None:
@@ -246,36 +253,56 @@ def globals_evaluated_in(hints: Iterable[Any]) -> list[Use]:
 
 
 def _dotted_names_in_text(annotation: str) -> Iterator[str]:
+    """Yield the variables that a quoted annotation such as "list[models.Order]" reads."""
     try:
-        tree = ast.parse(f"({annotation},)", mode="eval")  # Only a tuple may hold ``*Shape``.
+        # Parse it as an item of a tuple, since an annotation such as ``*Shape`` is invalid alone.
+        tree = ast.parse(f"({annotation},)", mode="eval")
     except SyntaxError, ValueError:  # An annotation may be any text.
         return
-    yield from _dotted_names_in(tree, is_type=True)
+    yield from _dotted_names_in(tree, strings_are_types=True)
 
 
-def _dotted_names_in(node: ast.AST, *, is_type: bool) -> Iterator[str]:
-    """Yield the names in an expression. If it ``is_type``, a string in it is a quoted type."""
-    root = node
-    while isinstance(root, ast.Attribute):
-        root = root.value
+def _dotted_names_in(node: ast.AST, *, strings_are_types: bool) -> Iterator[str]:
+    """Yield the variables that a part of an annotation reads, such as "models.Order".
 
-    match root:
-        case ast.Name():
+    A string inside an annotation has one of two meanings. In ``list["Order"]`` it is a quoted type,
+    which we search too. In ``Literal["Order"]`` it is only a value. ``strings_are_types`` says
+    which meaning applies where ``node`` stands.
+    """
+    expression = _strip_attributes(node)
+    match expression:
+        case ast.Name():  # ``Order`` or ``models.Order``
             yield ast.unparse(node)
-        case ast.Constant(str(text)) if is_type:
-            yield from _dotted_names_in_text(text)
-        case ast.Subscript(form, ast.Tuple([annotated_type, *_])) if _is_named(form, "Annotated"):
-            yield from _dotted_names_in(annotated_type, is_type=is_type)
-            yield from _dotted_names_in(root.slice, is_type=False)
-        case ast.Subscript(form) if _is_named(form, "Literal"):
-            yield from _dotted_names_in(root.slice, is_type=False)
-        case _:
-            has_types = is_type and not isinstance(root, ast.Call)
-            for child in ast.iter_child_nodes(root):
-                yield from _dotted_names_in(child, is_type=has_types)
+
+        case ast.Constant(value=str(quoted_type)) if strings_are_types:
+            yield from _dotted_names_in_text(quoted_type)
+
+        case ast.Subscript(generic, ast.Tuple([first, *_])) if _is_named(generic, "Annotated"):
+            # In ``Annotated["Order", "a note"]``, only the first argument is a type.
+            yield from _dotted_names_in(first, strings_are_types=strings_are_types)
+            yield from _dotted_names_in(expression.slice, strings_are_types=False)
+
+        case ast.Subscript(generic) if _is_named(generic, "Literal"):
+            yield from _dotted_names_in(expression.slice, strings_are_types=False)
+
+        case ast.Call():  # in ``Field(title="Order")``, the string is a value
+            for child in ast.iter_child_nodes(expression):
+                yield from _dotted_names_in(child, strings_are_types=False)
+
+        case _:  # such as ``list[Order]`` or ``Order | None``
+            for child in ast.iter_child_nodes(expression):
+                yield from _dotted_names_in(child, strings_are_types=strings_are_types)
+
+
+def _strip_attributes(node: ast.AST) -> ast.AST:
+    """Return the ``a`` of ``a.b.c``, or the node itself if it does not read an attribute."""
+    while isinstance(node, ast.Attribute):
+        node = node.value
+    return node
 
 
 def _is_named(node: ast.expr, name: str) -> bool:
+    """Return whether a node is ``name``, with or without a module, as in ``typing.Literal``."""
     return ast.unparse(node).rpartition(".")[2] == name
 
 
@@ -291,27 +318,37 @@ def strings_in_nested_annotations(code: CodeType) -> frozenset[str]:
             continue
 
         strings |= strings_in_nested_annotations(nested)
-        if nested.co_name == "__annotate__":
+        if nested.co_name == "__annotate__":  # Python compiles annotations into such a function
             strings |= analyze(nested).strings
         elif "__annotations__" in nested.co_names:
-            # With ``from __future__ import annotations``, a class's body stores each one's text.
-            for text, following in pairwise(instructions_of(nested)):
-                if following.matches("LOAD_NAME", "__annotations__") and type(text.argument) is str:
-                    strings.add(text.argument)
+            strings.update(_annotations_stored_by(nested))
     return frozenset(strings)
 
 
+def _annotations_stored_by(class_body: CodeType) -> Iterator[str]:
+    """Yield the text of each annotation in a class under ``from __future__ import annotations``.
+
+    There, ``item: Order`` compiles to ``__annotations__["item"] = "Order"``. The code loads the
+    text right before it loads ``__annotations__``.
+    """
+    for previous, current in pairwise(instructions_of(class_body)):
+        if current.matches("LOAD_NAME", "__annotations__") and type(previous.argument) is str:
+            yield previous.argument
+
+
 def _quoted_parts_of(hint: Any) -> Iterator[str]:
-    """Yield the types in an annotation that are written as strings."""
-    form = type(hint).__name__
+    """Yield the quoted types in an annotation, such as the "Order" in ``list["Order"]``."""
+    class_name = type(hint).__name__
     if type(hint) is str:
         yield hint
-    elif form == "ForwardRef":
+    elif class_name == "ForwardRef":  # `typing` wraps the string in ``Optional["Order"]`` in this
         yield hint.__forward_arg__
-    elif form == "_AnnotatedAlias":
+    elif class_name == "_AnnotatedAlias":  # ``Annotated["Order", "a note"]``
         annotated_type = get_args(hint)[0]  # the other arguments are metadata
         yield from _quoted_parts_of(annotated_type)
-    elif form != "_LiteralGenericAlias":  # the strings in a `Literal` are values
+    elif class_name == "_LiteralGenericAlias":
+        return  # the strings in ``Literal["a", "b"]`` are values, and not types
+    else:
         for argument in get_args(hint):
             yield from _quoted_parts_of(argument)
 

@@ -225,10 +225,11 @@ class _Summarizer:
             self._summary.skipped.append((name, value))
             return None
 
-        # Describe each object only once, however often it occurs.
+        # Describe each object only once, however often it occurs. If it contains itself, the inner
+        # occurrence finds the temporary entry "itself", which ends the recursion.
         if id(value) not in self._descriptions:
             self._described_values.append(value)  # keeps its id from being reused
-            self._descriptions[id(value)] = "itself"  # in case the value contains itself
+            self._descriptions[id(value)] = "itself"
             if type(value) in _COLLECTIONS:
                 description = self._describe_collection(name, value, max_depth - 1)
             else:
@@ -275,7 +276,8 @@ class _Summarizer:
         if issubclass(cls, ModuleType):
             return self._describe_module(value, is_in_package=is_in_package)
         if is_in_package and _rewrites_itself(value):
-            # This wrapper changes at its first call, so describe the function inside it instead.
+            # This wrapper changes at its first call, which must not change the hash. So describe
+            # only the function inside the wrapper, and the wrapper's class.
             wrapped = self._describe(name, value.__wrapped__, max_depth)
             return wrapped, self._describe(name, cls, max_depth)
         if is_definition:
@@ -309,7 +311,7 @@ class _Summarizer:
         if library_name(cls) or is_model(cls) or _is_library_connection(cls):
             return self._hash_in_full_later(value)
         return [
-            self._describe(name, cls, max_depth + 1),
+            self._describe(name, cls, max_depth + 1),  # the class is not a further level of nesting
             self._describe_state(name, value, max_depth),
         ]
 
@@ -465,9 +467,8 @@ class _Summarizer:
     def _hash_thread_local(self, getter: Callable[[], Any]) -> bytes:
         """Hash a thread-local or context variable, and add a check for later changes.
 
-        ``getter`` returns the current thread's value. Usually we check that a variable still holds
-        the same object. Here each thread has its own object, so the check hashes the value again
-        instead.
+        ``getter`` returns the current thread's value. The usual check, that a variable still holds
+        the same object, does not work if each thread has its own. So this one compares hashes.
         """
         package = self._package
 
@@ -663,12 +664,7 @@ class _Summarizer:
             names: The names that the code may use in the imported module.
         """
         summary = self._summary
-
-        # We do not know how many dots there were. So in the module "a.b", the name "utils" may mean
-        # "utils", "a.utils" or "a.b.utils".
-        importer_parts = module_name(namespace).split(".")
-        for length in range(len(importer_parts) + 1):
-            candidate = ".".join([*importer_parts[:length], module]).rstrip(".")
+        for candidate in _possible_absolute_names(module, importer=module_name(namespace)):
             summary.imports.append(PossibleImport(candidate, names))
 
         package = module.partition(".")[0]
@@ -891,6 +887,17 @@ def _rewrites_itself(value: Any) -> bool:
     cls = type(value)
     is_argmap = cls is FunctionType and "__argmap__" in vars(value)
     return is_argmap or cls.__name__ == "_dispatchable"
+
+
+def _possible_absolute_names(module: str, importer: str) -> Iterator[str]:
+    """Yield the modules that an import may mean, if we do not know how many leading dots it has.
+
+    In the importer "a.b", the name "utils" may mean "utils", "a.utils" or "a.b.utils".
+    """
+    importer_parts = importer.split(".")
+    for length in range(len(importer_parts) + 1):
+        # ``module`` is empty for ``from . import utils``, which would leave a final dot.
+        yield ".".join([*importer_parts[:length], module]).rstrip(".")
 
 
 def _is_bookkeeping(cls: type, name: str, member: Any) -> bool:

@@ -141,8 +141,8 @@ def _is_harmless(use: Use, method: FunctionType) -> bool:
     if use.is_global:
         return _is_harmless_global(read_global(method.__globals__, use.name, MISSING), use)
 
-    # This is an argument or another local variable. Reading it is harmless, but calling one of its
-    # methods may change it, unless that is only ``x[key]`` or ``x.get(key)``.
+    # The variable is an argument or another local. ``usage.tokens``, ``usage[key]`` and
+    # ``usage.get(key)`` only read it. Any other method, such as ``usage.clear()``, may change it.
     members_used = set(use.attribute_path) - {SUBSCRIPT, "get"}
     called_methods = _called_methods(method.__code__)
     calls_method = any(member in called_methods for member in members_used)
@@ -176,7 +176,9 @@ def _may_pass_data_to_caller(code: CodeType) -> bool:
             return True
         if _returns_value(previous, current) or _calls_local_variable(previous, current):
             return True
-        # If ``rows`` is an argument, ``rows += [self.total]`` changes the caller's list.
+
+        # If ``rows`` is an argument, ``rows += [self.total]`` changes the caller's list. That
+        # compiles to the operator "+=", followed by a store into the local variable.
         updates_local_in_place = previous.argrepr in ("+=", "|=") and "STORE_FAST" in current.opname
         if updates_local_in_place:
             return True

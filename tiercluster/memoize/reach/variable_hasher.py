@@ -111,8 +111,8 @@ class VariableHasher(Hasher):
         self._large_packages = large_packages
         self._credentials = secrets.credential_variables()
 
-        # A path in the project or the home directory is hashed as a relative path, so that
-        # colleagues share results. So strings are not hashed as they are, unlike other primitives.
+        # Primitives are normally hashed as they are. Strings are an exception, because a path in
+        # the project or the home directory is made relative, so that colleagues share results.
         self._primitive_types = PRIMITIVES - {str}
         self._relative_path_roots = tuple(
             spelling
@@ -141,9 +141,10 @@ class VariableHasher(Hasher):
             # The value as a whole is unhashable, so hash only its class.
             return self._fingerprint_class_only(value)
 
-        if fingerprint.hashing_error or fingerprint.cache_entries:  # as for a cached property
+        # These two fields describe the caches inside the value, such as its cached properties.
+        if fingerprint.hashing_error or fingerprint.cache_entries:
             self._check_internal_caches(value, fingerprint)
-        return fingerprint._replace(hashing_error="")
+        return fingerprint._replace(hashing_error="")  # any such error has been dealt with
 
     def _check_internal_caches(self, value: Any, fingerprint: Fingerprint) -> None:
         """Handle the caches that were found inside a value, such as its cached properties."""
@@ -296,7 +297,8 @@ class VariableHasher(Hasher):
         is_watched = self._try_to_watch_object(value)
         description = super()._describe_object(value, max_depth)
 
-        # The base class may only queue the object, and return its serial number: ["number", n].
+        # The base class may put the object off until later. It then returns ["number", n], with the
+        # object's serial number, instead of a description of its contents.
         is_only_queued = description[0] == "number"
         if is_only_queued:
             return description  # this method runs again when the object's turn comes

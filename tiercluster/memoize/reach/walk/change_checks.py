@@ -91,8 +91,8 @@ def _add_identity_guards(guards: Guards, hashed: HashedValue) -> None:
     if content_guards.is_empty:
         return  # the value has no contents that can change
 
-    # 2. The user has not passed the value to `constant` since. After that we need not check its
-    # contents, so this guard fails, and the next call chooses cheaper guards.
+    # 2. The value is not declared with `constant` later. Such a declaration makes the checks in
+    # step 3 needless. We want this guard to fail then, so that the next call picks cheaper guards.
     get_declaration = partial(DECLARED_CONSTANTS.get, id(hashed.value))
     current_declaration = get_declaration()
     guards.expect(get_declaration, current_declaration)

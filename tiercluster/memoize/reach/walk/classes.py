@@ -127,26 +127,31 @@ class ClassAnalyzer:
         base_libraries: Collection[str],
         field_libraries: Collection[str],
     ) -> None:
-        """Add one method or attribute of a class to the cache key, unless it is only bookkeeping.
+        """Add one method or attribute of a user's class to the cache key.
+
+        If the class inherits from a library, such as an ORM, two kinds of members are special:
+
+        - A *field*, such as ``name = Column(String)``, cannot be hashed. We report it instead.
+        - Private *metadata*, such as ``_meta``, is hashed only if some code reads it. But a
+          database connection inside the metadata affects results, so it is always added.
 
         Args:
-            variable: The member's name and content.
+            variable: The member's name, and the content to hash.
             member: The member as it is stored in the class.
             base_libraries: The libraries that the class inherits from.
-            field_libraries: Those that have put fields into the class, such as an ORM's columns.
+            field_libraries: The libraries among those that have put fields into the class.
         """
-        package = package_of_member(member)
+        package = package_of_member(member)  # "sqlalchemy" for a ``Column``; None for a method
 
-        # An ORM's base class keeps private data, such as ``_meta``, in the user's class. That data
-        # may hold a database connection, which always affects results.
         is_library_metadata = variable.name.startswith("_") and package in base_libraries
         if is_library_metadata:
             self._add_connections_in(member, variable)
 
-        if package is not None and package in field_libraries:  # a field, like ``Column(String)``
+        if package is not None and package in field_libraries:
             self._report_unhashable_field(variable, library=package)
-        else:
-            self._add_now_or_if_read(variable, member, is_library_metadata=is_library_metadata)
+            return
+
+        self._add_now_or_if_read(variable, member, is_library_metadata=is_library_metadata)
 
     def _add_now_or_if_read(
         self, variable: VariableRef, member: Any, *, is_library_metadata: bool

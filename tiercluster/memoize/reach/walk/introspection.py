@@ -7,7 +7,7 @@ from annotationlib import Format
 from collections.abc import Collection
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, GenericAlias, ModuleType
-from typing import Any, NewType, TypeAliasType, get_args
+from typing import Any, NamedTuple, NewType, TypeAliasType, get_args
 
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.lazy_imports import is_lazy
@@ -37,6 +37,13 @@ from tiercluster.values.classes import module_of
 from .references import ReferenceResolver
 from .state import QueuedDefinition, WalkState
 from .variables import VariableCollector
+
+
+class _Hints(NamedTuple):
+    """Some annotations, and the globals in which the names in their quoted parts are looked up."""
+
+    hints: Collection[Any]
+    namespace: dict[str, Any]
 
 
 def _read_metadata(definition: Any, name: str) -> Any:
@@ -84,15 +91,17 @@ def _may_be_quoted_type(text: str, namespace: dict[str, Any]) -> bool:
     return "[" in text or any(issubclass(type(each), type) or _is_alias(each) for each in values)
 
 
-def _expand(alias: Any, namespace: dict[str, Any]) -> tuple[dict[str, Any], Collection[Any]]:
-    """Return the globals for an alias's quoted parts, and its value. ``namespace`` has named it."""
+def _definition_of_alias(alias: Any, namespace: dict[str, Any]) -> _Hints:
+    """Return what a type alias stands for. ``namespace`` has the globals where it is used."""
     if type(alias) is not TypeAliasType:
-        return namespace, [alias]
+        # After ``Orders = list["Order"]``, the alias is the annotation itself.
+        return _Hints([alias], namespace)
 
+    # After ``type Orders = list["Order"]``, the alias knows the module that has defined it.
     module = sys.modules.get(str(alias.__module__))
     if module is None or not is_user_code(module):
-        return namespace, []
-    return vars(module), [value_of_alias(alias)]
+        return _Hints([], namespace)  # we do not look into a library's alias
+    return _Hints([value_of_alias(alias)], vars(module))
 
 
 class Introspection:
@@ -104,7 +113,9 @@ class Introspection:
         self._state = state
         self._variables = variables
         self._references = references
-        self._unexposed_functions: dict[FunctionType, Context] = {}  # as far as we know yet
+
+        # The functions that, as far as we know yet, are not handed to a library.
+        self._unexposed_functions: dict[FunctionType, Context] = {}
 
     def add_metadata_if_read(self, label: str, definition: Any, context: Context) -> None:
         """Add the docstring and annotations of a definition to the key, if code reads them.
@@ -127,6 +138,8 @@ class Introspection:
         if type(definition) is FunctionType:
             add_quoted_types = partial(self._add_quoted_types_of, definition, context)
             self._state.defer_until_read("__annotations__", add_quoted_types)
+
+            # A library may read the annotations too; `add_types_of_exposed_functions` decides.
             self._unexposed_functions[definition] = context
 
     def add_quoted_types_in_body(self, function: FunctionType, context: Context) -> None:
@@ -135,9 +148,12 @@ class Introspection:
         The names that are not quoted are in the function's code, like any other global.
         """
         namespace = function.__globals__
+
+        # An inner definition such as ``def total(order: "Order")``.
         strings = sorted(strings_in_nested_annotations(function.__code__))
         hints = [text for text in strings if _may_be_quoted_type(text, namespace)]
 
+        # A global that the code reads, and that holds an alias such as ``list["Order"]``.
         global_uses = [use for use in analyze(function.__code__).uses if use.is_global]
         values = [_value_of_global(namespace, use) for use in global_uses]
         hints += filter(_is_alias, values)
@@ -178,30 +194,46 @@ class Introspection:
     def add_quoted_types(
         self, namespace: dict[str, Any], hints: Collection[Any], context: Context
     ) -> None:
-        """Add the types and values that quoted annotations such as ``"list[Order]"`` name.
+        """Add the classes and values that quoted annotations such as "list[Order]" name to the key.
+
+        An annotation may name a type alias, whose definition has quoted parts of its own. With
+        ``type Orders = list["Order"]``, the annotation "Orders" leads to the class ``Order``. So we
+        also search the definition of each alias that we come across.
 
         Args:
             namespace: The globals in which to look the names up.
             hints: The annotations of one function or class.
             context: The options for hashing.
         """
-        # An alias may have quoted parts of its own, which belong to the module that defines it.
-        pending = [(namespace, hints)]
-        expanded_ids = set[int]()
-        while pending:
-            namespace, hints = pending.pop()
-            named_aliases = self._add_named_types(namespace, hints, context)
-            named_values = self._add_named_values(namespace, hints, context)
+        to_search = [_Hints(hints, namespace)]
+        seen_alias_ids = set[int]()  # an alias may refer to itself
 
-            for alias in [*named_aliases, *aliases_in([*hints, *named_values])]:
-                if id(alias) not in expanded_ids:
-                    expanded_ids.add(id(alias))
-                    pending.append(_expand(alias, namespace))
+        while to_search:
+            current = to_search.pop()
+            aliases = self._add_names_and_find_aliases(current, context)
+            for alias in aliases:
+                if id(alias) not in seen_alias_ids:
+                    seen_alias_ids.add(id(alias))
+                    to_search.append(_definition_of_alias(alias, current.namespace))
+
+    def _add_names_and_find_aliases(self, annotations: _Hints, context: Context) -> list[Any]:
+        """Add what some annotations name directly, and return the type aliases that they use."""
+        hints, namespace = annotations
+        assigned_aliases = self._add_named_types(namespace, hints, context)  # ``Orders = ...``
+        named_values = self._add_named_values(namespace, hints, context)
+
+        # An alias from ``type Orders = ...`` is either in a hint itself, or is named in quotes.
+        declared_aliases = aliases_in([*hints, *named_values])
+        return [*assigned_aliases, *declared_aliases]
 
     def _add_named_types(
         self, namespace: dict[str, Any], hints: Collection[Any], context: Context
     ) -> list[Any]:
-        """Add the classes and the assigned aliases that hints name, and return those aliases."""
+        """Add the classes and aliases that quoted annotations such as "models.Order" name.
+
+        Returns:
+            The aliases among them, such as ``Orders`` after ``Orders = list[Order]``.
+        """
         aliases = []
         for use in globals_in_quoted_hints(hints):
             # For "models.Order", the global is ``models``, and the type is its attribute ``Order``.
@@ -212,8 +244,9 @@ class Introspection:
                 continue
 
             if issubclass(type(named_type), type):
-                # Hash the class, but not the global that holds it. A worker process may lack that
-                # global, and must still derive the same key. So only check that it is not replaced.
+                # Only the class goes into the key, and not the global that holds it. A worker
+                # process may lack that global, and must still derive the same key. The guard
+                # notices if the global is later given another value.
                 self._state.guards.expect(partial(namespace.get, use.name), global_value)
                 self._queue_class(named_type, context)
             elif get_args(named_type):  # an alias, such as ``Orders = list[Order]``

@@ -1,7 +1,8 @@
 """Adds to a cache key the user's packages that are too large to analyze function by function.
 
 Such a package is hashed by its source files, and by cheap `summaries` of the variables that the
-code can get to.
+code can get to. A *summary* is a quick and rough hash of one global. The code of such a package is
+not analyzed, so we know only which globals it *mentions*: those whose names occur in it.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from tiercluster.memoize.code.lazy_imports import pending_import_of
 from tiercluster.memoize.code.origins import file_of, globals_in
@@ -32,6 +33,13 @@ from tiercluster.platforms.paths import os_path
 from .references import ReferenceResolver
 from .state import WalkState
 from .variables import VariableCollector
+
+
+class _Mentions(NamedTuple):
+    """The globals whose names occur in one function or class, by their qualified names."""
+
+    mentioned_by: Symbol
+    variables: Mapping[str, Global]
 
 
 class LargePackages:
@@ -63,31 +71,40 @@ class LargePackages:
         if variable and variable.package in self._large_packages:
             return {variable.qualified_name: variable}
 
-        # A module is represented by all of its globals.
+        # A module is represented by all of its globals. For a module, the walk has set
+        # ``current_package`` to the package that the module belongs to.
         if self._state.current_package in self._large_packages:
             module_globals = globals_in(definition)  # empty unless it is a module
             return find_all_globals(module_globals, self._state.guards)
         return {}
 
     def summarize(self, variables: Mapping[str, Global], context: Context) -> None:
-        """Add quick, rough hashes of some globals of large packages to the cache key.
+        """Add globals of large packages to the cache key, with all the globals that they lead to.
 
-        A global that holds a function may mention further globals, so we add those too, by a
-        breadth-first search. ``variables`` has the globals to start with, by qualified name.
+        For example, the function ``shop.total`` mentions the function ``shop.tax``, which mentions
+        ``shop.RATE``. Starting from ``shop.total``, a breadth-first search adds all three.
+
+        Args:
+            variables: The globals to start from, by qualified names such as "shop.total".
+            context: The options for hashing.
         """
-        # Each entry has the name of some code, and the globals that this code mentions.
-        queue = deque([(self._state.current_symbol, variables)])
-        while queue:
-            code_symbol, mentioned_globals = queue.popleft()
-            for qualified_name, variable in sorted(mentioned_globals.items()):
-                # We do not analyze that code, so assume that it may change any global it mentions.
-                self._findings.writes.functions_changing[variable.name].add(code_symbol)
+        functions_changing = self._findings.writes.functions_changing
 
-                # Add the global, and go on with the globals that it mentions in turn.
-                plain_symbol = Symbol(SymbolKind.VARIABLE, qualified_name)
-                symbol = self._state.unique_symbol(variable.namespace, plain_symbol, context)
+        queue = deque([_Mentions(mentioned_by=self._state.current_symbol, variables=variables)])
+        while queue:
+            mentions = queue.popleft()
+            for qualified_name, variable in sorted(mentions.variables.items()):
+                # Without an analysis of ``tax``, we have to assume that it may change ``RATE``.
+                functions_changing[variable.name].add(mentions.mentioned_by)
+
+                symbol = self._symbol_for(qualified_name, variable, context)
                 further_globals = self._add_global(symbol, qualified_name, variable, context)
-                queue.append((symbol, further_globals))
+                queue.append(_Mentions(mentioned_by=symbol, variables=further_globals))
+
+    def _symbol_for(self, qualified_name: str, variable: Global, context: Context) -> Symbol:
+        """Return the unique name that a global has in the cache key."""
+        symbol = Symbol(SymbolKind.VARIABLE, qualified_name)
+        return self._state.unique_symbol(variable.namespace, symbol, context)
 
     def _add_global(
         self, symbol: Symbol, qualified_name: str, variable: Global, context: Context
@@ -100,8 +117,8 @@ class LargePackages:
         if symbol in self._findings.summarized_globals:
             return {}  # it is already hashed
 
-        is_pending = pending_import_of(variable.namespace, variable.name) is not None
-        if is_pending or variable.package not in self._large_packages:
+        is_not_imported_yet = pending_import_of(variable.namespace, variable.name) is not None
+        if is_not_imported_yet or variable.package not in self._large_packages:
             # A global outside the large packages gets the normal, full analysis. So does a lazy
             # import that has no value to summarize yet.
             self._references.add_whole_global(variable.namespace, variable.name, context)
@@ -121,7 +138,7 @@ class LargePackages:
             self._state.guards.expect(bindings_check(self._globals_to_watch.values()), value=True)
 
     def _add_summary(self, symbol: Symbol, variable: Global, context: Context) -> dict[str, Global]:
-        """Add a *summary*, which is a quick and rough hash, of one global to the cache key.
+        """Add the summary of one global to the cache key, and the source files of its package.
 
         Args:
             symbol: The global's name in the key.
@@ -163,8 +180,8 @@ class LargePackages:
     ) -> HashedVariable:
         """Hash a global of a large package, and watch it for later changes.
 
-        A *summary* is a quick and rough hash that covers the package's own code and simple data. It
-        lists anything else in the value, such as an array, and we hash those values in full here.
+        The global's summary covers only the package's own code and simple data. Anything else in
+        the value, such as an array, is hashed in full here, and combined with the summary.
         """
         summary = summary_of(variable)
 

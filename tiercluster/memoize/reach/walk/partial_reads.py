@@ -48,7 +48,7 @@ class PartialReads:
         self._reads: list[_PartialRead] = []
         self._uses = defaultdict[Symbol, set[Use]](set)  # the copies of a global share an entry
         self._mutated_ids = set[int]()
-        self._with_unknown_keys = set[Symbol]()
+        self._symbols_ignoring_arguments = set[Symbol]()  # see `ignore_arguments`
 
     def record_use(self, symbol: Symbol, use: Use) -> None:
         """Record any use of a variable, whether it reads a part or the whole."""
@@ -59,8 +59,11 @@ class PartialReads:
         self._mutated_ids.add(id(value))
 
     def ignore_arguments(self, symbol: Symbol) -> None:
-        """Have a variable hashed as if the arguments could select any item of it."""
-        self._with_unknown_keys.add(symbol)
+        """Have ``rates[country]`` hash all of ``rates``, even if ``country`` is an argument.
+
+        That is needed if the item that a call selects cannot be hashed apart from the others.
+        """
+        self._symbols_ignoring_arguments.add(symbol)
 
     def defer(self, variable: VariableRef, lookup_chain: LookupChain) -> str:
         """Postpone hashing a variable until `hash_deferred`, and return its label."""
@@ -111,29 +114,40 @@ class PartialReads:
     def _collect_lookups(
         self, variable: VariableRef, known_parameters: frozenset[str]
     ) -> IndexedVariable:
-        """Return all the parts of a variable that any code reads, such as ``.rate`` and ``[0]``.
-
-        If it would be unsafe to hash only those parts, the result selects the `WHOLE` variable.
+        """Decide which parts of a variable to hash, given all the places that read it.
 
         Args:
-            variable: The variable.
-            known_parameters: The parameters whose values we will know at each call. For
-                ``rates[country]``, we can hash a single item only if ``country`` is among them.
+            variable: The variable, such as ``config``.
+            known_parameters: The parameters whose values we will know at each call.
+
+        Returns:
+            The variable with the lookups that lead to those parts, such as ``.model`` and
+            ``.rates[country]``. They are `WHOLE` if hashing only some parts would be unsafe.
         """
-        if variable.symbol in self._with_unknown_keys:
-            known_parameters = frozenset()  # the arguments do not tell which items will be read
+        lookup_chains = self._predictable_lookups(variable.symbol, known_parameters)
 
-        # Shorten ``config.rates[country]`` to ``config.rates`` if ``country`` will not be known.
-        uses = self._uses[variable.symbol]
-        lookup_chains = frozenset(
-            use.with_known_keys(known_parameters).lookup_chain for use in uses
-        )
-
-        # Try the lookups, to see whether they work without running any of the user's code.
-        selection = variable.select(lookup_chains, arguments=None)
-        if selection.needs_whole_variable or self._may_be_accessed_otherwise(variable):
+        # A trial run shows whether these parts can stand for the variable. They cannot if the first
+        # lookup runs a property, for example.
+        trial = variable.select(lookup_chains, arguments=None)
+        if trial.needs_whole_variable or self._may_be_accessed_otherwise(variable):
             return IndexedVariable(variable, lookup_chains=WHOLE, argument_chains=frozenset())
-        return IndexedVariable(variable, lookup_chains, frozenset(selection.argument_chains))
+
+        # A chain such as ``.rates[country]`` is left for each call to finish with its arguments.
+        argument_chains = frozenset(trial.argument_chains)
+        return IndexedVariable(variable, lookup_chains, argument_chains)
+
+    def _predictable_lookups(
+        self, symbol: Symbol, known_parameters: frozenset[str]
+    ) -> frozenset[LookupChain]:
+        """Return the lookups in each use of a variable, up to the first key that we cannot predict.
+
+        ``.rates[country]`` is shortened to ``.rates``, unless ``country`` is a known parameter.
+        """
+        if symbol in self._symbols_ignoring_arguments:
+            known_parameters = frozenset()
+
+        uses = self._uses[symbol]
+        return frozenset(use.with_known_keys(known_parameters).lookup_chain for use in uses)
 
     def _may_be_accessed_otherwise(self, variable: VariableRef) -> bool:
         """Return whether code may change a variable, or read it other than by visible lookups."""

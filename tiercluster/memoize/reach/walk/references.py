@@ -98,24 +98,24 @@ class ReferenceResolver:
             return None
 
         qualified_name = f"{module_name(namespace)}.{use.name}"
-        getter = partial(namespace.get, use.name, MISSING)
-        if is_lazy(getter()):
-            getter = partial(read_global, namespace, use.name, MISSING)
+        getter = _getter_for_global(namespace, use.name)
         if context.tracking.is_variable_untracked(qualified_name, getter()):
             return None  # the user has excluded it
 
         pending = pending_import_of(namespace, use.name)
-        if pending:
+        if pending:  # the global belongs to a ``lazy import`` that has not happened yet
             self._guards.expect(getter, getter())  # fails once the import has happened
             self._findings.imports.lazy_globals.add(VariableId(id(namespace), use.name))
             label = self._add_lazy_import(pending, context)
 
-            # A library is hashed by its name, so an empty stand-in gives the key that the real
-            # module will give. A hit then does not have to import the library.
+            # After ``lazy import numpy``, go on with an empty module that is named "numpy". A
+            # library is hashed only by its name, so the key is the same as after the real import.
+            # A hit then does not have to import the library.
             stand_in = _stand_in_for_library(pending.target)
             if stand_in is None:
-                return label
-            getter = partial({use.name: stand_in}.get, use.name, MISSING)
+                return label  # it is not a top-level library
+            getter = _getter_for_global({use.name: stand_in}, use.name)
+
         self.report_if_computed_name(namespace, getter(), use, context)  # such as `eval`
 
         is_assigned_by_code = use.name in self._findings.writes.functions_assigning
@@ -348,32 +348,45 @@ class ReferenceResolver:
     ) -> str:
         """Add an object such as a cost tracker to the cache key, but without its counters.
 
-        The code calls something like ``tracker.add(cost)``, which only updates the attributes in
-        ``counters``. They cannot affect the result. So instead of the whole object, we hash its
-        other attributes, the called method and its class, one by one.
+        Say that the code calls ``tracker.add(cost)``, which only does ``self.total += cost``.
+        Hashing the whole object would give a new key after each call, although ``total`` cannot
+        affect the result. So we hash its other attributes, the method ``add`` and its class.
+
+        Args:
+            variable: The variable that holds the object.
+            tracker: The object.
+            use: The place where the code calls the object's method.
+            counters: The attributes that the method only updates, here "total".
+
+        Returns:
+            The label of the object's class, which stands for the object in the function's hash.
         """
+        # If other code reads ``tracker.total``, that code must hash the whole object.
         self._partial_reads.record_mutation(tracker)
         self._guards.expect(variable.getter, tracker)  # notice if the variable is assigned
 
-        member_names = {*attributes(tracker), *methods_called_by(use)}
-        for name in sorted(member_names.difference(counters)):
-            self._state.record_possible_write(name)
-            member = VariableRef(
-                symbol=Symbol(SymbolKind.ATTRIBUTE, f"{name} of the {variable.symbol}"),
-                getter=partial(static_attribute, tracker, (name,)),
-                context=variable.context,
-                owner=tracker,
-                name=name,
-            )
-            self._variables.add(member)
+        attributes_and_methods = {*attributes(tracker), *methods_called_by(use)}
+        for name in sorted(attributes_and_methods.difference(counters)):
+            self._add_tracker_member(variable, tracker, name)
 
-        # The hash of the class stands for the object in the function that uses it.
         tracker_class = variable._replace(
             symbol=Symbol(SymbolKind.OTHER, f"class of the {variable.symbol}"),
             getter=partial(type, tracker),
             owner=tracker,
         )
         return self._variables.add(tracker_class)
+
+    def _add_tracker_member(self, variable: VariableRef, tracker: Any, name: str) -> None:
+        """Add one attribute or method of the object in ``variable``, like a variable of its own."""
+        self._state.record_possible_write(name)  # in case the method changes it after all
+        member = VariableRef(
+            symbol=Symbol(SymbolKind.ATTRIBUTE, f"{name} of the {variable.symbol}"),
+            getter=partial(static_attribute, tracker, (name,)),
+            context=variable.context,
+            owner=tracker,
+            name=name,
+        )
+        self._variables.add(member)
 
     # --- the settings of libraries --------------------------------------------------------------
 
@@ -430,6 +443,14 @@ class ReferenceResolver:
             name=name,
         )
         self.add_use(variable, Use(name, is_global=True))
+
+
+def _getter_for_global(namespace: dict[str, Any], name: str) -> Callable[[], Any]:
+    """Return a function that reads a global's current value, or `MISSING` if it is not defined."""
+    if is_lazy(namespace.get(name, MISSING)):
+        # The global holds the placeholder of a ``lazy import``, so read what that stands for.
+        return partial(read_global, namespace, name, MISSING)
+    return partial(namespace.get, name, MISSING)
 
 
 def _stand_in_for_library(name: str) -> ModuleType | None:

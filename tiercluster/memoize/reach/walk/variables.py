@@ -130,7 +130,8 @@ class VariableCollector:
         variable = hash_variable()
         findings.guard_ranges[symbol] = GuardRange(guards_start, findings.guards.position())
 
-        is_inside_library_object = context.if_unhashable is IfUnhashable.IGNORE  # set only there
+        # A library's objects are hashed with ``IGNORE``, so we take that as the sign of one.
+        is_inside_library_object = context.if_unhashable is IfUnhashable.IGNORE
         if is_inside_library_object:
             variable = variable._replace(is_library_state=True)
 
@@ -193,7 +194,8 @@ class VariableCollector:
         arguments = item_of_call.arguments if item_of_call else None
         parts = variable.select(lookup_chains, arguments)
 
-        # Later checks look the parts up afresh. Keeping ``parts`` would keep old values in memory.
+        # The getter is kept for later checks. It must not refer to ``parts``, or it would keep the
+        # current values in memory after the program has replaced them.
         select_again = parts.repeat
         hashed_parts = self.hash_value(
             variable.id.for_part(parts.identity),

@@ -88,8 +88,8 @@ class Walk:
         findings = self._findings
         origin = findings.origin
 
-        # If we start at an argument, we will not see the cached function's own code. So the options
-        # tell us if that code reads attributes such as ``__doc__``.
+        # The cached function may read an attribute such as ``tool.__doc__`` of its argument. A walk
+        # that starts at the argument never sees that code, so it is given these attributes' names.
         findings.names.possible_attributes.update(origin.tracking.introspected)
 
         # One key may need several searches. Skip the globals of large packages that an earlier one
@@ -132,24 +132,28 @@ class Walk:
         """Add further code to the key, which only some calls of the function need.
 
         If a call reads ``documents[3]``, then ``extension`` has the class of that object. Later
-        calls that need the same class reuse this result. So we also set aside the *guards* for the
-        added code, which are quick checks that it is unchanged.
+        calls that need the same class reuse this result, as long as its ``extension_guards`` pass.
         """
         findings = self._findings
-
-        # The guards so far cover the function's own code and variables. Each call runs such guards
-        # anyway, so leave them out, unless the function's hashes have changed in the meantime.
-        is_function_unchanged = findings.digests_by_symbol == extension.base_digests
-        if is_function_unchanged:
-            first_guard = findings.guards.position()  # the next one that will be added
-        else:
-            first_guard = GuardPosition()  # the very first one
+        first_guard = self._first_guard_needed_by(extension)
 
         self._add_extension(extension)
         self._large_packages.add_sources_and_guards()
 
         needed_guards = GuardRange(first_guard, findings.guards.position())
         findings.extension_guards = findings.guards.subset(needed_guards)
+
+    def _first_guard_needed_by(self, extension: Extension) -> GuardPosition:
+        """Return the position from which a later call has to run this walk's guards.
+
+        The guards added so far cover the function's own code and variables. Each call already
+        checks those, with the guards of the function's ordinary walk. So they can be left out,
+        provided that both walks have found the same hashes.
+        """
+        has_same_hashes = self._findings.digests_by_symbol == extension.base_digests
+        if has_same_hashes:
+            return self._findings.guards.position()  # the next guard that will be added
+        return GuardPosition()  # the very first guard
 
     def _add_extension(self, extension: Extension) -> None:
         for definition, context in extension.definitions:
@@ -192,9 +196,8 @@ class Walk:
         self._state.current_package = user_package_of(definition)
         description = self._analyze(symbol, definition, context)
 
-        earlier_digest = self._findings.digests_by_symbol.get(
-            symbol
-        )  # from a visit with other options
+        # The definition may have been analyzed before, with other options. Combine both hashes.
+        earlier_digest = self._findings.digests_by_symbol.get(symbol)
         self._findings.digests_by_symbol[symbol] = digest_of([earlier_digest, description])
 
     def _analyze(self, symbol: Symbol, definition: Any, context: Context) -> Any:
