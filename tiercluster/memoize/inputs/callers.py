@@ -75,12 +75,15 @@ def find_caller(frame: FrameType | None, *, ignore_libraries: bool = False) -> C
     # In a thread pool, stop at `run_job`: the frames above it belong to the pool, not to the job.
     while frame is not None and frame.f_code is not run_job.__code__:
         role = role_of(frame.f_code.co_filename)
-        if role is CodeRole.USER_OR_LIBRARY and caller is None:  # This is the nearest such frame.
+        if role is CodeRole.USER_OR_LIBRARY and caller is None:
+            # This is the nearest frame outside the standard library, so it is the caller.
             caller = Caller.USER if is_user_frame(frame) else Caller.LIBRARY
             if ignore_libraries and caller is Caller.LIBRARY:
                 return None
-        elif role is CodeRole.TIERCLUSTER:  # We have left the cached function.
-            return caller  # This is still None if tiercluster itself has made the access.
+        elif role is CodeRole.TIERCLUSTER:
+            # We have reached the code that called the cached function. If no caller was found on
+            # the way, tiercluster itself has made the access, and the answer is None.
+            return caller
         elif role is CodeRole.EVENT_LOOP:
             break  # The frames further up are unrelated to the current task.
         elif role is CodeRole.IMPORT_SYSTEM:

@@ -70,30 +70,41 @@ class Replacement(NamedTuple):
 
 
 def identify_replacements() -> list[Replacement]:
-    """Return what a running test has patched, for cache keys.
+    """Return the attributes that a running test has patched, to be included in cache keys.
 
-    A test then gets no result that was computed with another mock, or with other answers.
+    If a test mocks ``requests.get``, it must not get a cached result that was computed with the
+    real function, with another mock, or with another ``return_value`` of the same mock.
 
     Raises:
-        TypeError: An answer of a mock cannot be hashed.
+        TypeError: A value that a mock was told to return cannot be hashed.
     """
     may_be_testing = "_pytest" in sys.modules or _is_unittest_running()
     if not may_be_testing:
         return []
-    descriptions_of_patches = in_place() - {ANY}  # `ANY` only says that tests are running
-    if not descriptions_of_patches:
+    active_patches = in_place() - {ANY}  # `ANY` is not a patch, but a sign that tests are running.
+    if not active_patches:
         return []
 
-    replacements = []
-    for owner, attribute in _patched_attributes():
-        value = getattr_static(owner, attribute, None)
-        answers = _MockAnswers()
-        token = _token_for(value) + digest_of(answers.describe(value)).hex()
-
-        # A key covers the attributes of the user's own modules and classes anyway, if they matter.
-        fakes = [] if _is_hand_written(owner) else [value, *answers.functions]
-        replacements.append(Replacement(attribute, token, list(filter(_is_hand_written, fakes))))
+    replacements = [_replacement_of(owner, attribute) for owner, attribute in _patched_attributes()]
     return sorted(replacements, key=attrgetter("attribute", "token"))
+
+
+def _replacement_of(owner: object, attribute: str) -> Replacement:
+    """Describe the object that a test has put in place of ``owner.attribute``."""
+    new_value = getattr_static(owner, attribute, None)
+
+    # The token changes if the test patches in another object, or reconfigures the same mock.
+    answers = _MockAnswers()
+    identity = _token_for(new_value)
+    answers_digest = digest_of(answers.describe(new_value))
+    token = identity + answers_digest.hex()
+
+    # If the owner is the user's own module or class, the key already covers each attribute that the
+    # cached function uses. In a library it does not, so list the user's code that was patched in.
+    fakes = []
+    if not _is_hand_written(owner):
+        fakes = [value for value in (new_value, *answers.functions) if _is_hand_written(value)]
+    return Replacement(attribute, token, fakes)
 
 
 def _is_hand_written(value: Any) -> bool:
@@ -108,6 +119,7 @@ def _is_hand_written(value: Any) -> bool:
 
 
 def _token_for(value: object) -> str:
+    """Return a random string that stays the same for this object, and differs for any other."""
     # The value is kept with its token, so that no other object can get the same id.
     kept_value, token = _tokens.get(id(value)) or (value, os.urandom(16).hex())
     _tokens.put(id(value), (kept_value, token))
@@ -127,23 +139,27 @@ class _MockAnswers:
         self._visited = set[int]()
 
     def describe(self, mock: object) -> list[Any]:
-        """Describe a mock's answers; nothing for any other value.
+        """Return a ``[name, description]`` pair for each thing that a test has set on a mock.
 
-        A mock creates a child mock for each attribute that is used. A child is left out unless the
-        test has configured it, so that merely using a mock does not change the description.
+        For example, ``mock.get.return_value = 3`` gives a pair for ``get``, whose description has a
+        pair for the return value. The list is empty if the object is not a mock.
         """
         if not _is_mock(mock) or id(mock) in self._visited:
             return []
         self._visited.add(id(mock))
 
         state = attributes(mock)
-        configured = {name: value for name, value in state.items() if _is_setting(name, value)}
-        settings = []
-        for name, value in sorted((state["_mock_children"] | configured).items()):
+        set_by_test = {name: value for name, value in state.items() if _is_setting(name, value)}
+        child_mocks = state["_mock_children"]
+
+        pairs = []
+        for name, value in sorted((child_mocks | set_by_test).items()):
             description = self.describe(value) if _is_mock(value) else self._describe_answer(value)
+            # Merely accessing ``mock.x`` creates a child mock, whose description is empty. Skip it,
+            # so that using a mock does not change the cache key.
             if description:
-                settings.append([name, description])
-        return settings
+                pairs.append([name, description])
+        return pairs
 
     def _describe_answer(self, value: object) -> list[Any]:
         """Describe a value by its identity and its contents, which may include further mocks."""
@@ -205,8 +221,8 @@ def _find_instances(module: str, class_name: str) -> list[Any]:
     if cls is None:
         return []
 
-    # Searching all objects is slow. Each instance holds a reference to its class, so the last
-    # result is still valid if its instances are alive and the reference count is unchanged.
+    # Searching all objects is slow, so reuse the last result if no instance has come or gone. A new
+    # instance would raise the class's reference count, and a deleted one leaves a dead weakref.
     reference_count = sys.getrefcount(cls)
     last_search = _last_searches.get(qualified_name)
     if last_search is not None and last_search.reference_count == reference_count:

@@ -55,8 +55,9 @@ _GLOB_FUNCTIONS = ("glob", "rglob", "_iglob", "select_wildcard", "select_recursi
 _RESOLVE_FUNCTIONS = ("realpath", "resolve")
 # Their results do not depend on the individual paths that they try.
 _PROBING_FUNCTIONS = _GLOB_FUNCTIONS + _RESOLVE_FUNCTIONS
-# These keep the text of a path to themselves, and raise other events for what they do with it.
-_SELF_REPORTING_FUNCTIONS = frozenset(
+# These turn a path into a string only for their own use. If they access the file, another hook
+# records that.
+_SELF_CONTAINED_FUNCTIONS = frozenset(
     (
         *files.EXISTENCE_TESTS,
         *("stat", "open", "read_text", "read_bytes", "write_text", "write_bytes", "mkdir"),
@@ -121,8 +122,8 @@ def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
     """Record an opened file as read, written or both, depending on the flags of `os.open`."""
     name = os.fsdecode(path)
 
-    # A read that comes from the import system has no caller, and is ignored. But `pkgutil.get_data`
-    # reads data files through the import system's loader, so look past that one frame.
+    # Files that the import system opens are ignored. But `pkgutil.get_data` borrows its loader to
+    # read real data files, so in that case start the search for the caller one frame further up.
     is_in_loader = frame.f_code.co_qualname == "FileLoader.get_data"
     calling_frame = frame.f_back if is_in_loader else frame
     caller = find_caller_for_file(name, calling_frame)
@@ -364,27 +365,32 @@ def _record_stringified_path(frame: FrameType | None, text: str) -> None:
     """Record that a path has been turned into a string, as by ``str(path)``.
 
     Native code, such as Polars, could now open that file without Python reporting it. So the file
-    becomes a possible input of the running cached functions. Each of those has a `Watch` that
-    collects its inputs.
+    becomes a possible input of the running cached functions.
     """
-    watches = active_watches()
+    watches = active_watches()  # one for each cached function that is running in this thread
     stdlib_function_name = outermost_standard_function(frame)
-    is_about_to_be_opened = stdlib_function_name in _SELF_REPORTING_FUNCTIONS
-    if watches and is_about_to_be_opened:
-        return  # For example, ``Path.read_text`` opens the file, and we record it then.
+
+    # A function such as ``Path.read_text`` does not pass the string on, and its read is recorded.
+    is_for_internal_use = stdlib_function_name in _SELF_CONTAINED_FUNCTIONS
+    if watches and is_for_internal_use:
+        return
 
     caller = find_caller_for_file(text, frame)
     if caller is None or frame is None:
         return
+
+    # ``os.path.join(DATA, "a.csv")`` converts ``DATA`` on the way. Only its result is recorded.
     if stdlib_function_name == "join" and caller is Caller.USER:
-        return  # `os.path.join` is converting one of its parts. We record its result instead.
+        return
 
     if watches:
         _record_path_for_native_code(watches, frame, text, caller)
-    else:
-        # No cached function is running in this thread, but it may be working for any of them.
-        for watch in list(watching.RUNNING):
-            watch.record_stringified_path_of_other_thread(text)
+        return
+
+    # No cached function is running in this thread, but the thread may be a worker for any of those
+    # that are running in other threads.
+    for watch in list(watching.RUNNING):
+        watch.record_stringified_path_of_other_thread(text)
 
 
 def _record_path_for_native_code(
@@ -424,15 +430,15 @@ def _on_fork(frame: FrameType) -> None:
 
 def _record_command(frame: FrameType, command: Any) -> None:
     """Record a program that is being started, and its arguments, since they may name files."""
-    # Commands from libraries count too: Sentry, for example, wraps the user's calls of `Popen`.
+    # Do not ignore libraries here. Sentry, for example, wraps `Popen`, so that the user's own
+    # commands seem to come from a library.
     caller = find_caller(frame)
     if caller is None:
         return
 
     raw_arguments = command if isinstance(command, list | tuple) else [command]
     arguments = [slashed(os.fsdecode(argument)) for argument in raw_arguments]
-    # Split up an argument that is a whole shell command, or an option like ``--input=data.csv``.
-    words = re.findall(r"""[^\s=<>|;'"]+""", " ".join(arguments))
+    words = _split_into_words(arguments)
 
     for watch in active_watches():
         if len(watch.command_words) < watching.MAX_WATCHED:
@@ -441,11 +447,19 @@ def _record_command(frame: FrameType, command: Any) -> None:
     if not words:
         return
 
-    # A call of `subprocess` starts the caller's own choice of program. But a module such as
-    # `platform` starts programs for its own purposes, so attribute those to a library.
+    # With ``subprocess.run(["sort"])``, the caller has chosen the program. But if the caller uses
+    # `platform`, and that starts ``uname``, the program counts as a library's.
     is_chosen_by_caller = outermost_standard_package(frame) in _PROGRAM_STARTERS
     started_by = caller if is_chosen_by_caller else Caller.LIBRARY
     watching.record_program(_program_name(words), started_by)
+
+
+def _split_into_words(arguments: list[str]) -> list[str]:
+    """Split a command at whitespace, quotes and shell operators, to find the file names in it.
+
+    For example, ``["sort a.txt >b.txt", "--key=2"]`` gives sort, a.txt, b.txt, --key and 2.
+    """
+    return re.findall(r"""[^\s=<>|;'"]+""", " ".join(arguments))
 
 
 def _program_name(words: list[str]) -> str:
@@ -548,7 +562,8 @@ def on_variable_read(get_item: Callable[[Any, str], str], environ: Any, name: st
         value = None
         with suppress(KeyError):
             value = get_item(environ, name)
-        watch.skippable_callers[name] = _record_variable(calling_frame, name, value, caller)
+        skippable_caller = _record_variable(calling_frame, name, value, caller)
+        watch.skippable_callers[name] = skippable_caller  # for the next read of this variable
     except Exception as error:
         if not is_bug(error):
             raise
@@ -561,29 +576,33 @@ def _record_variable(
     """Record a read of an environment variable for all the cached functions that are running.
 
     Returns:
-        The `Caller` (user or library) for which every one of those functions has now recorded a
-        read. Further reads by that caller add nothing, and can be skipped. None if there is none.
+        Whose further reads of this variable would add nothing, and can be skipped:
+
+        - `Caller.USER` if every running function has recorded a read by the user's code.
+        - `Caller.LIBRARY` if every one has recorded a read, but some only a library's.
+        - None if some function has not recorded the variable, so that no read can be skipped.
     """
     # ``os.environ.get(name)`` asks for one variable. But ``os.environ[name]`` may be a step of
     # ``dict(os.environ)``, and copying the environment does not make each variable an input.
     may_be_copying = frame.f_code.co_name not in _SINGLE_VARIABLE_METHODS
 
-    recorded_reads = []
+    read_of_each_watch = []
     for watch in watches_of_variable(name):  # one for each cached function that is running
         if may_be_copying:
-            watch.record_environment_item(name, value, caller)
+            watch.record_environment_item(name, value, caller)  # ignores the steps of a copy
         else:
             watch.record_variable(name, value, caller)
-        recorded_reads.append(watch.variables.get(name))
+        read_of_each_watch.append(watch.variables.get(name))
 
         if caller is Caller.USER and watch.read_listener is not None:
             watch.read_listener.on_variable_read(frame, name)
 
-    recorded_caller = _caller_recorded_by_all(recorded_reads)
-    if recorded_caller is not None and caller is Caller.LIBRARY:
+    skippable_caller = _caller_recorded_by_all(read_of_each_watch)
+    is_recorded_everywhere = skippable_caller is not None
+    if is_recorded_everywhere and caller is Caller.LIBRARY:
         # The library may keep the value, and use it in later calls without reading it again.
         _remember_if_library_keeps(frame, name, value)
-    return recorded_caller
+    return skippable_caller
 
 
 def _remember_if_library_keeps(frame: FrameType, name: str, value: str | None) -> None:

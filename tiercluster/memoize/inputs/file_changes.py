@@ -122,6 +122,8 @@ class FileChanges:
         if path in self.written or self.is_in_new_directory(path):
             return True
 
+        # Native code may have written the file if the code calls something like ``write_parquet``,
+        # or if a library was seen to write another file in the same directory.
         directory = os_path.dirname(path)
         may_have_written = self.may_write_natively or directory in self._library_output_directories
         if not may_have_written:
@@ -159,10 +161,12 @@ class FileChanges:
         if has_started_program or has_write_mode:
             return True
 
-        # A string may begin with an SQL command that writes, as in "COPY sales TO 'out.csv'".
-        sql_commands = [text.lstrip()[: len("COPY ")].upper().strip() for text in code_strings]
-        words = [*self._strings.identifiers, *sql_commands]
-        writer_pattern = _NATIVE_WRITER()  # matches names such as ``to_parquet`` or ``imwrite``
+        # Look for a function such as ``to_parquet`` or ``imwrite``, and for SQL that writes a file.
+        # For the query "copy sales to 'out.csv'", the beginning that is tested is "COPY".
+        prefix_length = len("COPY ")
+        beginnings = [text.lstrip()[:prefix_length].upper().strip() for text in code_strings]
+        writer_pattern = _NATIVE_WRITER()
+        words = [*self._strings.identifiers, *beginnings]
         return any(writer_pattern.fullmatch(word) for word in words)
 
     @cached_property
@@ -183,8 +187,8 @@ class FileChanges:
     def is_log(self, path: str) -> bool:
         """Return whether a file is a log, and so is neither an input nor an output.
 
-        A log is a file that the function appends to. Only the first call is seen to open it, so a
-        file that the process already has open for writing counts too.
+        A log is a file that the function appends to. But a logger opens its file only once, so
+        later calls write to it unseen. Hence any file that the process has open for writing counts.
         """
         if path in self.written:
             return path in self._watch.appended

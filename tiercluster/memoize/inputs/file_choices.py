@@ -109,14 +109,16 @@ class FileChoices:
         code may have read it without our knowledge.
         """
         opened = self._opened_among(names)
-        selective_types = self._types_read_selectively(opened)
+        droppable_types = self._types_read_selectively(opened)  # such as {"*.jpg"}
 
         # Listing the whole project does not make its source files inputs, unless they are opened.
-        if listing.pattern.endswith("*") and not is_specific_path(listing.directory):
-            selective_types |= SOURCE_TYPES
+        lists_any_suffix = listing.pattern.endswith("*")
+        lists_whole_project = lists_any_suffix and not is_specific_path(listing.directory)
+        if lists_whole_project:
+            droppable_types |= SOURCE_TYPES
 
         def is_passed_over(name: str) -> bool:
-            return name not in opened and file_type_of(name) in selective_types
+            return name not in opened and file_type_of(name) in droppable_types
 
         return [name for name in names if not is_passed_over(name)]
 
@@ -233,18 +235,22 @@ class FileChoices:
         Code often lists a folder, opens the first file to read its header, and then hands all files
         to a library. Opening that file does not show that the others are unused.
         """
-        if "0" in self._strings.argument_strings:
-            return set()  # The argument is probably an index, which really chose the first file.
+        # In a call such as ``load_image(index=0)``, the first file is the one that was asked for.
+        has_argument_zero = "0" in self._strings.argument_strings
+        if has_argument_zero:
+            return set()
 
         previewed = set[str]()
         for listing, result in self._listings.items():
             names = listing.paths_of(result.names)
             has_opened_only_first = names and self._opened_among(names) == {names[0]}
-            if has_opened_only_first:
-                first_file = self._watch.absolute(names[0])
-                is_chosen_by_argument = self._strings.is_named_after_argument(first_file)
-                if not is_chosen_by_argument:
-                    previewed.add(first_file)
+            if not has_opened_only_first:
+                continue
+
+            # With the argument "amsterdam", ``amsterdam.csv`` was asked for, and is not a sample.
+            first_file = self._watch.absolute(names[0])
+            if not self._strings.is_named_after_argument(first_file):
+                previewed.add(first_file)
         return previewed
 
     def _opened_among(self, names: Iterable[str]) -> set[str]:

@@ -58,6 +58,7 @@ def hash_files(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
     Raises:
         UncheckableInput: A file cannot be read, or not without side effects.
     """
+    # 1. Use the hashes that this process remembers.
     digests = {}
     unknown_files = {}
     for path, status in files.items():
@@ -69,13 +70,16 @@ def hash_files(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
     if not unknown_files:
         return digests
 
+    # 2. Use the hashes that the user's other processes have shared. They are looked up by stamp, so
+    #    skip any file that could have changed without getting a new stamp.
     reliable_stamps = {
         path: stamp_of(status)
         for path, status in unknown_files.items()
         if has_reliable_stamp(path, status)
     }
-    digests |= _look_up_in_shared_table(reliable_stamps)  # filled by the user's other processes
+    digests |= _look_up_in_shared_table(reliable_stamps)
 
+    # 3. Read the remaining files.
     files_to_read = {path: status for path, status in unknown_files.items() if path not in digests}
     if files_to_read:
         digests |= _hash_in_helper(files_to_read, reliable_stamps)
@@ -107,13 +111,14 @@ def has_reliable_stamp(path: str, status: os.stat_result) -> bool:
 def make_mapped_writes_visible(files: Mapping[str, os.stat_result]) -> None:
     """Make sure that a later write through a memory map changes each of these files' times.
 
-    The system may not update a file's time for a write to a page that is already waiting to be
-    saved. So a helper process saves the recently changed files. `hash_files` does that by itself.
+    The kernel updates the times only at the first write to a clean page. Further writes to that
+    page go unnoticed until it is flushed to disk. So have a helper process flush each file that is
+    recent enough to have dirty pages. This is not needed for files that go through `hash_files`.
 
     Raises:
         UncheckableInput: The helper process has failed.
     """
-    wants_hash = False  # The helper then only saves each file's pending writes.
+    wants_hash = False  # The helper then only flushes each file, without reading it.
     questions = [
         (_path_for_helper(path, status), stamp_of(status), wants_hash)
         for path, status in files.items()
@@ -158,40 +163,58 @@ def _hash_in_helper(
 ) -> dict[str, bytes]:
     """Have a helper process hash the files, and return the hashes by path.
 
+    A file that has been deleted meanwhile is left out of the result.
+
     Args:
-        files: The status of each file, by path. A file that is gone by now is omitted.
-        reliable_stamps: The inode, size and times of those files whose hashes may be remembered.
+        files: The result of `os.stat` for each file, by path.
+        reliable_stamps: The stamps (inode, size and times) under which to cache the hashes, by
+            path. The hash of a file that is not listed here is not cached.
     """
-    try:
-        # Each question is (path, stamp, whether to hash). If it has a stamp, the helper also shares
-        # the hash with the user's other processes.
-        wants_hash = True
-        questions = [
-            (_path_for_helper(path, status), reliable_stamps.get(path, ()), wants_hash)
-            for path, status in files.items()
-        ]
-        answers = _ask_any_hasher(questions)
-    except (OSError, EOFError) as error:
-        raise _helper_failure(files, error) from error
+    answers = _request_hashes(files, reliable_stamps)
 
     digests = {}
-    # An answer is either (device, inode, hash), or the number of an OS error.
     for (path, status), answer in zip(files.items(), answers, strict=True):
         match answer:
-            case device, inode, digest if (device, inode) == (status.st_dev, status.st_ino):
-                # The helper has hashed the same file that we have seen.
+            case int(error_number) if error_number in _NOT_FOUND_ERRORS:
+                _raise_if_replaced(path)
+            case int(error_number):
+                # The file exists, but cannot be read. The error takes the place of its hash.
+                digests[path] = b"error %d" % error_number
+            case (device, inode, digest):
+                is_same_file = device == status.st_dev and inode == status.st_ino
+                if not is_same_file:
+                    _raise_if_replaced(path)
+                    continue
+
                 digests[path] = digest
                 if path in reliable_stamps:
                     _digests.put(reliable_stamps[path], digest)
-            case int(error_number) if error_number not in _NOT_FOUND_ERRORS:
-                # The file exists, but cannot be read. The OS error serves as its hash.
-                digests[path] = b"error %d" % error_number
-            case _ if os_path.exists(path):
-                # The helper found a different file at that path, or none at all.
-                raise UncheckableInput(
-                    f"the file {path} cannot be checked: it was replaced or deleted"
-                )
     return digests
+
+
+def _request_hashes(
+    files: Mapping[str, os.stat_result], reliable_stamps: Mapping[str, Stamp]
+) -> list[Answer]:
+    """Ask a helper process for the hash of each file, and return its answers in the same order.
+
+    If a file is sent with a stamp, the helper also shares its hash with the user's other processes.
+    """
+    no_stamp = ()
+    wants_hash = True
+    try:
+        questions = [
+            (_path_for_helper(path, status), reliable_stamps.get(path, no_stamp), wants_hash)
+            for path, status in files.items()
+        ]
+        return _ask_any_hasher(questions)
+    except (OSError, EOFError) as error:
+        raise _helper_failure(files, error) from error
+
+
+def _raise_if_replaced(path: str) -> None:
+    """Handle a file that the helper did not find. Another file at the same path is an error."""
+    if os_path.exists(path):
+        raise UncheckableInput(f"the file {path} cannot be checked: it was replaced or deleted")
 
 
 def _helper_failure(paths: Iterable[str], error: Exception) -> UncheckableInput:

@@ -47,8 +47,9 @@ from .watching import Caller, FileRead, ListingResult, Watch
 
 # If the files of one group are larger in total, only their stamps are checked.
 MAX_HASHED_BYTES: Final = 2**30
-_NAMELESS_TYPES = (str, int, float, bool, NoneType, ModuleType, FunctionType)  # or already searched
-_CONTENTS = (Kind.FILE, Kind.STAMP)  # the kinds of input that stand for a file's contents
+# These values are not searched for file names inside. Other rules handle a lone string.
+_TYPES_WITHOUT_MEMBERS = (str, int, float, bool, NoneType, ModuleType, FunctionType)
+_CONTENT_KINDS = (Kind.FILE, Kind.STAMP)  # the kinds of input that stand for a file's contents
 ALL_FILE_TYPES: Final = ()  # as the ``file_types`` of a folder
 
 # The exceptions that code may catch in order to carry on without a missing file.
@@ -128,6 +129,7 @@ class FileRules:
         self.changes = FileChanges(watch, strings)
         self.may_read_unseen = may_read_unseen(watch, strings)
         self._path_of = self.changes.path_of  # makes a name absolute, and resolves links
+        # The files that the cache key already covers: the name of each, by its resolved path.
         self._files_in_key = {self._path_of(name): name for name in files_in_key}
         # This is a copy, since a thread of the run may still be adding to the original.
         self._seen_listings = dict(watch.listings)
@@ -193,18 +195,25 @@ class FileRules:
         return names
 
     def _text_files_read_natively(self) -> dict[str, str]:
-        """Return the names of the other inputs whose format can refer to further files, by path."""
-        inputs = {path: file.name for path, file in self.files.items() if file.kind in _CONTENTS}
-        named_in_full = {*self._files_in_key, *map(self._path_of, self.named)}
+        """Return the input files that Python did not open, and that may refer to further files.
 
-        names = {}
+        For example, GDAL reads a ``.vrt`` file natively, and then the images that it lists. The
+        result maps each absolute path to the name that the function used for it.
+        """
+        inputs = {
+            path: file.name for path, file in self.files.items() if file.kind in _CONTENT_KINDS
+        }
+        explicitly_named = {*self._files_in_key, *map(self._path_of, self.named)}
+
+        name_by_path = {}
         for path, name in (self._files_in_key | inputs).items():
-            # A table that lists other files is named by itself, unlike the parts of a data set.
-            may_list_files = path.endswith(TABLE_SUFFIXES) and path in named_in_full
-            may_refer = path.endswith(REFERRING_SUFFIXES) or may_list_files
-            if may_refer and path not in self.changes.read and os_path.isfile(path):
-                names[path] = name
-        return names
+            # A table such as ``manifest.csv`` may list other files. But a table that was only found
+            # through a folder or a glob is presumably one part of a data set.
+            may_be_manifest = path.endswith(TABLE_SUFFIXES) and path in explicitly_named
+            may_refer_to_files = path.endswith(REFERRING_SUFFIXES) or may_be_manifest
+            if may_refer_to_files and path not in self.changes.read and os_path.isfile(path):
+                name_by_path[path] = name
+        return name_by_path
 
     def add_indirectly_named(self, words: Sequence[str], *, are_all_read: bool = False) -> None:
         """Make the result depend on the files, folders and globs that another input file names.
@@ -214,27 +223,29 @@ class FileRules:
 
         Args:
             words: The words in that other file which may be paths.
-            are_all_read: Whether to assume that all of them were read. Otherwise, a file is skipped
-                if the function has chosen others of them, of the same type and in the same folder.
+            are_all_read: Whether to assume that all of those paths were read. Otherwise, if the
+                words are ``img/1.jpg`` and ``img/2.jpg`` and the function has opened only the
+                first, the second is skipped.
         """
         named_paths = set(map(self._path_of, words))
 
         @cache
-        def has_choice_among_words(folder_path: str, file_type: str) -> bool:
-            chosen = self._choices.chosen_in(folder_path).get(file_type, ())
-            return not named_paths.isdisjoint(map(self._path_of, chosen))
+        def has_picked_among_words(folder_path: str, file_type: str) -> bool:
+            """Return whether the function picked one of the words' files of a type in a folder."""
+            picked_files = self._choices.chosen_in(folder_path).get(file_type, ())
+            return not named_paths.isdisjoint(map(self._path_of, picked_files))
 
         file_names = []
         for word in words:
             if "*" in word:
                 self._add_glob_from_file(word)
                 continue
-
-            if not self._is_overlooked(word):
-                continue  # It cannot be an input, or another rule has handled it.
-            folder_path = os_path.dirname(self._path_of(word))
-            if not are_all_read and has_choice_among_words(folder_path, file_type_of(word)):
+            if not self._may_be_unseen_input(word):
                 continue
+
+            folder_path = os_path.dirname(self._path_of(word))
+            if not are_all_read and has_picked_among_words(folder_path, file_type_of(word)):
+                continue  # The function preferred a similar file to this one.
 
             if os_path.isdir(word):
                 self._add_folder(os_path.normpath(word))
@@ -250,19 +261,26 @@ class FileRules:
         if listing.has_matches() and is_specific_path(next(listing.iter_paths())):
             self._add_glob([listing])
 
-    def _is_overlooked(self, name: str) -> bool:
-        """Return whether a file or folder could be an input, but no rule has considered it."""
+    def _may_be_unseen_input(self, name: str) -> bool:
+        """Return whether a path holds data that the run may have read without Python reporting it.
+
+        A path that the run is known to have opened or written is left to the other rules.
+        """
         if not (os_path.exists(name) and is_specific_path(name)):
             return False
         path = self._path_of(name)
         if not self._may_be_input(path) or self._is_software(path):
             return False
-        # Text often mentions ``/usr/share``, or ``/dev/stdout``, which may be a link to a log.
+
+        # Text often mentions system paths such as ``/usr/share``. Test the name before its links
+        # are resolved, since ``/dev/stdout`` may point to an ordinary log file.
         if files.is_system_path(f"{self._watch.absolute(name)}/"):
             return False
 
-        was_used = self._choices.is_opened(name) or path in self.changes.modified_directories
-        return not (was_used or self.changes.is_output(path))
+        if self._choices.is_opened(name):
+            return False
+        was_written = path in self.changes.modified_directories or self.changes.is_output(path)
+        return not was_written
 
     @cached_property
     def _choices(self) -> FileChoices:
@@ -405,20 +423,25 @@ class FileRules:
         files, and test whether arbitrary text is a path. So a lookup counts only if the user's code
         or arguments mention the file, or if the file may hold the user's settings or data.
         """
-        if self._watch.absolute(name) in self._missing_named_files or self._is_settings_file(name):
+        is_mentioned_by_user = self._watch.absolute(name) in self._missing_named_files
+        if is_mentioned_by_user or self._is_settings_file(name):
             return True
-
-        # Every reader of the cache can see the names of a result's inputs. This "name" could be
-        # private text, such as a prompt, unless it is in the code or has a suffix such as ".json".
-        base_name = os_path.basename(name)
-        is_safe_to_store = self._strings.is_named_in_code(name) or has_common_suffix(base_name)
-        if not is_safe_to_store:
+        if self._may_be_private_text(name):
             return False
 
         # Libraries search for settings in the working directory and in all directories above it.
         directory = os_path.dirname(self._path_of(name))
-        is_on_search_path = f"{self._watch.directory}/".startswith(f"{directory}/")
-        return is_on_search_path or self._is_user_data(name)
+        is_at_or_above_working_directory = f"{self._watch.directory}/".startswith(f"{directory}/")
+        return is_at_or_above_working_directory or self._is_user_data(name)
+
+    def _may_be_private_text(self, name: str) -> bool:
+        """Return whether a missing file's name may really be text, such as a prompt.
+
+        Such text must not be stored, since every reader of the cache can see the names of a
+        result's inputs. A name is safe if it is in the code, or has a suffix such as ".json".
+        """
+        base_name = os_path.basename(name)
+        return not (self._strings.is_named_in_code(name) or has_common_suffix(base_name))
 
     def _missing_for_native_code(self) -> Iterator[str]:
         """Yield the files that native code or another process may have looked for and not found.
@@ -503,7 +526,7 @@ class FileRules:
         # A larger value, such as a table, may have a whole column of file names.
         if self.may_read_unseen:
             for value in (*self._strings.argument_values, *self._strings.variable_values):
-                if type(value) not in _NAMELESS_TYPES:
+                if type(value) not in _TYPES_WITHOUT_MEMBERS:
                     self._add_files_in_value(value)
 
     def _add_files_named_in_full(self, command_words: Sequence[str]) -> None:
@@ -539,7 +562,7 @@ class FileRules:
         folders = [
             name
             for name in self._strings.find_folders()
-            if not self._passed_paths.can_replace_whole_folder(name)
+            if not self._passed_paths.can_check_only_used_files(name)
         ]
 
         # Add the folders on the command line of any program that the function has started.
@@ -560,11 +583,13 @@ class FileRules:
         Native code needs a string, so these are the paths that the function has converted, as in
         ``str(DATA / "a.csv")``.
         """
-        # Outside the folders that the call mentions, consider only the paths that look like data.
+        # Take every such path inside a folder that the code or the arguments mention. Of the paths
+        # elsewhere, take only those that look like the user's data.
         data_elsewhere = [name for name in self._passed_paths.elsewhere if self._may_be_data(name)]
         names = [*self._passed_paths.in_named_folders, *data_elsewhere]
 
-        self._add_possibly_read_files([name for name in names if os_path.isfile(name)])
+        existing_files = [name for name in names if os_path.isfile(name)]
+        self._add_possibly_read_files(existing_files)
 
         missing_names = []
         for name in names:
@@ -572,8 +597,10 @@ class FileRules:
                 # A folder that only serves to build longer paths is not read as a whole.
                 if not self._strings.is_only_a_prefix(name):
                     self._add_folder(name)
-            elif not os_path.exists(name) and self._path_of(name) not in self.changes.read:
-                missing_names.append(name)
+            elif not os_path.exists(name):
+                has_python_tried_to_read = self._path_of(name) in self.changes.read
+                if not has_python_tried_to_read:
+                    missing_names.append(name)
 
         # A path that does not exist may still stand for files, for example as a glob.
         self._add_files_behind_missing_paths(missing_names)
@@ -604,17 +631,13 @@ class FileRules:
 
         For example, a table may have a column of image paths, which native code may have read.
         """
-        found: list[FoundFile] = []
-        directories = self._strings.search_directories
-        for index in index_names_in(value, self._strings.identities.get(id(value)), directories):
-            if not self._is_column_passed_over(value, index.sample):
-                found += index.find_existing(directories)
+        found = self._find_files_in_columns_of(value)
 
-        # Skip the strings that other rules have handled, which include the first few of each value.
-        handled = self._strings.all_strings
-        new_names = {file.name for file in found if slashed(file.text) not in handled}
+        # ``all_strings`` includes the first few strings of each value. Other rules handle those.
+        handled_strings = self._strings.all_strings
+        new_names = {file.name for file in found if slashed(file.text) not in handled_strings}
         if len(new_names) >= files.MAX_FILES:
-            self._watch.is_incomplete = True
+            self._watch.is_incomplete = True  # The user will be told that they cannot be checked.
             return
 
         data_names = [
@@ -626,6 +649,20 @@ class FileRules:
             if os_path.isdir(name) and is_specific_path(name):
                 self._add_folder(name)
 
+    def _find_files_in_columns_of(self, value: Any) -> list[FoundFile]:
+        """Return the existing files and folders that a table or another container names.
+
+        A column is skipped if the function has picked files from it, and opened them in Python.
+        """
+        directories = self._strings.search_directories
+        content_id = self._strings.identities.get(id(value))  # to reuse an earlier call's search
+
+        found: list[FoundFile] = []
+        for column in index_names_in(value, content_id, directories):
+            if not self._is_column_passed_over(value, column.sample):
+                found += column.find_existing(directories)
+        return found
+
     def _is_column_passed_over(self, table: Any, sample: Iterable[str]) -> bool:
         """Judge from a sample whether the run has opened in Python what it needs of a column."""
         # A function can select some of the files only if another argument tells it which.
@@ -636,16 +673,21 @@ class FileRules:
         return bool(names) and not self._choices.may_read_unopened(names)
 
     def _add_glob(self, listings: Iterable[Listing]) -> None:
-        """Make the result depend on the files that match a glob, and on which files match."""
-        for listing in self._select_expandable(listings):
-            names = listing.names()
-            # Libraries raise an error for a glob without matches. So the function can have used
-            # such a glob, and still have succeeded, only if it catches that error.
-            may_be_used = bool(names) or self._catches_read_errors
-            if may_be_used:
-                self.listings.setdefault(listing, names)  # A hit will check for new matches.
+        """Make the result depend on the files that match a glob, and on which files match.
 
-            paths = listing.paths_of(names)
+        Args:
+            listings: The glob, such as ``*.csv``, in each directory that it may refer to.
+        """
+        for listing in self._select_expandable(listings):
+            matching_names = listing.names()
+
+            # Make a new or deleted match cause a miss. Skip that for a glob without matches: a
+            # library would have raised an error, so it was unused unless the code catches errors.
+            if matching_names or self._catches_read_errors:
+                self.listings.setdefault(listing, matching_names)
+
+            # Make an edit of a matching file, or inside a matching folder, cause a miss.
+            paths = listing.paths_of(matching_names)
             for path in paths:
                 self._add_input_or_output(FileInput(path))
             self._add_folders_among(paths, listing)
@@ -669,15 +711,13 @@ class FileRules:
                 self._add_nested_matches(glob)
 
         for glob, used_matches in used_matches_by_glob.items():
+            is_in_working_directory = glob.directory == "."
             if used_matches:
                 self._add_used_matches(glob, used_matches)
-                continue
-
-            # The working directory is only a guess. Drop it if the function has used a match
-            # elsewhere.
-            is_wrong_guess = glob.directory == "." and has_used_any_match
-            if not is_wrong_guess:
-                self._add_all_matches(glob)
+            elif is_in_working_directory and has_used_any_match:
+                continue  # This directory was only a guess, and the f-string refers to another.
+            else:
+                self._add_possible_matches(glob)
 
     def _add_used_matches(self, fstring_glob: Listing, used_matches: Sequence[str]) -> None:
         """Add the matches of an f-string that the run is known to have read or written."""
@@ -692,26 +732,37 @@ class FileRules:
 
         self._add_matches(fstring_glob, names)
 
-    def _add_all_matches(self, fstring_glob: Listing) -> None:
-        """Make the result depend on the files that match an f-string, since it may have read any.
+    def _add_possible_matches(self, fstring_glob: Listing) -> None:
+        """Make the result depend on an f-string's files, when we cannot tell which ones were read.
 
-        For ``f"plot_{n}.png"``, the ``fstring_glob`` is ``plot_*.png``.
+        Native code may have read any file that matches, so normally all of them become inputs.
+
+        Args:
+            fstring_glob: The f-string as a glob, such as ``plot_*.png`` for ``f"plot_{n}.png"``.
         """
-        matches = fstring_glob.paths()
+        matching_files = fstring_glob.paths()
 
-        outputs = self._outputs_among(matches)
-        if outputs:
-            # This call wrote ``plot_3.png``, so ``plot_4.png`` is probably another call's output.
-            # Keep only our own outputs, and the names that this call's strings give in the
-            # f-string.
-            named_matches = list(self._strings.fill_template(fstring_glob))
-            self._add_matches(fstring_glob, outputs + named_matches)
+        written_by_this_call = self._outputs_among(matching_files)
+        if written_by_this_call:
+            self._add_matches_of_output_fstring(fstring_glob, written_by_this_call)
             return
 
-        # Code that catches read errors may have tried a file that does not exist yet.
+        # Code that catches errors such as FileNotFoundError may have tried a file that does not
+        # exist yet. Creating that file must then cause a miss.
         if self._catches_read_errors:
-            self._add_check_for_new_matches(fstring_glob, has_matches=bool(matches))
-        self._add_matches(fstring_glob, matches)
+            self._add_check_for_new_matches(fstring_glob, has_matches=bool(matching_files))
+        self._add_matches(fstring_glob, matching_files)
+
+    def _add_matches_of_output_fstring(self, fstring_glob: Listing, outputs: list[str]) -> None:
+        """Make the result depend on only this call's files, for an f-string that names outputs.
+
+        If this call wrote ``plot_3.png`` through ``f"plot_{n}.png"``, then ``plot_4.png`` is
+        probably the output of another call, and must not be an input of this one.
+        """
+        # The same f-string may also serve for reading. So if "old" is a string in the code or the
+        # arguments, ``plot_old.png`` is a possible input.
+        possible_inputs = list(self._strings.fill_template(fstring_glob))
+        self._add_matches(fstring_glob, outputs + possible_inputs)
 
     def _add_matches(self, fstring_glob: Listing, names: Sequence[str]) -> None:
         self._add_possibly_read_files(names, group=fstring_glob)
@@ -733,12 +784,11 @@ class FileRules:
         For example, ``DATA / f"{name}.csv"`` refers to a nested file if ``name`` is "2024/sales".
         """
         directory, pattern = fstring_glob
-        is_bare_suffix = pattern == file_type_of(pattern)  # like ``*.csv``, unlike ``run_*.csv``
-        if not is_bare_suffix or not is_specific_path(directory):
+        matches_whole_type = pattern == file_type_of(pattern)  # ``*.csv``, but not ``run_*.csv``
+        if not matches_whole_type or not is_specific_path(directory):
             return
 
-        # If the function has picked particular files of this type, it does not depend on the
-        # others.
+        # If the function has opened ``2024/sales.csv``, it does not depend on the other CSV files.
         chosen_files_by_type = self._choices.chosen_in(self._path_of(directory))
         if pattern in chosen_files_by_type:
             return
@@ -768,6 +818,8 @@ class FileRules:
 
         # The files that the function has picked, by type, such as {"*.jpg": ["photos/7.jpg"]}.
         chosen_by_type = self._choices.chosen_in(path)
+
+        # Picking a file only to write it does not rule out reading the others of its type.
         self._add_siblings_of_outputs(name, folder, chosen_by_type)
 
         # Add the files of all other types, even those that were deleted during the run.
@@ -812,9 +864,9 @@ class FileRules:
 
         # 2. Make a new file cause a miss, but only for the types that the function does not write.
         #    Otherwise each call's output would outdate the results of the other calls.
-        has_no_outputs = len(input_only_types) == len(file_types)
-        may_read_any_file = is_argument and has_no_outputs and not skipped_types
-        if may_read_any_file:  # even one of a type that the folder does not have yet
+        are_all_files_inputs = not skipped_types and len(input_only_types) == len(file_types)
+        if is_argument and are_all_files_inputs:
+            # The function may read any file there, even of a type that the folder lacks so far.
             self._add_check_for_new_files(name, ALL_FILE_TYPES)
         elif input_only_types:
             self._add_check_for_new_files(name, input_only_types)
@@ -850,7 +902,12 @@ class FileRules:
         """Make the result depend on a folder's files of one type, except for likely outputs.
 
         If this call wrote ``plot_3.png``, then ``plot_4.png`` is probably the output of another
-        call. ``group`` holds the folder's name and the type, such as ``*.png``.
+        call, and is left out. But ``logo.png`` may be an input.
+
+        Args:
+            folder: The folder's contents.
+            group: The folder's name, and the file type as a pattern such as ``*.png``.
+            outputs: The files of that type which this call wrote.
         """
         folder_path = self._path_of(group.directory)
 
@@ -862,8 +919,8 @@ class FileRules:
             pattern = self._strings.guess_output_pattern(relative_path)
             output_shapes.add(FileShape(depth=relative_path.count("/"), pattern=pattern))
 
-        names = folder.names(group.pattern, without=output_shapes)
-        self._add_possibly_read_files(group.paths_of(names), group=group)
+        other_names = folder.names(group.pattern, without=output_shapes)
+        self._add_possibly_read_files(group.paths_of(other_names), group=group)
 
     def _add_check_for_new_files(self, name: str, file_types: Sequence[str]) -> None:
         """Make the result stale if a folder gains or loses a file of one of these types."""
@@ -917,14 +974,17 @@ class FileRules:
             if len(result.names) >= files.MAX_FILES:
                 self.too_large.add(listing.directory)
 
-            # So must an edit of a listed file, unless the function has opened only other files.
+            # So must an edit of a listed file. But if the function has picked ``a.jpg`` from the
+            # listing, the other images are dropped.
             names = self._choices.drop_unchosen(listing, listing.paths_of(result.names))
             self._add_possibly_read_files(names, group=listing)
 
             # Native code may have read the subdirectories. Skip those that the run has listed,
             # since this loop handles their listings, too.
-            unlisted = [name for name in names if Listing(name, "*") not in self._seen_listings]
-            self._add_folders_among(unlisted, listing)
+            not_listed_by_run = [
+                name for name in names if Listing(name, "*") not in self._seen_listings
+            ]
+            self._add_folders_among(not_listed_by_run, listing)
 
     def _is_listing_an_input(self, listing: Listing, result: ListingResult) -> bool:
         """Return whether a new or deleted file in a directory that was listed should cause a miss.
@@ -941,11 +1001,12 @@ class FileRules:
         if result.caller is Caller.LIBRARY and path in self.changes.modified_directories:
             return False
 
-        # A directory that the run created itself is an input only if the run put nothing in it
-        # after listing it. An example is an inbox, which somebody else fills.
-        if self.changes.is_in_new_directory(path):
-            return os_path.isdir(path) and listing.names() == result.names
-        return True
+        if not self.changes.is_in_new_directory(path):
+            return True
+
+        # The run has created the directory itself. If it has filled or removed the directory since
+        # the listing, that is a work area. Otherwise it may be an inbox that somebody else fills.
+        return os_path.isdir(path) and listing.names() == result.names
 
     # --- rule 4: what the run writes ------------------------------------------------------------
 

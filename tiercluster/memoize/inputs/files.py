@@ -97,7 +97,8 @@ _COMPANION_SUFFIXES = {
 def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
     """Return the hash of a file, or of each file below a directory, by path.
 
-    A file's companions, such as the write-ahead log of a database, are hashed too.
+    A file's companions, such as the write-ahead log of a database, are hashed too. A directory gets
+    the marker `DIRECTORY` in place of a hash, and an unreadable path gets its error number.
 
     Args:
         path: The file or directory. If nothing is there, the result is empty.
@@ -107,9 +108,8 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
         SerializationError: The directory holds more than `MAX_FILES`.
         UncheckableInput: The path is a pipe or a device, or a file cannot be hashed.
     """
-    # A directory or an unreadable path gets a short marker instead of a hash.
     markers: dict[str, bytes] = {}
-    regular_files: dict[str, os.stat_result] = {}  # These are hashed together at the end.
+    files_to_hash: dict[str, os.stat_result] = {}
     visited_inodes = set[tuple[int, int]]()
     pending = [path, *_nonempty_companions(path)]
 
@@ -118,7 +118,7 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
         try:
             status = system.stat(current)
             if stat.S_ISREG(status.st_mode):
-                regular_files[current] = status
+                files_to_hash[current] = status
             elif stat.S_ISDIR(status.st_mode) and with_directories:
                 markers[current] = DIRECTORY
                 inode = (status.st_dev, status.st_ino)
@@ -130,16 +130,18 @@ def hash_contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
         except OSError as error:  # Record the error, to notice if the path becomes readable.
             markers[current] = b"error %d" % (error.errno or 0)
         else:
-            if current == path:  # A pipe or device inside a directory is simply ignored.
+            # ``path`` itself must not be a pipe or device. One inside a directory is ignored.
+            if current == path:
                 _refuse_if_stream(path, status)
 
-        if len(markers) + len(regular_files) + len(pending) > MAX_FILES:
+        entry_count = len(markers) + len(files_to_hash) + len(pending)
+        if entry_count > MAX_FILES:
             raise SerializationError(
                 f"{path} holds more than {MAX_FILES} files, which is too many to check; in "
                 "depends_on=, list a single file that changes whenever they do"
             )
 
-    return markers | hash_files(regular_files)
+    return markers | hash_files(files_to_hash)
 
 
 def _refuse_if_stream(path: str, status: os.stat_result) -> None:

@@ -92,13 +92,14 @@ def _has_reliable_timestamp(status: os.stat_result) -> bool:
 def _read_entries(directory: str) -> _Entries:
     """List a directory. Caches, virtual environments and unreadable directories appear empty."""
     entries: list[os.DirEntry[str]] = []
-    lowercase_names = None
+    lowercase_names = None  # This stays None unless the directory can be listed in full.
     with suppress(OSError), os.scandir(directory) as scan:
         entries += islice(scan, files.MAX_FILES)
         if len(entries) < files.MAX_FILES:
             lowercase_names = frozenset(entry.name.lower() for entry in entries)
 
-    if any(entry.name in _TOOL_MARKERS for entry in entries):
+    is_cache_or_virtual_environment = any(entry.name in _TOOL_MARKERS for entry in entries)
+    if is_cache_or_virtual_environment:
         entries = []
 
     subdirectories = []
@@ -195,13 +196,15 @@ class Folder:
 
         Args:
             file_type: A glob for the suffix.
-            without: The files to skip, each given by a depth below the folder and a glob.
+            without: The files to skip. For example, the depth 1 and the pattern ``plot_*.png`` skip
+                ``out/plot_3.png``, but not ``plot_3.png`` or ``out/logo.png``.
         """
         relative_paths = []
         for directory, entries in self._directories.items():
             base_names = set(entries.files_by_type.get(file_type, ()))
             for shape in without:
-                if shape.depth == directory.count("/"):
+                depth = directory.count("/")  # 0 for the folder itself, and 2 for "a/b/"
+                if shape.depth == depth:
                     base_names.difference_update(fnmatch.filter(base_names, shape.pattern))
 
             for base_name in base_names:

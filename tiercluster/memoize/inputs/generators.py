@@ -142,19 +142,23 @@ def _ctypes() -> Any:
 
 def _snapshot_python(random: Any) -> Snapshot:
     """Return the state of the generator in the module `random`."""
+    # The module's functions are bound methods of one hidden `Random` object.
     generator = random.getstate.__self__
-    if not isinstance(generator, _random.Random):  # the program has replaced the function
+    if not isinstance(generator, _random.Random):  # the program has replaced `random.getstate`
         return _snapshot_of_python_state(random.getstate())
 
     # `getstate` is slow because it creates 625 numbers, and each cache miss needs it twice. So read
     # the object's raw memory first, and reuse the previous state if that is unchanged.
-    memory = _ctypes().string_at(id(generator) + _HEADER_BYTES, _PYTHON_BYTES)
-    contents = (memory, cast("Any", generator).gauss_next)  # `gauss` keeps a number for later
-    state = _latest_python_state.get(contents)
+    state_address = id(generator) + _HEADER_BYTES  # In CPython, `id` is the object's address.
+    memory = _ctypes().string_at(state_address, _PYTHON_BYTES)
+    spare_gauss = cast("Any", generator).gauss_next  # `gauss` makes two numbers, and keeps one.
+    raw_state = (memory, spare_gauss)
+
+    state = _latest_python_state.get(raw_state)  # a cache with a single entry
     if state is None:
         state = random.getstate()
         _latest_python_state.clear()
-        _latest_python_state[contents] = state
+        _latest_python_state[raw_state] = state
     return _snapshot_of_python_state(state)
 
 

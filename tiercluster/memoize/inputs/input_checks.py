@@ -143,9 +143,8 @@ class InputChecker(NamedTuple):
             if self.pattern_for_path(absolute_path):
                 return True
 
-        # Each ``pattern_for_...`` method returns the entry of ``untracked=`` that matches one of
-        # the given spellings. ``recorded.option`` is how a user would list this input, as in
-        # "env:API_KEY".
+        # A user may list an input under several spellings, such as "API_KEY", "env:API_KEY" or
+        # "secret:API_KEY". ``recorded.option`` is the standard spelling for each kind of input.
         match recorded.kind:
             case Kind.VARIABLE | Kind.SETTINGS:
                 return bool(self.pattern_for_variable(name))
@@ -206,7 +205,12 @@ class InputChecker(NamedTuple):
     ) -> bytes | None:
         """Return a hash of the current state of one input, or None if it cannot be determined.
 
-        The caller has read the hashes of the files' contents, and of helpers' values, in advance.
+        Args:
+            wanted: The input.
+            file_hashes: The hashes of the files' contents, by path.
+            memo_states: The hashes of the values that `functools.cache` helpers hold, by the
+                helper's name and then by the hash of the arguments. None for a helper whose values
+                cannot be checked.
         """
         name = os.fsdecode(wanted.name)
         match wanted.kind:
@@ -214,7 +218,7 @@ class InputChecker(NamedTuple):
                 state = file_hashes.get(self.path_of(wanted))
             case Kind.SIZE_AND_TIME:
                 state = files.hash_size_and_time(self.path_of(wanted))
-            case Kind.STAMP:
+            case Kind.STAMP:  # the inode, size and times of a file that is too large to hash
                 state = files.hash_stamp(self.path_of(wanted))
             case Kind.PRESENCE:
                 state = files.read_presence(self.path_of(wanted))
@@ -227,10 +231,10 @@ class InputChecker(NamedTuple):
                 state = digest_of(self._listing_of(wanted).names())
             case Kind.GLOBAL:  # a global variable
                 state = self.hash_global(name)
-            case Kind.MEMO:
+            case Kind.MEMO:  # one value that a `functools.cache` helper holds
                 entries = memo_states[name]
-                arguments = os.fsdecode(wanted.pattern)
-                state = None if entries is None else entries.get(arguments, files.ABSENT)
+                arguments_hash = os.fsdecode(wanted.pattern)
+                state = None if entries is None else entries.get(arguments_hash, files.ABSENT)
             case Kind.VARIABLE:
                 state = environment.value_digest(os.environ.get(name))
             case Kind.SETTINGS:  # all environment variables that the code mentions
@@ -251,8 +255,9 @@ class InputChecker(NamedTuple):
                 value = self.read_secrets().get(name) or os.environ.get(name)
                 state = secret_hashes.hash_secret(name, value, writer=wanted.pattern)
             case Kind.SECRET_IN_FILE:
-                value = secret_hashes.secrets_in_file(self.path_of(wanted)).get(wanted.version)
-                state = secret_hashes.hash_secret(wanted.version, value, writer=wanted.pattern)
+                secret_name = wanted.version  # For this kind, the field holds the secret's name.
+                value = secret_hashes.secrets_in_file(self.path_of(wanted)).get(secret_name)
+                state = secret_hashes.hash_secret(secret_name, value, writer=wanted.pattern)
             case Kind.ABSENT_MODULE:
                 state = b"module" if is_installed_module(name) else files.ABSENT
             case Kind.GENERATOR:
@@ -331,8 +336,9 @@ class InputChecker(NamedTuple):
             case Kind.SETTINGS:
                 watch.has_iterated_environment = True
             case Kind.SECRET:
-                # Pass on only an environment variable. A name such as ``api_key`` belongs to one
-                # client, and may mean another client's key in the calling function.
+                # A secret is either an environment variable, or a client's credential such as
+                # ``api_key``. Skip the latter, since the calling function may have another client
+                # whose credential has the same name.
                 if name in os.environ:
                     watch.record_variable(name, os.environ[name], Caller.LIBRARY)
             case Kind.LIBRARY:

@@ -1,5 +1,8 @@
 """Hashes the values that a function under `functools.cache` holds, to notice changes to them.
 
+Such a function is called *memoized* here. A *cached call* is a call of a function that tiercluster
+itself caches, and which may use the memoized function as a helper.
+
 A value is *reproducible* if a cached call has loaded it, and the program has not changed it since.
 Its loader's code and files then describe it. Any other value is like a global variable, and is an
 input by its contents:
@@ -89,18 +92,20 @@ class MemoValues:
 
         Args:
             memoized: The function.
-            is_by_cached_call: Whether everything since the last update happened during a call of
-                one of tiercluster's cached functions. If so, we saw how any new value was loaded.
-            may_change_new_values: Whether that call's code modifies the values that it gets. A new
-                value has no earlier hash to compare with, so it is assumed to be modified.
+            is_by_cached_call: Whether everything since the last update happened inside a function
+                that tiercluster caches. If so, we have seen which files any new value came from.
+            may_change_new_values: Whether that function's code modifies the values that it gets. A
+                new value has no earlier hash to compare with, so it is assumed to be modified.
         """
         if memoized.cache_info().currsize > MAX_ENTRIES:
-            self._stop_following(memoized)
+            self._stop_tracking_entries(memoized)
             return
+
+        # The cache is small enough, so undo what `_stop_tracking_entries` may have set earlier.
         self.has_too_many = False
         self._size_at_last_scan = 0
 
-        # Build a new dict, so that the values which the helper has evicted are forgotten.
+        # Build a new dict, so that the values which `functools.cache` has evicted are forgotten.
         entries = {}
         for key, value in _items_of(memoized):
             entry_id = (id(key), id(value))
@@ -120,7 +125,14 @@ class MemoValues:
     def _new_entry(
         self, key: Any, value: Any, *, is_by_cached_call: bool, may_be_changed: bool
     ) -> _Entry:
-        """Start to track a value that has appeared in the `functools.cache` helper."""
+        """Start to track a value that `functools.cache` has stored since the last update.
+
+        Args:
+            key: The arguments under which the value is stored.
+            value: The stored value.
+            is_by_cached_call: Whether it was loaded inside a function that tiercluster caches.
+            may_be_changed: Whether that function's code modifies the values that it gets.
+        """
         entry = _Entry(
             value,
             arguments=self._hash_key(key),
@@ -129,47 +141,48 @@ class MemoValues:
         )
         self._rehash(entry, is_by_cached_call=is_by_cached_call)
 
-        # The cached call that loaded the value may have modified it before this first hash.
+        # That first hash comes too late to notice a change right after loading, as in
+        # ``load_settings()["rate"] = 5``. So assume a change wherever there may have been one.
         if is_by_cached_call and entry.is_mutable:
             is_changed_by_any_use = is_random_generator(type(value))
             if may_be_changed or is_changed_by_any_use:
-                self._count_change(entry)
+                self._record_change_by_cached_call(entry)
         return entry
 
     def _rehash(self, entry: _Entry, *, is_by_cached_call: bool) -> None:
-        """Hash a value in a `functools.cache` helper again, and record who has modified it.
+        """Hash a value that `functools.cache` holds, and record if it has been modified.
 
-        ``is_by_cached_call`` is True if a cached function has run since the last hash, and False if
-        the rest of the program has.
+        Args:
+            entry: The value, with its previous hashes.
+            is_by_cached_call: Who has run since the previous hash: a function that tiercluster
+                caches (True), or the rest of the program (False).
         """
+        was_hashed_before = entry.digest is not None
         if not entry.is_mutable:
-            if entry.digest is not None:
+            if was_hashed_before:
                 return  # The earlier hash is still right.
             if entry.is_reproducible:
                 return  # We saw it being loaded, so its inputs identify it without a hash.
 
-        fingerprint = self._fingerprint(entry.value)
-        if entry.digest is not None:
-            has_any_change = fingerprint.digest != entry.digest
-            # Merely using a value may fill caches inside it, which a cached function is free to do.
-            has_change_outside_caches = (
-                fingerprint.digest_without_caches != entry.digest_without_caches
-            )
+        current = self._fingerprint(entry.value)
+        if was_hashed_before:
+            has_any_change = current.digest != entry.digest
+            has_change_outside_caches = current.digest_without_caches != entry.digest_without_caches
             if has_any_change and not is_by_cached_call:
-                entry.is_reproducible = (
-                    False  # Loading it again would not repeat the program's change.
-                )
+                # Loading the value again would not repeat the program's change.
+                entry.is_reproducible = False
             elif has_change_outside_caches:
-                self._count_change(entry)  # A cached function has modified it.
+                # Merely using a value may fill its internal caches, so only other changes count.
+                self._record_change_by_cached_call(entry)
 
-        entry.digest = fingerprint.digest
-        entry.digest_without_caches = fingerprint.digest_without_caches
+        entry.digest = current.digest
+        entry.digest_without_caches = current.digest_without_caches
 
-    def _count_change(self, entry: _Entry) -> None:
+    def _record_change_by_cached_call(self, entry: _Entry) -> None:
         entry.is_reproducible = False
         self.change_count += 1
 
-    def _stop_following(self, memoized: Any) -> None:
+    def _stop_tracking_entries(self, memoized: Any) -> None:
         """Forget the entries of a large cache, and find out whether any of them could change."""
         self._entries = {}
 
@@ -330,7 +343,8 @@ def _items_of(memoized: Any) -> list[tuple[Any, Any]]:
     if info.currsize == 0:
         return []
 
-    # The function refers to two dicts: its attributes, and the table of its entries.
+    # Apart from the function's ``__dict__``, the table of entries is the last dict that it refers
+    # to. Any earlier dicts are cached values.
     referents = gc.get_referents(memoized)
     dicts = [each for each in referents if type(each) is dict and each is not vars(memoized)]
     table = dicts[-1]
@@ -344,7 +358,8 @@ def _items_of(memoized: Any) -> list[tuple[Any, Any]]:
 def _pair_keys_with_values(keys: Sequence[Any], referents: Sequence[Any]) -> list[tuple[Any, Any]]:
     """Find the value for each key of an `lru_cache`, among the objects that the cache refers to.
 
-    In ``referents``, each key is directly followed by its value.
+    In ``referents``, each key is directly followed by its value, and other objects may come in
+    between the pairs: ``[..., key1, value1, ..., key2, value2, ...]``.
     """
     remaining_key_ids = {id(key) for key in keys}
     items = []

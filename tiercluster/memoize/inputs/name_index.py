@@ -72,18 +72,27 @@ def index_names_in(
 ) -> list[NameIndex]:
     """Return the possible file names in a value, with a separate index for each long column.
 
-    A function is often called many times with the same large table, which is searched again only if
-    an entry of the ``directories`` has come or gone. ``identity`` is equal only for values with the
-    same contents, and None if those are unknown.
+    A function is often called many times with the same large table, so the result is cached.
+
+    Args:
+        value: A table or another container.
+        identity: A cache key that is equal only for values with the same contents. None if there
+            is no such key.
+        directories: The directories in which the named files may lie.
     """
-    name_filter = NameFilter(directories)
-    if remembered := _indexes.get(identity):
-        earlier_filter, indexes = remembered
-        if earlier_filter.listings == name_filter.listings:
-            return indexes
+    name_filter = NameFilter(directories)  # drops the strings that cannot name a file there
+
+    # The cached result is outdated if a file has appeared in the directories, or vanished.
+    cached = _indexes.get(identity)
+    if cached:
+        cached_filter, cached_indexes = cached
+        if cached_filter.listings == name_filter.listings:
+            return cached_indexes
 
     names = possible_file_names_in(value, name_filter.select)
     indexes = [NameIndex(group) for group in names.groups]
-    if identity is not None and names.item_count > MAX_SEARCHED:
+
+    is_large = names.item_count > MAX_SEARCHED
+    if identity is not None and is_large:
         _indexes.put(identity, (name_filter, indexes))
     return indexes

@@ -144,7 +144,8 @@ class CallStrings:
         if self.function_code is not None:
             self.function_strings = _possible_paths_in(analyze(self.function_code).strings)
 
-        # A website's visitor may have chosen the arguments, so never follow one to another host.
+        # Drop network paths such as ``//host/share``. The arguments may come from a website's
+        # visitor, and merely testing such a path would connect to that host.
         argument_strings = _possible_paths_in(self.argument_strings)
         self.argument_strings = {text for text in argument_strings if not is_remote(text)}
         self.all_strings = self.code_strings | self.argument_strings
@@ -185,7 +186,7 @@ class CallStrings:
 
     def _find_files_in_home_and_parents(self) -> Iterator[str]:
         """Look in the home and parent directories for the file names that exist nowhere else."""
-        if not self._home_and_parents:
+        if not self._home_and_parent_directories:
             return
 
         for name in self._complete_names:
@@ -219,7 +220,8 @@ class CallStrings:
         """Yield the paths that the code's `str.replace` calls would make from these paths.
 
         With ``.replace("images", "masks")``, for example, ``images/a.png`` gives ``masks/a.png``.
-        Each replacement is tried both alone and after those that precede it in the same function.
+        Calls may be chained, as in ``path.replace("images", "masks").replace(".jpg", ".png")``. So
+        each replacement is applied both to the original path and to the result of the earlier ones.
         """
         for code in self.code_objects:
             replacements = replacements_in(code)
@@ -253,7 +255,7 @@ class CallStrings:
         Args:
             command_words: The arguments of the programs that the run started.
         """
-        for text in self._code_names:
+        for text in self._file_names_in_code:
             if "*" in text and "{}" not in text:
                 yield text, self._listings_for(text)
 
@@ -265,7 +267,7 @@ class CallStrings:
 
     def find_templates(self) -> Iterator[list[Listing]]:
         """Turn each name with unknown parts, like ``f"{n}.csv"``, into a glob in each directory."""
-        for text in self._code_names:
+        for text in self._file_names_in_code:
             if "{}" in text:
                 yield self._listings_for(_template_to_glob(text))
 
@@ -313,24 +315,26 @@ class CallStrings:
 
         If so, the function cannot have written the file. In case of doubt, the answer is False.
         """
+        # The name may be a literal or a variable's value, as in "data/a.csv". Or it may be inside a
+        # longer string, which is taken to be a query: "SELECT * FROM 'a.csv'".
         name = _base_name(path)
-        literals_and_variables = self._literals_and_variables_holding(name)
+        mentions = self._literals_and_variables_holding(name)
         queries = [text for text in self.code_strings if name in text and _base_name(text) != name]
-        if not literals_and_variables and not queries:
+        if not mentions and not queries:
             return False  # The name is not in the code at all.
 
-        # An f-string such as ``f"plot_{n}.png"`` may produce the name, for an unknown purpose.
-        pattern = self.guess_output_pattern(path)  # ``plot_*.png``, or else just ``*.png``
-        matches_f_string = pattern != file_type_of(path)
-        if matches_f_string:
-            return False
-
-        # A longer string that contains the name is taken to be SQL, and must only read the file.
+        if self._may_come_from_fstring(path):
+            return False  # We cannot tell what the code does with the f-string's result.
         if not all(is_only_read_in_query(query, name) for query in queries):
             return False
-        return all(
-            self._is_only_passed_to_readers.get(mention) for mention in literals_and_variables
-        )
+        return all(self._is_only_passed_to_readers.get(mention) for mention in mentions)
+
+    def _may_come_from_fstring(self, path: str) -> bool:
+        """Return whether a file's name matches an f-string in the code, like ``f"plot_{n}.png"``.
+
+        One that fixes only the suffix, like ``f"{n}.png"``, does not count.
+        """
+        return self.guess_output_pattern(path) != file_type_of(path)
 
     def _literals_and_variables_holding(self, name: str) -> list[Mention]:
         """Return the string literals, variables and parameters that end in a file's base name."""
@@ -437,21 +441,24 @@ class CallStrings:
 
         The first is the working directory, as "". The others are those that the strings mention.
         """
+        # Start with the working directory, and with the `Path` objects that are directories.
         existing_paths = [path for path in self.paths if os_path.isdir(path)]
         directories = dict.fromkeys(["", *existing_paths])  # an ordered set
-        if self._home_and_parents:  # These are the further starting points, such as ``~``.
+
+        # Add the folders that the code reaches through ``Path.home()`` or ``path.parent``.
+        if self._home_and_parent_directories:
             directories |= dict.fromkeys(self._find_folders_in_home_and_parents(directories))
 
         # Try each string as a subdirectory of each directory found so far. Repeating this follows a
         # chain such as ``ROOT / "data" / "raw"``.
-        names = {*self.all_strings, *self._code_names}
-        current_level = list(directories)
+        names = {*self.all_strings, *self._file_names_in_code}
+        newly_found = list(directories)
         for _ in range(MAX_LEVELS):
-            subdirectories = self._find_subdirectories(current_level, names)
-            current_level = [path for path in subdirectories if path not in directories]
-            if not current_level:
+            subdirectories = self._find_subdirectories(newly_found, names)
+            newly_found = [path for path in subdirectories if path not in directories]
+            if not newly_found:
                 break
-            directories |= dict.fromkeys(current_level)
+            directories |= dict.fromkeys(newly_found)
         return list(directories)
 
     def _find_folders_in_home_and_parents(self, known_directories: Collection[str]) -> list[str]:
@@ -460,17 +467,19 @@ class CallStrings:
         For example, this finds ``data`` in ``Path(__file__).parents[1] / "data"``.
         """
         # Try the most likely names only, to limit the total number of lookups on disk.
-        lookups_per_name = len(known_directories) + len(self._home_and_parents)
+        lookups_per_name = len(known_directories) + len(self._home_and_parent_directories)
         max_names = MAX_SEARCHED // lookups_per_name
         likely_names = self._rank_directory_names(self.code_strings)[:max_names]
 
         found: list[str] = []
         for name in likely_names:
-            # If the name exists in a directory that we know, the code probably means that one.
-            parents = (*known_directories, *found)
-            if any(os_path.exists(os_path.join(parent, name)) for parent in parents):
+            # If ``./data`` exists, the code probably means that, rather than ``~/data``.
+            likelier_parents = (*known_directories, *found)
+            if any(os_path.exists(os_path.join(parent, name)) for parent in likelier_parents):
                 continue
-            found += [path for path in self._paths_in_home_and_parents(name) if os_path.isdir(path)]
+
+            candidates = self._paths_in_home_and_parents(name)
+            found += [path for path in candidates if os_path.isdir(path)]
         return found
 
     def _find_subdirectories(self, parents: Iterable[str], names: Collection[str]) -> list[str]:
@@ -528,7 +537,7 @@ class CallStrings:
         return has_tilde or "home" in self.identifiers or "HOME" in self.all_strings
 
     @cached_property
-    def _home_and_parents(self) -> list[str]:
+    def _home_and_parent_directories(self) -> list[str]:
         """The user's home and the parents of the call's paths, if the code refers to those."""
         directories = []
         if self.uses_home_directory:
@@ -558,7 +567,7 @@ class CallStrings:
         ]
 
     def _paths_in_home_and_parents(self, name: str) -> list[str]:
-        return [os_path.join(directory, name) for directory in self._home_and_parents]
+        return [os_path.join(directory, name) for directory in self._home_and_parent_directories]
 
     def _listings_for(self, pattern: str) -> list[Listing]:
         """Return a listing for a glob in each named directory, and in the working directory."""
@@ -594,8 +603,12 @@ class CallStrings:
         """Return whether the code at most joins a folder's name, where it has that as a string."""
         return self._greatest_role(_base_name(path), with_paths=False) <= Role.JOINED
 
-    def texts_ending_in(self, path: str) -> list[str] | None:
-        """Return the plain strings that end in a folder's name; None if the name was computed."""
+    def strings_ending_in_name_of(self, path: str) -> list[str] | None:
+        """Return the strings in the code and arguments whose last segment is a folder's name.
+
+        For the folder ``data/events``, examples are "events" and "../events". `Path` objects are
+        left out. If neither a string nor a `Path` has the name, it was computed, and this is None.
+        """
         name = _base_name(path)
         uses = self._uses_by_name.get(name)
         if uses is None:
@@ -625,35 +638,36 @@ class CallStrings:
         The keys are base names, such as "sales" for the string "data/sales".
         """
         # Analyze the bytecode, to get the role of each literal and variable.
-        path_parameters = frozenset(self._parameters_naming_entries())
-        role_by_source = find_roles(self.code_objects, self.function_code, path_parameters)
+        path_parameters = frozenset(self._parameters_that_name_files())
+        role_by_holder = find_roles(self.code_objects, self.function_code, path_parameters)
 
         uses = defaultdict[str, set[_StringUse]](set)
-        for directory in self.package_directories:  # such as the directory of ``__file__``
+
+        # A directory that the code gets from ``__file__`` counts only as the start of other paths.
+        for directory in self.package_directories:
             uses[_base_name(directory)].add(_StringUse(directory, Role.PARTIAL, is_path=False))
 
-        # ``source`` is the literal or the variable that holds the string. If in doubt, assume
-        # WHOLE.
-        for source, text, is_path in self._strings_with_sources():
+        # The holder is the literal or the variable from which the code gets the string.
+        for holder, text, is_path in self._strings_with_holders():
             name = _base_name(text)
-            if name in self._names_in_unread_attributes:  # The code never even sees the string.
-                role = Role.PARTIAL
-            elif source is None:  # It is in a container, so its uses cannot be followed.
-                role = Role.WHOLE
+            if name in self._names_in_unread_attributes:
+                role = Role.PARTIAL  # The code never sees the string, so it gets the weakest role.
+            elif holder is None:
+                role = Role.WHOLE  # We cannot follow an item of a container, so assume the worst.
             else:
-                role = role_by_source.get(source, Role.WHOLE)
+                role = role_by_holder.get(holder, Role.WHOLE)
             uses[name].add(_StringUse(text, role, is_path))
         return dict(uses)
 
-    def _strings_with_sources(self) -> set[tuple[StringLiteral | str | None, str, bool]]:
-        """Return each `VariableString` of the call, and a tuple like that for each literal."""
+    def _strings_with_holders(self) -> set[tuple[StringLiteral | str | None, str, bool]]:
+        """Return ``(holder, text, is_path)`` for each string in a literal, variable or argument."""
         strings: set[tuple[StringLiteral | str | None, str, bool]] = set()
         for code in self.code_objects:
             strings.update((StringLiteral(text), text, False) for text in analyze(code).strings)
         strings.update(self.variable_strings, self._strings_in_arguments)
         return strings
 
-    def _parameters_naming_entries(self) -> Iterator[str]:
+    def _parameters_that_name_files(self) -> Iterator[str]:
         """Yield the parameters whose argument names a file or folder in a named directory."""
         for parameter, value in self.arguments.items():
             text = text_of(value)
@@ -691,12 +705,17 @@ class CallStrings:
         return unread_names - read_names
 
     def _find_unread_attributes(self) -> set[str]:
-        """Return the attributes of the arguments that the code neither reads nor mentions."""
+        """Return the attributes of settings objects in the arguments that the code never mentions.
+
+        Given ``args = Namespace(data="in", out="out")``, code that has only ``args.data`` leaves
+        ``out`` unread.
+        """
         settings_objects = [value for value in self.arguments.values() if is_plain_record(value)]
         uses_reflection = self._uses_any_of(_REFLECTION)  # such as `getattr`
         if not settings_objects or uses_reflection:
             return set()
 
+        # A string may mention an attribute, too, as in ``"{0.out}".format(args)``.
         words_in_strings = _WORD().findall(" ".join(self.code_strings))
         mentioned = {*self.identifiers, *self.arguments, *words_in_strings}
 
@@ -714,14 +733,14 @@ class CallStrings:
     @cached_property
     def _complete_names(self) -> list[str]:
         """The possible file names in the code and the arguments that have no unknown parts."""
-        names = {text for text in self._code_names if "{}" not in text and "*" not in text}
+        names = {text for text in self._file_names_in_code if "{}" not in text and "*" not in text}
         for text in (*self.argument_strings, *self._arguments_with_suffixes()):
             if may_name_file(text):
                 names.add(text)
         return sorted(names)
 
     @cached_property
-    def _code_names(self) -> list[str]:
+    def _file_names_in_code(self) -> list[str]:
         """The possible file names in the code, with ``{}`` for each part that is not known."""
         names = set[str]()
         for text in self.code_strings:
@@ -748,9 +767,9 @@ class CallStrings:
             candidates.append(_blank_out_fields(text))
 
         for candidate in candidates:
-            if _may_be_file_template(candidate):
+            if _may_be_file_template(candidate):  # such as "{}.csv", unlike "step {}/{}"
                 yield candidate
-            if _FOLDER_TEMPLATE().fullmatch(candidate):
+            if _FOLDER_TEMPLATE().fullmatch(candidate):  # such as "fold{}"
                 yield f"{candidate}/"
 
     def _fill_in_arguments(self, text: str) -> str:

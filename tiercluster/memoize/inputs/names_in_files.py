@@ -66,20 +66,24 @@ def find_paths_named_in(
             tried, since code may join that with other settings into a path.
         is_read_natively: Whether only native code has read it.
     """
-    # Native code reads a table many times faster than we can search it. So go on only as long as
-    # its rows name files.
-    may_stop_early = is_read_natively and path.endswith(TABLE_SUFFIXES) and not is_settings
-    directories = dict.fromkeys(["", directory])
+    is_native_table = is_read_natively and path.endswith(TABLE_SUFFIXES) and not is_settings
+    working_directory = ""
+    directories = dict.fromkeys([working_directory, directory])  # an ordered set
 
     found = set[str]()
-    for names in _read_possible_names(path, NameFilter(directories), is_settings=is_settings):
-        existing = [file.name for file in NameIndex(names).find_existing(directories)]
+    name_filter = NameFilter(directories)
+    for names_in_chunk in _read_possible_names(path, name_filter, is_settings=is_settings):
+        existing = [file.name for file in NameIndex(names_in_chunk).find_existing(directories)]
         found.update(existing)
 
-        for glob in filter(_is_glob, names):
+        for glob in filter(_is_glob, names_in_chunk):
             found.update(os_path.join(start, glob) for start in directories)
 
-        if len(found) > MAX_FILES or (may_stop_early and not existing):
+        if len(found) > MAX_FILES:
+            break
+        # Searching a whole CSV file would take many times longer than native code took to read it.
+        # So stop at the first chunk whose rows name no file.
+        if is_native_table and not existing:
             break
     return sorted(found)
 
@@ -92,17 +96,29 @@ def _is_glob(name: str) -> bool:
 def _read_possible_names(
     path: str, name_filter: NameFilter, *, is_settings: bool
 ) -> Iterator[set[str]]:
-    """Yield the possible names in each chunk of a file, or all at once if they are remembered."""
+    """Read a text file in chunks, and yield the strings in each chunk that may be file names.
+
+    The names are cached. If the file has been searched before, they are yielded as a single set.
+
+    Args:
+        path: The text file.
+        name_filter: Rules out the strings that cannot name an existing file.
+        is_settings: Whether the file holds settings. Then all words are yielded, unfiltered.
+    """
     status = status_of(path)
     if status is None:
         return
-    cache_key = (stamp_of(status), None if is_settings else name_filter.listings)
-    remembered = _remembered_names.get(cache_key)
-    if remembered is not None:
-        yield remembered
+
+    # What the filter lets through depends on which files exist, so that is part of the cache key.
+    directory_contents = None if is_settings else name_filter.listings
+    cache_key = (stamp_of(status), directory_contents)
+    cached_names = _remembered_names.get(cache_key)
+    if cached_names is not None:
+        yield cached_names
         return
 
-    may_remember = has_reliable_stamp(path, status)
+    is_cacheable = has_reliable_stamp(path, status)  # An edit would change the cache key.
+    # In a format such as XML or YAML, unlike in a table, a word without a suffix may be a folder.
     may_name_folders = path.endswith(REFERRING_SUFFIXES) and not path.endswith(TABLE_SUFFIXES)
     all_names = set[str]()
     for chunk in _read_in_chunks(path):
@@ -112,11 +128,12 @@ def _read_possible_names(
             names = _names_in_text(chunk, name_filter, may_name_folders=may_name_folders)
         yield names
 
-        may_remember = may_remember and len(all_names) <= MAX_FILES
-        if may_remember:
+        if len(all_names) > MAX_FILES:
+            is_cacheable = False
+        if is_cacheable:
             all_names |= names
 
-    if may_remember:
+    if is_cacheable:
         _remembered_names.put(cache_key, all_names)
 
 

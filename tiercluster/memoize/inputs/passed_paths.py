@@ -33,7 +33,7 @@ from .workers import REMOTE_EXECUTORS
 MAX_MISSING_PATHS: Final = 32  # passed paths that do not exist, each of which takes a listing
 
 # With these, code gets the text of a folder from a longer path, without a conversion that we see.
-_SHORTENERS = frozenset(("dirname", "parts", "rpartition", "rsplit"))
+_PATH_SHORTENERS = frozenset(("dirname", "parts", "rpartition", "rsplit"))
 
 
 class PassedPaths:
@@ -50,8 +50,8 @@ class PassedPaths:
         self._strings = strings
         self._result = result
 
-    def can_replace_whole_folder(self, folder: str) -> bool:
-        """Return whether it is enough to check a folder's used files, instead of all of them.
+    def can_check_only_used_files(self, folder: str) -> bool:
+        """Return whether it is enough to check the files that the run used in a folder.
 
         For ``read_parquet(DATA / "a.parquet")``, only that file matters. But if the function may
         have passed ``DATA`` itself to native code, that code may have read any file there.
@@ -66,34 +66,35 @@ class PassedPaths:
         if self._was_never_a_string(folder):
             return True
 
-        # The folder's path is a string already, so passing it to native code would go unnoticed.
-        # That is ruled out if the string is only used to build longer paths.
+        # The folder may have been a string all along, as with ``DATA = "data"``. We would not see
+        # ``read_parquet(DATA)``, so the code must use it only as in ``os.path.join(DATA, name)``.
         if self._may_read_natively and not self._strings.is_only_joined(folder):
             return False
 
-        # Finally, we must have seen the use of some file in it. Otherwise its purpose is unknown.
+        # If the run used no file in the folder, we do not know why the code mentions the folder.
         return any(used.startswith(f"{path}/") for used in self._used_paths)
 
     def _was_never_a_string(self, folder: str) -> bool:
-        """Return whether a folder's path has only existed as a `Path`, and never as a plain string.
+        """Return whether the cached function had a folder only as a `Path`, and never as a `str`.
 
-        If so, native code cannot have opened the folder, because it needs a string for that.
+        Native code needs a string, so it cannot have opened such a folder. This rules out the three
+        ways to get a string such as "data/events". In case of doubt, the answer is False.
         """
-        was_converted_to_string = self._watch.absolute(folder) in self._spelling_by_passed_path
-        if was_converted_to_string:
+        # 1. The function converts the `Path`, as in ``str(folder)``.
+        if self._watch.absolute(folder) in self._spelling_by_passed_path:
             return False
 
-        # Find the strings in the code and arguments that end in the folder's name.
-        texts = self._strings.texts_ending_in(folder)
-        if texts is None:  # The name was computed at run time, so we cannot tell.
-            return False
-        if not texts:  # No string in the code or arguments has this name.
-            return True
-        if any("/" in text for text in texts):  # Such a string may be the whole path.
+        # 2. The code or an argument has the whole path as a string: "data/events".
+        strings_with_name = self._strings.strings_ending_in_name_of(folder)
+        if strings_with_name is None:
+            return False  # The name "events" was computed at run time, possibly as a string.
+        if not strings_with_name:
+            return True  # The name occurs only in `Path` objects, which rules out case 3 as well.
+        if any("/" in text for text in strings_with_name):
             return False
 
-        # Only the last segment is a string, as in ``DATA / "events"``. To build the whole path from
-        # that, native code would need ``DATA`` as a string, too.
+        # 3. There is a string "events", and the function also has the parent folder as a string,
+        #    so it could concatenate the two.
         parent = os_path.dirname(folder)
         is_parent_known = parent in self._strings.named_directories and is_specific_path(parent)
         return is_parent_known and self._was_never_a_string(parent)
@@ -127,22 +128,17 @@ class PassedPaths:
 
     @cached_property
     def _has_seen_all_paths(self) -> bool:
-        """Whether we have seen every path that the function may have handed to native code.
+        """Whether we know every path that the function may have handed to native code.
 
-        We see a path when it is turned into a string in this process, as by ``str(path)``.
+        We learn of a path when it is turned into a string in this process, as by ``str(path)``.
         """
-        watch = self._watch
-        uses_other_processes = (
-            watch.has_workers
-            or watch.command_words  # It has started a program.
-            or not REMOTE_EXECUTORS.isdisjoint(self._strings.packages)
-        )
-        if uses_other_processes or not watch.has_all_stringified_paths:
+        if self._uses_other_processes():
+            return False
+        if not self._watch.has_all_stringified_paths:  # There were too many to record.
             return False
 
-        # ``dirname("data/a.csv")`` gives the string "data", without any conversion that we would
-        # see.
-        may_shorten_paths = not _SHORTENERS.isdisjoint(self._strings.identifiers)
+        # A call such as ``dirname("data/a.csv")`` makes the new path "data" without our seeing it.
+        may_shorten_paths = not _PATH_SHORTENERS.isdisjoint(self._strings.identifiers)
         if may_shorten_paths and self._may_read_natively:
             return False
 
@@ -151,30 +147,42 @@ class PassedPaths:
         missing = [name for name in self.in_named_folders if not os_path.exists(name)]
         return len(missing) <= MAX_MISSING_PATHS
 
+    def _uses_other_processes(self) -> bool:
+        """Return whether the run has workers, has started a program, or uses a remote executor."""
+        has_started_program = bool(self._watch.command_words)
+        if self._watch.has_workers or has_started_program:
+            return True
+        return not REMOTE_EXECUTORS.isdisjoint(self._strings.packages)
+
     @cached_property
     def _may_read_natively(self) -> bool:
         return may_read_unseen(self._watch, self._strings)
 
     @cached_property
     def _spelling_by_passed_path(self) -> dict[str, str]:
-        """The paths that the function may have passed to native code, each with its spelling.
+        """The paths that the function may have passed to native code.
 
         Native code, such as Polars, opens files without Python reporting it. But it needs each path
-        as a string, and we do see conversions such as ``str(path)``.
+        as a string, and we do see conversions such as ``str(path)``. The dict maps each absolute
+        path to the string that the function had, as in ``{"/app/data/a.csv": "data/a.csv"}``.
         """
         caller_by_spelling = dict(self._watch.stringified_paths)
         if caller_by_spelling and not self._may_read_natively:
-            own_spellings = self._select_passed_on(caller_by_spelling)
+            # The function has no native reader, so a ``str(path)`` that it keeps is harmless.
+            own_spellings = self._select_given_to_library_or_returned(caller_by_spelling)
         else:
             own_spellings = list(caller_by_spelling)
 
+        # Any other thread may have been working for the function, so include its paths too.
         other_threads_spellings = list(self._watch.stringified_paths_of_other_threads)
         return {
             self._watch.absolute(spelling): spelling
             for spelling in (*other_threads_spellings, *own_spellings)
         }
 
-    def _select_passed_on(self, caller_by_spelling: dict[str, Caller]) -> list[str]:
+    def _select_given_to_library_or_returned(
+        self, caller_by_spelling: dict[str, Caller]
+    ) -> list[str]:
         """Select the paths that a library has converted to strings, or that the result contains.
 
         If the function's own code uses no native reader, these are the only paths that could still

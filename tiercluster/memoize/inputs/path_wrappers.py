@@ -41,7 +41,7 @@ def wrap_join(join_parts: Callable[..., Any]) -> Callable[..., Any]:
         text = join_parts(*parts)
         frame = None if is_finalizing() else sys._getframe().f_back
         if frame is None or role_of(frame.f_code.co_filename) is not CodeRole.USER_OR_LIBRARY:
-            return text
+            return text  # Python is exiting, or the standard library or tiercluster has called.
         if is_user_frame(frame):
             events.on_stringified_path(text)
         return text
@@ -50,13 +50,17 @@ def wrap_join(join_parts: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def wrap_import(import_module: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `__import__`, which raises no audit event for a module that is already loaded."""
+    """Wrap `__import__`, to record when a library asks for a module that is already loaded.
+
+    Python raises the audit event "import" only when it loads a module, so this supplies the event.
+    """
     is_finalizing = sys.is_finalizing  # kept here, since globals may be gone when Python exits
 
     def __import__(name: str, *args: Any, **kwargs: Any) -> Any:
-        # Report only a library's explicit calls of ``__import__(name)``. An import statement also
-        # comes here, but then the calling code does not contain the name "__import__".
         frame = None if is_finalizing() else sys._getframe().f_back
+
+        # Every ``import`` statement comes here too. Only code that contains the name "__import__"
+        # can have made an explicit call, and only such calls are reported.
         if frame is not None and "__import__" in frame.f_code.co_names:
             is_user_or_library = role_of(frame.f_code.co_filename) is CodeRole.USER_OR_LIBRARY
             is_library = is_user_or_library and not is_user_frame(frame)

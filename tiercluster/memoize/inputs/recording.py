@@ -94,12 +94,12 @@ class Recording:
         for name in SETTINGS_FILES.recall(functions=(), libraries=strings.packages):
             watch.record_earlier_read(name, Caller.LIBRARY)
 
-        # Every file in the project is taken for the user's data. That would be wrong if the project
-        # is the home directory, which also holds what libraries have downloaded.
+        # `FileRules` treats each file in the project as the user's data. If the project is the home
+        # directory, that would include what libraries have downloaded, so pass no project instead.
         is_project_the_home = checker.project in user_home_prefixes()
         project = "" if is_project_the_home else checker.project
         self._rules = FileRules(watch, strings, project, files_in_key)
-        self._files = self._rules.files
+        self._files = self._rules.files  # shared with the rules, which fill it in later
         self._path_of = self._rules.changes.path_of
         self._file_states: dict[str, bytes] = {}  # by absolute name
         self.hidden_inputs: list[HiddenInput] = []
@@ -118,24 +118,28 @@ class Recording:
             SerializationError: An input changed during the run, or cannot be checked.
         """
         try:
-            # Find the files, including those that only a settings file or a database view names.
-            self._rules.apply(result)
-            self._add_files_named_in_files()
-            if "duckdb" in self._strings.libraries:
-                names_in_views = list(databases.names_in_views(self._database_names()))
-                self._rules.add_indirectly_named(names_in_views)
-            self._rules.add_existence_checks()
+            self._find_input_files(result)
             self._record_globals_named_in_files()
-
             if self._files:
                 self._read_file_states()
-
-            # Note the inputs whose changes cannot be detected, such as a huge folder.
-            self.hidden_inputs += [*self._find_hidden_inputs(), *self._find_unnamed_reads()]
-            self.hidden_inputs += [*self._find_network_paths(), *self._find_native_tests()]
+            self._record_hidden_inputs()
             return self._inputs_by_item(result, items)
         except (OSError, ValueError) as error:  # The working directory may have been deleted.
             raise SerializationError(f"its files cannot be checked ({error})") from error
+
+    def _find_input_files(self, result: Any) -> None:
+        """Fill in ``self._files``, even with files that only another file or a view names."""
+        self._rules.apply(result)
+        self._add_files_named_in_files()
+        if "duckdb" in self._strings.libraries:
+            names_in_views = list(databases.names_in_views(self._database_names()))
+            self._rules.add_indirectly_named(names_in_views)
+        self._rules.add_existence_checks()
+
+    def _record_hidden_inputs(self) -> None:
+        """Note the inputs whose changes cannot be detected, such as a huge folder."""
+        self.hidden_inputs += [*self._find_hidden_inputs(), *self._find_unnamed_reads()]
+        self.hidden_inputs += [*self._find_network_paths(), *self._find_native_existence_tests()]
 
     def states(self) -> InputStates:
         """Return a hash of each input file and environment variable, after `collect_inputs`.
@@ -152,9 +156,11 @@ class Recording:
             file_id = InputId(file.kind, path, file.pattern)
             state = self._file_states.get(self._watch.absolute(file.name), ABSENT)
 
-            # ``read`` also has the files behind values that an earlier call has loaded.
-            was_opened = path in self._watch.read and path not in self._watch.read_by_loaders
-            if was_opened and file.kind is Kind.FILE:
+            # ``watch.read`` also lists the files that a `functools.cache` helper read in an earlier
+            # call. This run has only reused the helper's value, and has not opened them.
+            was_read_earlier = path in self._watch.read_by_loaders
+            was_opened_by_this_run = path in self._watch.read and not was_read_earlier
+            if was_opened_by_this_run and file.kind is Kind.FILE:
                 seen[file_id] = state
             else:
                 guessed[file_id] = state
@@ -177,7 +183,8 @@ class Recording:
             SerializationError: A file changed during the run, so the result may be outdated.
         """
         # If a file's time is in the future, we cannot tell whether it changed during the run.
-        # `has_unknown_age` can detect that only before the file is hashed, so ask it first.
+        # `has_unknown_age` accepts such a file if its hash is already known, so it must be asked
+        # before we hash the file. The error comes after the hashing, so that a retry can succeed.
         from_the_future = [
             file.name
             for path, file in self._files.items()
@@ -191,7 +198,7 @@ class Recording:
                 "while the function was running; call the function again, or correct the clock"
             )
 
-        # This check must come last. In the other order:
+        # This check must come after the hashing. Otherwise, this could happen:
         # 1. The check finds the file unchanged.
         # 2. Somebody edits the file.
         # 3. We hash the new contents, and store the old result with that hash.
@@ -205,10 +212,12 @@ class Recording:
         to_hash = [absolute(file.name) for file in self._files.values() if file.kind in HASHED]
         states = files.read_states(to_hash)
 
-        # A huge file is checked only by its size and times, so each later write must change those.
+        # A huge file is not hashed, but checked by its stamp (inode, size and times). Make sure
+        # that any later write changes the stamp, even a write through a memory map.
         stamped = [absolute(file.name) for file in self._files.values() if file.kind is Kind.STAMP]
         file_hashes.make_mapped_writes_visible({name: system.stat(name) for name in stamped})
 
+        # Read the remaining states one by one: stamps, the names in folders, and mere existence.
         for file in self._files.values():
             if file.kind not in HASHED:
                 states[absolute(file.name)] = self._read_state(file)
@@ -405,7 +414,7 @@ class Recording:
         if not links:
             return links
 
-        # Keep only the links that point at an input, or at a directory above one.
+        # Keep only the links whose target is an input, or a directory above one.
         input_names = [file.name for file in self._files.values()]
         input_names += [listing.directory for listing in self._rules.listings]
         inputs_and_parents = set[str]()
@@ -444,8 +453,8 @@ class Recording:
                 continue  # `_secret_inputs` handles it.
 
             # If the run has set the variable, as `load_dotenv` does, a hit accepts either value.
-            original = self._watch.original_values.get(name, value)
-            states = [environment.value_digest(value), environment.value_digest(original)]
+            value_before_run = self._watch.original_values.get(name, value)
+            states = [environment.value_digest(value), environment.value_digest(value_before_run)]
             yield _make_input(Kind.VARIABLE, name, states)
 
         if self._watch.has_iterated_environment:  # Then any variable may have been read.
@@ -466,13 +475,14 @@ class Recording:
 
     def _inputs_for_secrets_in(self, file_name: str) -> Iterator[Input]:
         """Yield an input for each secret in a file such as ``.env``, to notice if it changes."""
-        # Of the places where a colleague might look for the file, take the one that must have it.
+        # The file's path is stored in a form that works in another checkout. There may be several
+        # candidates, such as relative to the project or to the home. Take the first required one.
         locations = self._relocator.locations_of(file_name)
         file_location = next(location for location in locations if location.is_required)
 
         secrets = secret_hashes.secrets_in_file(self._watch.absolute(file_name))
         for secret_name, value in sorted(secrets.items()):
-            # An `Input` has only one name, which is the file's. So ``version`` names the secret.
+            # The field ``name`` is needed for the file, so the secret's name goes into ``version``.
             yield replace(
                 secret_input(secret_name, value),
                 kind=Kind.SECRET_IN_FILE,
@@ -503,15 +513,20 @@ class Recording:
         if self._relocator.uses_home and _contains_name_of_home(result):
             return True
 
-        has_read_home_variable = HOME_VARIABLE in self._variables
-        if not (has_read_home_variable or self._relocator.holds_home_itself):
-            return False  # The function has never had the home's path.
+        # The function can get the home's path from $HOME, or from an argument or a global.
+        knows_home_path = HOME_VARIABLE in self._variables or self._relocator.holds_home_itself
+        if not knows_home_path:
+            return False
 
-        # The function has had that path. If it uses no file below it, it must need the path itself.
+        # Unless the function needed that path to find a file, the path itself may be in the result.
+        return not self._uses_file_in_home()
+
+    def _uses_file_in_home(self) -> bool:
+        """Return whether the run may have built the path of one of its files from the home's."""
         used_paths = [file.name for file in self._files.values()]
         used_paths += [listing.directory for listing in self._rules.listings]
         used_paths += self._files_in_key
-        return not any(self._relocator.may_start_from_home(path) for path in used_paths)
+        return any(self._relocator.may_start_from_home(path) for path in used_paths)
 
     def _settings_input(self) -> Input:
         """Return one input for the variables that the code may take from a copy of `os.environ`.
@@ -536,18 +551,20 @@ class Recording:
         Libraries read dozens of variables that differ in each shell, and change no result. Those
         matter only if the user's code mentions them.
         """
+        # 1. The variables that matter in any case, such as those that the user's code has read.
         reads = dict(self._watch.variables)
         values = {
             name: read.value for name, read in reads.items() if self._always_matters(name, read)
         }
 
-        # The search for mentioned variables is slow, so skip it if it cannot add anything.
-        has_omitted_reads = len(values) < len(reads)
-        if self._code_uses_environment() or has_omitted_reads:
+        # 2. The variables whose names are in the code or arguments. That search is slow, so do it
+        #    only if the code uses `os.environ` or the like, or if step 1 has skipped a variable.
+        has_skipped_reads = len(values) < len(reads)
+        if self._code_uses_environment() or has_skipped_reads:
             values |= self._find_mentioned_variables(reads)
 
-        is_excluded = self._watch.exclusions.excludes_variable
-        return {name: value for name, value in values.items() if not is_excluded(name)}
+        is_untracked = self._watch.exclusions.excludes_variable
+        return {name: value for name, value in values.items() if not is_untracked(name)}
 
     def _always_matters(self, name: str, read: VariableRead) -> bool:
         """Return whether a read makes a variable an input even if the code never mentions it."""
@@ -617,10 +634,13 @@ class Recording:
         if self._has_possible_source():  # It may be reading a known file, a URL or a buffer.
             return
 
-        # ``reader`` is a name such as "imread", and ``libraries`` has names such as "cv2.imread".
-        for reader in filter(_FILE_READER.fullmatch, _attributes_always_used_by(code)):
+        dotted_names_in_code = self._strings.libraries  # such as "cv2.imread"
+        for reader in _attributes_always_used_by(code):  # such as "imread"
+            if not _FILE_READER.fullmatch(reader):
+                continue
+
             is_from_native_library = any(
-                f"{library}.{reader}" in self._strings.libraries for library in native_libraries
+                f"{library}.{reader}" in dotted_names_in_code for library in native_libraries
             )
             if is_from_native_library:
                 yield HiddenInput(
@@ -649,7 +669,7 @@ class Recording:
                     name=f"network:{parameter}",
                 )
 
-    def _find_native_tests(self) -> Iterator[HiddenInput]:
+    def _find_native_existence_tests(self) -> Iterator[HiddenInput]:
         """Yield a hidden input for each test for files that bypasses our wrappers.
 
         On Windows, ``from os.path import exists`` gives a native function, which raises no event.
@@ -710,8 +730,9 @@ class Recording:
     def _add_files_named_in(self, path: str, name: str) -> None:
         """Make the result depend on the files that a text file names.
 
-        ``path`` is the text file's absolute path, and ``name`` is how the function has spelled
-        that.
+        Args:
+            path: The text file's absolute path.
+            name: The same path as the function has spelled it, which may be relative.
         """
         is_read_natively = path not in self._watch.read
         names = find_paths_named_in(
@@ -723,7 +744,8 @@ class Recording:
         if len(names) > files.MAX_FILES:
             self._watch.is_incomplete = True
 
-        # A list of a folder's files may include itself, and opening it is no choice among those.
+        # Drop the text file's own name, as when ``index.txt`` lists all files in its folder. Since
+        # the function has opened it, it would seem to have picked that one and to need no others.
         names = [other for other in names if self._path_of(other) != path]
 
         # If native code has read the text file, assume that it has followed all the names in it.

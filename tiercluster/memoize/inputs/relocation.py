@@ -67,8 +67,9 @@ class Relocator:
         Our ``/home/ann/shop/a.csv``, for example, may be their ``/home/bob/shop/a.csv``. The file
         must exist at a location that ``is_required``, and may be missing at the others.
         """
-        # For example, "a.csv" relative to the project, or else "shop/a.csv" relative to the home.
-        usual_location = self._relative_to_root(path)
+        # This is "a.csv" relative to the project if ``shop`` is the project, and otherwise
+        # "shop/a.csv" relative to the home. A path outside both stays absolute.
+        rooted = self._relative_to_root(path)
 
         # 1. A path that the code spells out is the same for everyone. A path that is built at run
         #    time, as from ``__file__``, may start somewhere else for a colleague.
@@ -76,15 +77,15 @@ class Relocator:
         if is_hard_coded:
             yield Location(Root.NONE, path)
         else:
-            yield from self._locations_of_built_path(path, usual_location)
+            yield from self._locations_of_built_path(path, rooted)
 
         # 2. Code that calls ``Path.home()`` or the like may also look in the colleague's home.
-        yield from self._location_in_home(path, usual_location, is_hard_coded=is_hard_coded)
+        yield from self._location_in_home(path, rooted, is_hard_coded=is_hard_coded)
 
         # 3. A path outside the project may have been built from it, as in ``PROJECT / "../data"``.
-        is_outside_project = bool(self._project) and usual_location.root is not Root.PROJECT
+        is_outside_project = bool(self._project) and rooted.root is not Root.PROJECT
         if is_outside_project and self._may_start_from_project(is_hard_coded=is_hard_coded):
-            yield self._location_beside_project(path, usual_location, is_hard_coded=is_hard_coded)
+            yield self._location_beside_project(path, rooted, is_hard_coded=is_hard_coded)
 
     def may_start_from_home(self, name: str) -> bool:
         """Return whether the call may have built a file's path from the user's home directory."""
@@ -142,20 +143,20 @@ class Relocator:
         return [Location(Root.NONE, relative_path), rooted._replace(is_required=False)]
 
     def _location_in_home(
-        self, path: str, usual_location: Location, *, is_hard_coded: bool
+        self, path: str, rooted: Location, *, is_hard_coded: bool
     ) -> Iterator[Location]:
         """Yield a path relative to the home directory, if the code may have built it from there."""
         path_in_home = self._relative_to_home(path)
         if path_in_home is None or not self.uses_home:
             return
 
-        if usual_location.root is Root.PROJECT:  # The project is its more likely starting point.
+        if rooted.root is Root.PROJECT:  # The project is its more likely starting point.
             yield Location(Root.HOME, path_in_home, is_required=False)
         elif is_hard_coded:
             yield Location(Root.HOME, path_in_home)
 
     def _location_beside_project(
-        self, path: str, usual_location: Location, *, is_hard_coded: bool
+        self, path: str, rooted: Location, *, is_hard_coded: bool
     ) -> Location:
         """Express a path outside the project relative to the project, as in ``../data.csv``.
 
@@ -164,21 +165,20 @@ class Relocator:
 
         Args:
             path: The absolute path.
-            usual_location: The same path, relative to the home directory if it is inside.
+            rooted: The same path, relative to the home directory if it is inside.
             is_hard_coded: Whether the code spells out the absolute path.
         """
         relative_path = os_path.relpath(path, self._project)
 
-        # For ``../../shared/data.csv``, see whether the code contains the name "shared".
-        segments = [segment for segment in relative_path.split("/") if segment != pardir]
-        first_segment = segments[0] if segments else ""
-        is_spelled_in_code = first_segment in self._all_segments
+        # Code that builds ``../../shared/data.csv`` from the project must have the string "shared".
+        names_on_way_down = [segment for segment in relative_path.split("/") if segment != pardir]
+        first_name = names_on_way_down[0] if names_on_way_down else ""
+        is_first_name_in_code = first_name in self._all_segments
 
-        # If so, the code has built the path from the project's directory, unless the path is
-        # hard-coded or starts from the home. A colleague's run would do the same, so a hit requires
-        # the file there.
-        is_built_from_home = usual_location.root is Root.HOME and self.uses_home
-        is_required = is_spelled_in_code and not is_hard_coded and not is_built_from_home
+        # Require a colleague to have the file there only if our path has no other explanation.
+        is_built_from_home = rooted.root is Root.HOME and self.uses_home
+        has_other_explanation = is_hard_coded or is_built_from_home
+        is_required = is_first_name_in_code and not has_other_explanation
         return Location(Root.PROJECT, relative_path, is_required)
 
     def _relative_to_root(self, path: str) -> Location:
@@ -223,8 +223,8 @@ class Relocator:
         For example, ``f"/data/sales/{year}.csv"`` gives ``/data/sales/``. A colleague who has the
         same cache key has the same strings, and so reads the same paths.
         """
-        # A `Path` in the project or the home directory is hashed relative to those, so it may
-        # differ.
+        # Leave out each `Path` object below the project or the home. The key has only its relative
+        # part, so a colleague with the same key has a different absolute path.
         portable_paths = self._paths_in_project | self._paths_in_home
         texts = {*self._strings.all_strings, *self._strings.paths} - portable_paths
 

@@ -98,8 +98,8 @@ class SeedDetector:
             chunk = replay.randbytes(CHUNK_BYTES)
             overlap = previous_chunk[-SAMPLE_BYTES:]  # The bytes may span two chunks.
             if next_bytes in overlap + chunk:
-                # Begin the next replay near here. Stay one chunk behind, since another thread may
-                # still ask about an earlier state.
+                # Move the known unseeded state forward, so that the next replay is short. Keep it a
+                # chunk behind, since another thread may still ask about a slightly older state.
                 self._unseeded_state = state_before_previous_chunk
                 return True
             state_before_previous_chunk = state_before_chunk
@@ -122,7 +122,7 @@ def _is_new_and_unseeded(state: State) -> bool:
 
 
 def _has_repeating_key(words: Sequence[int]) -> bool:
-    """Return whether a fresh state of the Mersenne Twister was made from a short seed.
+    """Return whether a fresh state of the Mersenne Twister was made from a seed such as 42.
 
     To seed the generator, Python repeats the seed until it has 624 words (the *key*), and mixes
     those into the state in two passes. This function undoes both passes to recover the key. A
@@ -140,11 +140,12 @@ def _has_repeating_key(words: Sequence[int]) -> bool:
     # Undo the first pass, which adds a word of the key to each word of a constant state.
     constant_words = _words_before_key()
     distinct_key_words = set()
-    for index in indexes[1:]:
+    for index in indexes[1:]:  # Each step needs the word before it, which the first one lacks.
         mixed_in = _scramble(after_first_pass[index - 1], _FIRST_PASS_FACTOR)
         without_key = constant_words[index] ^ mixed_in
         distinct_key_words.add((after_first_pass[index] - without_key) & _WORD)
 
+    # A seed gives a handful of distinct words, and the operating system gives about 620.
     return len(distinct_key_words) < WORDS // 2
 
 

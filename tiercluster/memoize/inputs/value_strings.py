@@ -162,7 +162,7 @@ def _members_of(value: Any) -> Iterable[Any]:
     if cls is partial:
         return value.args, value.keywords
     if cls is Template:
-        # Its consumer may join the parts as an f-string would, or treat each value on its own.
+        # Code that gets ``t"{city}.csv"`` may use the whole text "paris.csv", or only "paris".
         return _render(value), *value.values
 
     has_attributes = has_instance_dict(cls) or "__slots__" in vars(cls)
@@ -170,6 +170,8 @@ def _members_of(value: Any) -> Iterable[Any]:
         return attributes(value).values()
     if _is_custom_collection(value):
         return _entries_of_custom_collection(value)
+
+    # Of any other object, take only the paths: a database's files, or an attribute like ``root``.
     return databases.files_behind(value) or _data_locations_of(value)
 
 
@@ -179,7 +181,10 @@ def _render(template: Template) -> str:
 
 
 def _render_field(field: Interpolation[Any]) -> str:
-    """Return the text of a t-string's field, or ``{}`` if only the user's code could tell it."""
+    """Format one field of a t-string, such as ``{year:04}``, as an f-string would.
+
+    Return the placeholder "{}" if that could run the user's code, such as a ``__format__`` method.
+    """
     value = field.value
     if type(value) is Template:
         return _render(value)
@@ -189,7 +194,9 @@ def _render_field(field: Interpolation[Any]) -> str:
     if type(value) not in _FORMATTED_TYPES:
         return "{}"
 
-    with suppress(ValueError, OverflowError):  # a consumer may define formats such as ``{name:id}``
+    # A t-string may have a format that only its library understands, as in ``{table:id}``. In that
+    # case, fall back to the unformatted text.
+    with suppress(ValueError, OverflowError):
         return format(convert(value, field.conversion), field.format_spec)
     return text_of(value) or "{}"
 
@@ -272,34 +279,40 @@ class PossibleNames(NamedTuple):
 def possible_file_names_in(value: Any, select: _Selection) -> PossibleNames:
     """Search all of a container, record, array or table for the strings that may name files.
 
-    Wherever there are many strings, only those that ``select`` returns are examined.
+    The search goes one level of nesting at a time, and treats each container as a set of columns.
+
+    Args:
+        value: What to search.
+        select: A quick filter, which drops the unlikely strings wherever there are many.
     """
     # Hot path: a table has millions of cells, so whole lists of items are handled at once.
     groups = [_file_names_among([value], select)]
     item_count = 0
-    opened: dict[int, Any] = {}  # by id; keeping the objects alive stops their ids being reused
-    containers = _containers_among([value])
-    while containers:
-        unopened = {id(each): each for each in containers if id(each) not in opened}
-        opened |= unopened
+    visited: dict[int, Any] = {}  # by id; keeping the objects alive stops their ids being reused
+    next_level = _containers_among([value])
+    while next_level:
+        this_level = {id(each): each for each in next_level if id(each) not in visited}
+        visited |= this_level
+        next_level = []
 
-        containers = []
-        items_of_short_columns: list[Any] = []
-        for column in chain.from_iterable(map(_columns_of, unopened.values())):
+        # Each long column gives a group of its own. The short ones are pooled into a single group.
+        pooled_items: list[Any] = []
+        for column in chain.from_iterable(map(_columns_of, this_level.values())):
             item_count += len(column)
             if len(column) <= MAX_SHORT_COLUMN:
-                items_of_short_columns += _as_list(column)
+                pooled_items += _as_list(column)
                 continue
 
-            names = set[str]()
+            # Convert a long column to Python objects one slice at a time, to limit the memory used.
+            names_in_column = set[str]()
             for start in range(0, len(column), SLICE_ROWS):
                 cells = _as_list(column[start : start + SLICE_ROWS])
-                names.update(filterfalse(is_fragment, _file_names_among(cells, select)))
-                containers += _containers_among(cells)
-            groups.append(names)
+                names_in_column.update(filterfalse(is_fragment, _file_names_among(cells, select)))
+                next_level += _containers_among(cells)
+            groups.append(names_in_column)
 
-        groups.append(_file_names_among(items_of_short_columns, select))
-        containers += _containers_among(items_of_short_columns)
+        groups.append(_file_names_among(pooled_items, select))
+        next_level += _containers_among(pooled_items)
     return PossibleNames([names for names in groups if names], item_count)
 
 
@@ -355,14 +368,14 @@ def _columns_of(container: Any) -> Iterable[Sequence[Any]]:
 
 
 def _as_list(column: Any) -> Any:
-    """Return a column's items as a list or tuple. Repeated strings may be left out."""
+    """Convert a column of NumPy, pandas, Polars or Arrow to a list. Duplicates may be dropped."""
     if type(column) in (list, tuple):
         return column
 
     is_arrow = hasattr(column, "to_pylist")
     type_name = str(column.type if is_arrow else column.dtype)
     if _TEXT_TYPE().fullmatch(type_name) and hasattr(column, "unique"):
-        column = column.unique()  # This is much quicker than creating each string.
+        column = column.unique()  # This saves creating a Python string for each duplicate.
 
     if is_arrow:
         return column.to_pylist()

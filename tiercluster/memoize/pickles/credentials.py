@@ -200,11 +200,11 @@ def _find_entries(objects: Sequence[Any], keys: Collection[Any]) -> Iterator[tup
     for item in objects:
         cls = type(item)
         if cls is tuple or cls is list:
-            # An HTTP header may be a triple, with two spellings of its name before the value.
+            # Besides ``(name, value)``, an HTTP header may be ``(name, lowercase_name, value)``.
             is_pair_or_header = 2 <= len(item) <= 3 and type(item[0]) in (str, bytes)
             if is_pair_or_header and item[0] in keys:
                 yield item[0], item[-1]  # the name and the value
-        elif cls is not str and issubclass(cls, dict):
+        elif cls is not str and issubclass(cls, dict):  # The first test only saves time.
             # Call the methods of `dict` itself, since a subclass may override them.
             for key in dict.keys(item) & keys:
                 yield key, dict.get(item, key)

@@ -122,9 +122,10 @@ def dump(value: Any, *, check_for_losses: bool) -> Dump:
     pickler = _LossCheckingPickler(file, buffers) if check_for_losses else _Pickler(file, buffers)
     file.watch(pickler)  # stops the pickler before memory runs out
 
-    # Append a second pickle after the value. It lists the attributes that classes with their own
-    # pickling methods must restore, so that `load` can check them.
     pickler.dump(value)
+
+    # Append a second pickle to the same stream. It lists the attributes that classes with their own
+    # pickling methods must restore, so that `load` can check them.
     pickler.dump(pickler.expected_attributes.copy())
 
     pickled_objects = pickler.pickled_objects()
@@ -138,7 +139,7 @@ def dump(value: Any, *, check_for_losses: bool) -> Dump:
         objects=pickled_objects,
     )
 
-    # Some objects have left attributes out, but may rebuild them when they are loaded.
+    # If a ``__getstate__`` has dropped an attribute, test whether loading the pickle rebuilds it.
     if pickler.possible_losses:
         _verify_by_loading(pickler, file, result.arrays)
     return result
@@ -153,8 +154,8 @@ def _texts_among(objects: Sequence[Any], may_have_paths: bool) -> list[str | byt
 
 def _verify_by_loading(pickler: _Pickler, file: PickleFile, arrays: Sequence[Buffer]) -> None:
     """Load a test copy, and raise `WouldBeLost` if it lacks attributes that the pickle left out."""
-    # We need to find each doubtful object inside the copy. So append a third pickle that lists
-    # those objects. Pickle keeps identities, so loading that list gives us their copies.
+    # The objects to check may lie deep inside the value. To get hold of their copies, append a list
+    # of them as a third pickle. It refers to the objects in the first, so it loads as their copies.
     possible_losses = pickler.possible_losses
     pickler.dump([loss.item for loss in possible_losses])
     stream = file.getvalue()
@@ -291,7 +292,8 @@ class _LossCheckingPickler(_Pickler):
         super()._inspect_class(cls)
         self._sentinels.add_class(cls)
 
-        # A class such as ``units.Quantity`` is created by a global object, and stored by that path.
+        # A global object may have created the class, as pint's ``units = UnitRegistry()`` creates
+        # ``units.Quantity``. Such a class is stored by that dotted name.
         generated_name = self._sentinels.find_generated_class(cls)
         if generated_name is not None:
             self._generated_classes[cls] = generated_name
@@ -323,7 +325,8 @@ class _LossCheckingPickler(_Pickler):
         if cls in self._plain_classes:  # pickle keeps all of their attributes
             return _USE_DEFAULT
 
-        # A copy of any other bare ``object()`` equals nothing, so `check_result` may refuse it.
+        # A bare ``object()`` that is not a global cannot be stored by name, and a copy would not
+        # equal it. Note it for `check_result`, which refuses it if it is in the user's data.
         if cls is object:
             self._anonymous_object_ids.add(id(item))
 
@@ -347,10 +350,11 @@ class _LossCheckingPickler(_Pickler):
         if our_reduction is not NotImplemented:  # we know a more faithful way than the library's
             return our_reduction
 
-        # Do not check a data frame inside a library's object, such as a fitted model. That library
-        # is responsible for restoring it.
+        # Do not check a data frame inside a library's object, such as a fitted model. The model's
+        # ``__setstate__`` is responsible for restoring it.
         cls: type = type(item)
-        if id(item) in self._restored_by_library and library_shapes.library_name(cls):
+        is_inside_library_object = id(item) in self._restored_by_library
+        if is_inside_library_object and library_shapes.library_name(cls):
             return _USE_DEFAULT
 
         library_shapes.check_no_known_loss(item)
@@ -380,6 +384,7 @@ class _LossCheckingPickler(_Pickler):
         if not self._anonymous_object_ids:
             return
 
+        # The user's data is the result itself, and the attributes of the user's own objects.
         user_classes = {cls for cls in self._seen_classes if is_user_code(cls)}
         user_states = [attributes(item) for item in objects if type(item) in user_classes]
         user_containers = [[value], *user_states]
@@ -418,7 +423,7 @@ class _LossCheckingPickler(_Pickler):
         """
         cls = type(item)
         omitted = _omitted_attributes(attributes(item), reduction)
-        self._find_user_attributes_left_out(item, reduction, omitted)
+        self._record_dropped_user_attributes(item, reduction, omitted)
         self._exempt_library_state(cls, reduction)
 
         if omitted:  # the class's own constructor may be needed to rebuild those attributes
@@ -434,7 +439,7 @@ class _LossCheckingPickler(_Pickler):
         self.expected_attributes.append((item, included))  # checked whenever it is loaded
         self._record_possible_loss(item, attrs, omitted)  # checked once, before it is stored
 
-    def _find_user_attributes_left_out(
+    def _record_dropped_user_attributes(
         self, item: Any, reduction: _Reduction, omitted: Sequence[str]
     ) -> None:
         """Find the attributes that the user has added to a library's object, and that get dropped.
@@ -450,9 +455,8 @@ class _LossCheckingPickler(_Pickler):
         attrs = attributes(item)
         state = _state_dict_of(reduction)
 
-        # ``omitted`` was found by searching the tuple for each attribute's value. But a value such
-        # as 1 or None may be there by coincidence. For those, look for the attribute's name
-        # instead.
+        # ``omitted`` can miss scalars: after ``model.version = 1``, any other 1 in the tuple makes
+        # that attribute look saved. So a scalar counts as saved only if the state has its name.
         scalars_not_in_state = [
             name for name in attrs if type(attrs[name]) in SCALAR_TYPES and name not in state
         ]
@@ -540,10 +544,11 @@ def _standard_base_that_pickles(cls: type) -> Any | None:
     if defining_class is None or not is_stdlib_class(defining_class):
         return None
 
-    # Use the class that defines ``__reduce__`` or the nearest built-in base, whichever is more
-    # specific. For example, ValueError inherits that method from BaseException.
-    built_in = native_base(cls)
-    base = defining_class if issubclass(defining_class, built_in) else built_in
+    # Of the defining class and the nearest built-in base, take the more specific one. A subclass of
+    # ValueError gets ``__reduce__`` from BaseException, but must be constructed as a ValueError.
+    built_in_base = native_base(cls)
+    is_defining_class_more_specific = issubclass(defining_class, built_in_base)
+    base = defining_class if is_defining_class_more_specific else built_in_base
     return base if is_stdlib_class(base) else None
 
 
@@ -551,7 +556,8 @@ def _standard_base_that_pickles(cls: type) -> Any | None:
 def _converts_its_contents(cls: type) -> bool:
     """Return whether unpickling would convert the contents of a built-in's subclass again.
 
-    Examples are a user's `str` that adds a prefix, and a `dict` that converts its values.
+    Take a `str` subclass whose ``__new__`` adds the prefix "id-". Pickle would pass "id-7" to that
+    method, and get "id-id-7". The same goes for a `dict` whose ``__setitem__`` converts values.
     """
     built_in = native_base(cls)
     if built_in not in _BUILT_INS or not is_user_code(cls):
@@ -582,7 +588,8 @@ def _reduce_as_built_in(item: Any) -> _Reduction:
     padded_reduction: Any = (*item.__reduce_ex__(PROTOCOL), None, None, None)
     _constructor, arguments, _state, list_items, dict_items = padded_reduction[:5]
 
-    starts_with_class = arguments[:1] == (cls,)  # as it does for `copyreg.__newobj__`
+    # The usual constructor, `copyreg.__newobj__`, takes the class first. Keep only the rest.
+    starts_with_class = arguments[:1] == (cls,)
     if starts_with_class:
         arguments = arguments[1:]
 
@@ -740,7 +747,8 @@ def _is_user_attribute_name(cls: type, name: str) -> bool:
     user_classes = [base for base in cls.__mro__ if is_user_code(base)]
     library_classes = [base for base in cls.__mro__ if base not in user_classes]
 
-    # A name that the class itself defines, as for a property, belongs to that definition.
+    # A name that the class defines, such as a cached property, was not added to the object. The
+    # exception is a name in the user's own ``__slots__``, which only reserves room for a value.
     user_slots = {slot for base in user_classes for slot in vars(base).get("__slots__", ())}
     if name in definitions(cls) and name not in user_slots:
         return False

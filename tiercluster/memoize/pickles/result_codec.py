@@ -157,7 +157,7 @@ class ResultCodec(ValueCodec):
         """Encode a result as CBOR if that can hold it, and otherwise as a pickle."""
         can_pickle = self._secret is not None  # a pickle must be signed
 
-        # Note which classes the encoder meets, for the check at the end.
+        # Record the classes in the value, to find out below whether their modules need importing.
         new_modules = _ModulesImportedByCall()
         new_modules.start_recording_classes()
         try:
@@ -169,8 +169,8 @@ class ResultCodec(ValueCodec):
                 raise  # a pickle would have the same problem, so do not suggest one
             raise _error_suggesting_pickle(error) from error
 
-        # Prefer a pickle if the result's class is from a library that the function imported in its
-        # body. A hit in a new process must import that library, which only unpickling does.
+        # Suppose that the function imports a library in its body, and returns one of its objects. A
+        # hit in a new process skips that import. Unpickling makes up for it, but CBOR does not.
         if can_pickle and new_modules.define_an_encoded_class():
             with suppress(SerializationError):
                 return self._draft_pickle(value, encoded_key)
