@@ -200,10 +200,9 @@ class Collector:
             The live values of the sample, with their manifests.
         """
         likely_garbage = list(self._likely_garbage())
-        other_values = (
-            value for value in chain(likely_garbage, self._newest_uploads()) if value not in sample
-        )
-        yield from self._mark_garbage_in_batches(other_values)
+        suspects = chain(likely_garbage, self._newest_uploads())
+        suspects_outside_sample = (value for value in suspects if value not in sample)
+        yield from self._mark_garbage_in_batches(suspects_outside_sample)
         live_values = yield from self._mark_garbage(sample)
 
         # These values have been checked now, so take them off the queue of deleted keys.
@@ -227,7 +226,8 @@ class Collector:
 
         has_little_garbage = self._garbage_fraction <= 1 / CLEAN_SAMPLE_DIVISOR
         if has_little_garbage:
-            # The more values there are, the more changes it takes to make much of them garbage.
+            # The sample stays valid until enough parts have changed to have turned a large share of
+            # the unsampled values into garbage. The more values there are, the longer that takes.
             unsampled_count = len(table.values) - VALUES_PER_ROUND
             allowed_changes = min(unsampled_count // CLEAN_SAMPLE_DIVISOR, MAX_CLEAN_CHANGES)
             self._sample_valid_until_change = table.change_count + allowed_changes
@@ -307,7 +307,9 @@ class Collector:
         the writer has stored the value's manifest (the list of its files) under the key.
         """
         table = self.table
-        # A lease is either recorded on this node, or is an entry in the cache. Look those up.
+
+        # A lease is either recorded on this node, or is an entry in the cache. For the uploads
+        # that have no lease here, look up that entry. If it is absent, the lease has ended.
         uploads_by_lease_key = {
             lease_key(value.id, value.key): value
             for value in values

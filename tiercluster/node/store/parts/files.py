@@ -210,25 +210,28 @@ class PartFiles:
         """
         if command.creates:
             self.unlink(now)  # delete the files of removed parts, whose space the new file may need
-        # If the transfer fails, this record of its circumstances decides how the disk recovers.
+
+        # Take a snapshot of the disk's health, by which a later failure of this transfer is judged.
+        # The space of a new file was reserved beforehand, so it should have had room.
         operation = self.recovery.operation(
             COLD, is_write=command.is_write, had_room=command.creates
         )
-
-        def finish(outcome: ColdResult, now: float) -> None:
-            del self.running_transfers[request_id]  # the id that the queue returns below
-            done(self._end_transfer(held_part, command, outcome, operation, now), now)
-
         if command.is_write:
             held_part.begin_write()
 
-        # With a ticket, the bytes go over a direct connection (channel), which may take longer.
-        patience_s = MAX_DISK_SILENCE_S
-        if command.ticket:
+        uses_channel = bool(command.ticket)  # a direct connection, on which a transfer can be slow
+        if uses_channel:
             self._has_channels = True
-            patience_s = SLOW_COMMAND_TIMEOUT_S
+        patience_s = SLOW_COMMAND_TIMEOUT_S if uses_channel else MAX_DISK_SILENCE_S
+
+        def finish(outcome: ColdResult, now: float) -> None:
+            del self.running_transfers[request_id]
+            result = self._end_transfer(held_part, command, outcome, operation, now)
+            done(result, now)
 
         request_id = self.cold_queue.transfer(command, finish, now, patience_s)
+
+        # Remember who asked for the transfer, so that it can be aborted if they lose that right.
         needed_right = Right.WRITE if command.is_write else Right.READ
         self.running_transfers[request_id] = RunningTransfer(sender, needed_right, held_part.part)
 
@@ -271,10 +274,13 @@ class PartFiles:
         self.recovery.succeeded(COLD, is_write, now)
         self.store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
 
-        # A writer may announce a larger part than it sends. The outcome then has the real size.
+        # A writer may announce a larger part than it sends. Only then does the outcome of a write
+        # have data: the description of the part, with its real size.
         end = command.end
-        if is_write and outcome.data:
-            end = read_part(bytes(outcome.data)).size_bytes
+        is_shorter_than_announced = is_write and outcome.data
+        if is_shorter_than_announced:
+            actual_part = read_part(bytes(outcome.data))
+            end = actual_part.size_bytes
             self._table.shorten(held_part, end)
 
         used_channel = bool(command.ticket)  # a direct connection to the disk process

@@ -134,8 +134,10 @@ class Inliner(Job):
             if not (held_part and held_part.is_stored and self.files.is_readable):
                 continue  # the client will download this value itself
 
-            # A few recently read values are kept in memory. `_replace_manifest` puts this one back.
-            cached_entry = self._cached_values.pop((held_part, answer.entries[index]), None)
+            # A few recently read values are cached in memory. A hit is taken out of that cache
+            # here, and `_replace_manifest` adds it again as the newest.
+            encoded_manifest = answer.entries[index]
+            cached_entry = self._cached_values.pop((held_part, encoded_manifest), None)
             if cached_entry:
                 self._replace_manifest(answer, index, held_part, cached_entry, now)
                 continue
@@ -164,8 +166,10 @@ class Inliner(Job):
         if manifest.header is None:  # the value is not compressed
             head = envelope_head(manifest.flags, metadata, part.size_bytes)
         else:
-            header = manifest.header.pack()
-            head = envelope_head(COMPRESSED, metadata, len(header) + part.size_bytes) + header
+            compression_header = manifest.header.pack()
+            payload_bytes = len(compression_header) + part.size_bytes
+            head = envelope_head(COMPRESSED, metadata, payload_bytes) + compression_header
+
         command = ColdMovePart(
             request_id=0,  # the queue assigns the real id
             part=part.pack(),

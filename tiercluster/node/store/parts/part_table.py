@@ -348,8 +348,9 @@ class SavedParts:
         self.held_parts[part] = held_part
         self.totals.add(value, disk_bytes_of(part))
 
-        # The eviction policy's two counters were not saved, so work out lower bounds for them.
-        # A priority is `clock` plus the value's own gain. A stamp is `written` before the value.
+        # The eviction policy's two counters were not saved, so work out lower bounds for them:
+        # - The value's priority was computed as `clock` plus the value's own gain.
+        # - Its stamp is the number of bytes that had been `written` before the value.
         self.clock = max(self.clock, priority - value.gain)
         self.written = max(self.written, stamp + value.size_bytes)
 

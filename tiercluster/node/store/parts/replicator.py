@@ -254,7 +254,8 @@ class Replicator:
     @property
     def missing(self) -> int:
         """The number of parts that may lack a copy, not counting those written just now."""
-        # The writer of a fresh part is probably still sending its other copies.
+        # The writer of a fresh part is probably still sending its other copies. A part is fresh if
+        # it was written a moment ago, and under the current map.
         fresh_since = max(self._ticked_at - NEW_PART_AGE_S, self.view.applied_at)
         latest_parts = islice(reversed(self.table.unverified), MAX_FOUND_PARTS)
         fresh_parts = [
@@ -300,9 +301,8 @@ class Replicator:
     def is_busy(self) -> bool:
         """Whether replication work is due right now. Pending retries wait for a regular tick."""
         has_work = (self.table.unverified or self._rechecks) and self.files.is_readable
-        return bool(
-            self._left_to_queue_count or (has_work and self._next_round_at <= self._ticked_at)
-        )
+        is_round_due = self._next_round_at <= self._ticked_at
+        return bool(self._left_to_queue_count or (has_work and is_round_due))
 
     # --- what sets it to work ---------------------------------------------------------------------
 
@@ -315,8 +315,8 @@ class Replicator:
     def _restart_verification(self) -> None:
         """Queue all parts to have their replicas checked again, after a change of the tier map."""
         # If the parts now belong on other disks, start over with the most valuable parts. Otherwise
-        # leave the unchecked parts at the front of the queue, so that frequent changes cannot
-        # starve them.
+        # leave the unchecked parts at the front of the queue. If every new map restarted the queue,
+        # frequent changes could keep the parts at its end from ever being checked.
         tier_map = self.view.map
         disks = [(member.id, member.tier(Tier.COLD).generation) for member in tier_map.members]
         holders_and_disks = holders_by_slot(tier_map), disks
@@ -332,7 +332,7 @@ class Replicator:
         self.keeps_last_copies = False
 
         # The parts are queued a batch at a time, beginning now.
-        self._next_round_at = 0.0
+        self._skip_pause_before_next_round()
         self._parts_to_queue = self.table.parts_by_priority()
         self._left_to_queue_count = len(self.table)
         self._check_progress = _CheckProgress(total_bytes=self.table.room_bytes)
@@ -377,6 +377,9 @@ class Replicator:
         is_round_due = now >= max(self._next_round_at, self._throttle.next_batch_at)
         if is_round_due and self._task.is_idle and not is_copying:
             self._start_round(now)
+
+    def _skip_pause_before_next_round(self) -> None:
+        self._next_round_at = 0.0
 
     def _start_round(self, now: float) -> None:
         """Choose a batch of parts, and start to ask other nodes whether they have them."""
@@ -553,6 +556,7 @@ class Replicator:
             if not questions:
                 return states
 
+            # Enter BUSY for each question first. The answers that arrive then replace it.
             states |= dict.fromkeys(questions, PartState.BUSY)
             states |= yield from self.find(questions, placement)
 
@@ -561,8 +565,7 @@ class Replicator:
     ) -> None:
         """Use the nodes' answers about a part to mark it as replicated, or to queue copies.
 
-        ``states`` has what each node has reported about the part. A part has a *retry state* if an
-        earlier copy of it has found no room.
+        ``states`` has what each node has reported about the part.
         """
         retry_state = self._retry_state_of(held_part)
         if retry_state.stage is _SearchStage.STRANDED:
@@ -570,9 +573,12 @@ class Replicator:
             self._set_retry_state(
                 held_part, _RetryState(_SearchStage.INSISTING, retry_state.full_nodes)
             )
-        # Nodes that were out of room may stay so. If the part stayed in the queue of unverified
-        # parts, a drain or repair would wait forever for that queue to become empty.
-        may_check_again = self._is_leaving or held_part not in self._retry_states
+
+        # Do not queue a part as unverified again if its receivers were full. They may stay full,
+        # and a drain or a repair would then wait forever for that queue to become empty. Only a
+        # leaving node keeps trying.
+        has_found_no_room = held_part in self._retry_states
+        may_check_again = self._is_leaving or not has_found_no_room
 
         self._record_copy_count(held_part, placement, states)
         is_stored_for_absent_node = slot_of_part(held_part.part) in self.copy_rules.extra_slots
@@ -595,10 +601,10 @@ class Replicator:
         ``was_refused`` says that a full node has refused a copy of the part.
         """
         if self._should_continue_at_once(held_part):
-            self._next_round_at = 0.0
+            self._skip_pause_before_next_round()
         self.table.unverified.pop(held_part, None)
 
-        # If a copy has found no room, keep the retry state, so that it is attempted again later.
+        # If the part still lacks a copy for want of room, keep its retry state for a later attempt.
         has_no_receiver = self._retry_state_of(held_part).stage is _SearchStage.STRANDED
         needs_another_attempt = was_refused or has_no_receiver
         if not needs_another_attempt:
@@ -637,8 +643,10 @@ class Replicator:
 
     def _likely_holders(self, part: Part, placement: PartPlacement) -> list[str]:
         """Return the other nodes that probably have the part, and count as its replicas."""
-        takers = placement.takers(part)[: len(placement.holders(part)) + MAX_STAND_INS]
-        return [node for node in takers if node != self.view.node and node in placement.durable]
+        # A writer that cannot reach a holder uses the next best node, so include a few of those.
+        best_first = placement.takers(part)
+        candidates = best_first[: len(placement.holders(part)) + MAX_STAND_INS]
+        return [node for node in candidates if node != self.view.node and node in placement.durable]
 
     def _has_too_few_copies(self, part: Part, placement: PartPlacement, states: States) -> bool:
         """Return whether the nodes' answers show fewer copies of the part than are needed."""
@@ -749,19 +757,28 @@ class Replicator:
 
         Returns False if the nodes are to be asked once more, and True if nothing is left to try.
         """
-        if not self._may_force_eviction(held_part):
-            # Ask all nodes again, and this time allow them to evict more.
+        # A valuable part is first offered only to nodes that can take it without evicting much.
+        # If all refuse, it is offered to each again, with permission to evict as for a write.
+        has_second_attempt = not self._may_force_eviction(held_part)
+        if has_second_attempt:
             self._set_retry_state(held_part, _RetryState(_SearchStage.INSISTING, full_nodes=()))
             return False
 
-        # Give up. The part will be lost, unless this node will restart with the same disk.
-        full_nodes = self._retry_state_of(held_part).full_nodes
-        stays_on_this_disk = stops_with_disk(self.view.me) and bool(full_nodes)
-        if not stays_on_this_disk:
-            self._set_retry_state(held_part, _RetryState(_SearchStage.STRANDED, full_nodes))
-        elif self.table.values[held_part.part.id].is_valuable:
-            self.keeps_last_copies = True  # the cluster should wait for this disk to return
+        self._give_up_handover(held_part)
         return True
+
+    def _give_up_handover(self, held_part: HeldPart) -> None:
+        """Record that this leaving node could not give its only copy of a part to another node."""
+        full_nodes = self._retry_state_of(held_part).full_nodes
+        will_disk_return = stops_with_disk(self.view.me)
+
+        if will_disk_return and full_nodes:
+            # The other nodes have no room, but the part survives here until this node restarts.
+            value = self.table.values[held_part.part.id]
+            if value.is_valuable:
+                self.keeps_last_copies = True  # the cluster should wait for this disk to return
+        else:
+            self._set_retry_state(held_part, _RetryState(_SearchStage.STRANDED, full_nodes))
 
     def _may_force_eviction(self, held_part: HeldPart) -> bool:
         """Return whether the receiver of this part's last copy may evict as for a write."""
@@ -811,11 +828,7 @@ class Replicator:
                 return
             node, held_part = next(iter(self._queued_copies))
 
-            # Only a few tasks may copy at once, except for small parts on a node without clients.
-            is_small = _is_small(held_part.part)
-            may_all_tasks_copy = is_small and not self.background.has_clients(task.now)
-            may_this_task_copy = may_all_tasks_copy or task in self._copiers[:MAX_COPIES]
-            if not may_this_task_copy:
+            if not self._may_copy(task, held_part.part):
                 return
 
             evicts = self._queued_copies.pop((node, held_part))
@@ -826,6 +839,15 @@ class Replicator:
             else:
                 self._handle_not_copied(node, held_part, state, task.now)
 
+    def _may_copy(self, task: Task, part: Part) -> bool:
+        """Return whether this task may send the part, given the limit on concurrent copies.
+
+        All tasks may send small parts while the node has no clients. Otherwise only the first
+        MAX_COPIES tasks work.
+        """
+        may_all_tasks_copy = _is_small(part) and not self.background.has_clients(task.now)
+        return may_all_tasks_copy or task in self._copiers[:MAX_COPIES]
+
     def _handle_copied(self, node: str, held_part: HeldPart, map_version: int, now: float) -> None:
         """Record that a node has stored a copy of a part.
 
@@ -835,17 +857,28 @@ class Replicator:
         self._throttle.spend(estimate_part_work_s(held_part.part), now)
 
         if self._is_leaving:
-            # Show that the handover is making progress.
-            self.background.progress.advance(("part", node, held_part.part), 0)
-            # One copy is enough for a node that leaves. Count the part as verified right away, or
-            # the stop would have to wait for another pass over all parts.
-            if not self._waits_for_all_replicas and map_version == self.view.version:
-                self.table.unverified.pop(held_part, None)
+            self._note_handed_over(node, held_part, map_version)
 
-        # If an earlier copy found no room, count the part's copies again.
-        if held_part in self._retry_states:
+        # A part for which a node had no room stays on record as such until it is checked again.
+        has_found_no_room_before = held_part in self._retry_states
+        if has_found_no_room_before:
             self._rechecks[held_part] = None
-        self._next_round_at = 0.0  # start the next round of verification at once
+        self._skip_pause_before_next_round()
+
+    def _note_handed_over(self, receiver: str, held_part: HeldPart, map_version: int) -> None:
+        """Record that this leaving node has copied a part to a node that stays."""
+        # The stop waits only while the handover makes progress. Each pair of a receiver and a part
+        # is a task of its own, so sending the same copy again does not count as progress.
+        copy_task = ("part", receiver, held_part.part)
+        remaining_work = 0
+        self.background.progress.advance(copy_task, remaining_work)
+
+        # If one copy is enough, count the part as verified right away. Otherwise the stop would
+        # have to wait for another pass over all parts.
+        is_one_copy_enough = not self._waits_for_all_replicas
+        is_map_unchanged = map_version == self.view.version
+        if is_one_copy_enough and is_map_unchanged:
+            self.table.unverified.pop(held_part, None)
 
     def _handle_not_copied(self, node: str, held_part: HeldPart, state: int, now: float) -> None:
         """Decide what to do next, after a node has not stored a copy of a part.
@@ -857,20 +890,25 @@ class Replicator:
 
         if state in _FULL_STATES:
             if is_still_held:
-                retry_state = self._retry_state_of(held_part)
-                self._set_retry_state(
-                    held_part, _RetryState(retry_state.stage, (*retry_state.full_nodes, node))
-                )
-            self._next_round_at = 0.0  # look for another node at once
+                self._note_full_node(held_part, node)
+            self._skip_pause_before_next_round()  # that round looks for another node
         elif state in (PartState.BUSY, PartState.QUEUED) and is_still_held:
             self._parts_with_busy_receiver[held_part] = None
         elif state == PartState.FAILED:
-            # Drop the other copies to this node, as each would wait for a timeout too.
-            self._queued_copies = {
-                (receiver, queued_part): evicts
-                for (receiver, queued_part), evicts in self._queued_copies.items()
-                if receiver != node
-            }
+            self._cancel_copies_to(node)  # each of them would wait for a timeout too
+
+    def _note_full_node(self, held_part: HeldPart, node: str) -> None:
+        """Remember that a node has no room for a part, so that another receiver is chosen."""
+        retry_state = self._retry_state_of(held_part)
+        full_nodes = (*retry_state.full_nodes, node)
+        self._set_retry_state(held_part, _RetryState(retry_state.stage, full_nodes))
+
+    def _cancel_copies_to(self, node: str) -> None:
+        self._queued_copies = {
+            (receiver, held_part): evicts
+            for (receiver, held_part), evicts in self._queued_copies.items()
+            if receiver != node
+        }
 
     def _copy_part(self, task: Task, node: str, held_part: HeldPart, evicts: Evicts) -> Steps[int]:
         """Upload a part to a node as a client would, and return its `PartState` there.
@@ -928,9 +966,11 @@ class Replicator:
         held_part = upload.held_part
         size_bytes = held_part.part.size_bytes
 
-        # If a refusal would waste much work, or is likely, first ask with an empty write.
+        # A write of no bytes asks whether the receiver has room. That is worth a round trip if the
+        # part is large, or if a node has refused it before.
+        should_ask_first = not _is_small(held_part.part) or held_part in self._retry_states
         answer = PartMoved(PartState.READY)
-        if not _is_small(held_part.part) or held_part in self._retry_states:
+        if should_ask_first:
             answer = yield from self._request_write(upload, start=0, end=0, via=Via.RELAY)
 
         # Each answer says how many bytes the receiver has written, and so where to continue.

@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 from math import inf
 from operator import attrgetter
+from typing import Final
 
 from tiercluster.cluster.large.placement import slot_of_part
 from tiercluster.cluster.protocol.messages import (
@@ -57,6 +58,9 @@ MAX_WAITING = 1024  # parts
 # Ranking a namespace's values is slow, so a quota evicts at least this fraction (1 / n) at once.
 EVICTION_BATCH_DIVISOR = 64
 
+# Takes the place of a part in a request for room, when no part is waiting but the disk is too full.
+_OVERFULL_DISK: Final = None
+
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class Room:
@@ -76,7 +80,7 @@ class Room:
     def __post_init__(self) -> None:
         self._table = self.store.parts
         self._budget = self.store.budget
-        # The times of the first and the last request for room; None stands for the log.
+        # For each part that waits for room, the times of its first and its last request.
         self._requests_for_room = OrderedDict[Part | None, tuple[float, float]]()
         self._reserved_until = 0.0  # until when space stays set aside for a waiting writer
         self._last_loading_wait_at = 0.0  # when a wait for the ledger to load was last needed
@@ -91,11 +95,10 @@ class Room:
         begins at once.
         """
         budget = self._budget
-        if self._table.values and budget.used_bytes > max(
-            self._used_bytes_at_last_tick, budget.limit
-        ):
+        has_grown = budget.used_bytes > self._used_bytes_at_last_tick
+        if self._table.values and has_grown and budget.used_bytes > budget.limit:
             return True
-        return bool(budget.requested_bytes) or None in self._requests_for_room
+        return bool(budget.requested_bytes) or _OVERFULL_DISK in self._requests_for_room
 
     def make_room(
         self, value: LargeValue, part: Part, eviction_limit: int, now: float
@@ -113,7 +116,8 @@ class Room:
         budget.grow_to_fit(more_bytes=needed_bytes)
 
         # The space that existing files and the ledger may take, once this part is added.
-        room_bytes = budget.max_ranked_bytes(value.size_bytes + needed_bytes) - needed_bytes
+        new_value_bytes = value.size_bytes + needed_bytes
+        room_bytes = budget.max_ranked_bytes(new_value_bytes) - needed_bytes
         min_ledger_bytes = min(budget.ledger_bytes, budget.min_reserve_bytes)
         if value.size_bytes > room_bytes - min_ledger_bytes:
             return PartState.NO_ROOM  # the value would not fit even if it were the only one
@@ -137,13 +141,17 @@ class Room:
         does_everything_fit = budget.used_bytes + needed_bytes <= budget.limit
         if do_files_fit and does_everything_fit:
             self._requests_for_room.pop(part, None)
-            budget.request_space(0, 0)  # withdraws any earlier request
+            self._withdraw_space_request()
             return PartState.READY
 
         # The other data on the disk (the ledger or the log) must shrink first.
-        budget.request_space(needed_bytes, value.size_bytes + needed_bytes)
+        budget.request_space(needed_bytes, value_bytes=value.size_bytes + needed_bytes)
         self._reserved_until = now + WRITER_POLL_INTERVAL_S
         return PartState.BUSY
+
+    def _withdraw_space_request(self) -> None:
+        """Tell the disk's budget to stop setting space aside for a waiting writer."""
+        self._budget.request_space(size_bytes=0, value_bytes=0)
 
     def _must_wait_for_discarded_ledger(self, needed_bytes: int) -> bool:
         """Return whether a discarded ledger leaves no room for ``needed_bytes`` more.
@@ -189,33 +197,37 @@ class Room:
         """
         budget = self._budget
         self._used_bytes_at_last_tick = budget.used_bytes
-        if now >= self._reserved_until:  # no writer is waiting for space any more
-            budget.request_space(0, 0)
+        if now >= self._reserved_until:  # no writer has asked for space lately
+            self._withdraw_space_request()
 
-        if budget.is_stopping:  # The entries in memory need all the space that they can get.
+        if budget.is_stopping:
+            # The node is saving its memory to the disk, so free the space of all dead values.
             self._remove_dead_values(max_bytes=0)
 
         max_file_bytes = budget.max_kept_bytes() - budget.ledger_bytes
-
-        # 1. Remove garbage. Unless the space is urgent, give the collector time to find more.
-        is_urgent = budget.is_short_of_space or self.store.is_frozen_for_shutdown
         fits_without_dead_values = self._remove_dead_values(max_file_bytes)
         if fits_without_dead_values or not self._table.values:
-            self._requests_for_room.pop(None, None)  # the key None stands for this method's wait
-            return
-        if not is_urgent:
-            is_collection_over = self._poll_garbage_collection(part=None, now=now)
-            if not is_collection_over:
-                return
+            self._requests_for_room.pop(_OVERFULL_DISK, None)
+        elif not self._should_await_collector(now):
+            self._evict_down_to(max_file_bytes, now)
 
-        # 2. Evict the extra copies, which this node stores only for absent nodes.
+    def _should_await_collector(self, now: float) -> bool:
+        """Return whether an overfull disk should let the collector look for more dead values."""
+        is_urgent = self._budget.is_short_of_space or self.store.is_frozen_for_shutdown
+        if is_urgent:
+            return False
+        is_collection_over = self._poll_garbage_collection(_OVERFULL_DISK, now)
+        return not is_collection_over
+
+    def _evict_down_to(self, max_file_bytes: int, now: float) -> None:
+        """Evict extra copies, and then live values, until the files take ``max_file_bytes``."""
         self.extras.evict_to_make_room()
-        excess_bytes = budget.part_bytes - max_file_bytes
+        excess_bytes = self._budget.part_bytes - max_file_bytes
         if self.extras.has_pending_evictions or excess_bytes <= 0:
             return
 
-        # 3. Evict live values, but only those that rank below all persistent entries (rows). The
-        # ledger frees the rest, by evicting rows.
+        # Spare the values that are worth more than the ledger's least valuable row. If that leaves
+        # the disk too full, the ledger evicts rows instead.
         candidates = self._table.choose_victims(excess_bytes, now)
         victims = self._take_ranked_below(self._lowest_row_rank, candidates)
         self._evict_and_announce(victims, now)
@@ -267,7 +279,7 @@ class Room:
         """Return whether the garbage collector has had enough time, so that live values may go.
 
         The first call starts a wait, which ends when the collector finds no more garbage, or takes
-        too long. ``part`` is the part that needs the space, or None if the disk is simply too full.
+        too long. ``part`` is the part that needs the space, or _OVERFULL_DISK.
         """
         first_asked_at = self._note_request_for_room(part, now)
 
@@ -277,9 +289,9 @@ class Room:
             return False
 
         waiting_since = first_asked_at
-        if part is None:
-            # A disk that is too full must not wait anew after each eviction. So count from the
-            # start of the running collection, which an unresponsive peer may be holding up.
+        if part is _OVERFULL_DISK:
+            # An unresponsive peer can hold up a collection for long. Count from the start of that
+            # collection, or else the disk would wait for it again after each eviction.
             collection_began_at = now - self.collector.urgent_round_duration_s(now)
             waiting_since = min(waiting_since, collection_began_at)
         waiting_since = self._skip_loading_time(waiting_since)
@@ -395,9 +407,10 @@ class Room:
 
         # A writer whose uploads exceed its fair share of the disk may evict only its own values.
         capacity_bytes = max_bytes + needed_bytes + self._budget.ledger_bytes
-        if not may_take(reserved_by_writer, value.writer, capacity_bytes, value_bytes):
+        is_within_share = may_take(reserved_by_writer, value.writer, capacity_bytes, value_bytes)
+        if not is_within_share:
             victims = [victim for victim in victims if victim.writer == value.writer]
-            row_rank = LAST
+            row_rank = LAST  # nor may the ledger evict rows for this writer
 
         can_ledger_evict = row_rank != LAST
         if _size_of(victims) >= excess_bytes or can_ledger_evict:
@@ -416,23 +429,33 @@ class Room:
 
     def _evict_and_announce(self, victims: list[LargeValue], now: float) -> None:
         """Evict these values, and tell the other nodes, which may drop their parts too."""
+        self._age_remaining_values(victims)
+        self._note_possible_losses(victims, now)
+
+        # The peers may follow an ordinary eviction, and evict the value too. They must not do so
+        # for an extra copy, which is here only in place of an absent node: they resend it later.
+        ordinary_victims = [victim for victim in victims if not self._is_extra(victim)]
+        extra_copy_ids = [victim.id for victim in victims if self._is_extra(victim)]
+        self.request_new_copies(extra_copy_ids)
+        self._evict(victims)
+        self._announce_evictions(ordinary_victims)
+
+    def _age_remaining_values(self, victims: list[LargeValue]) -> None:
+        """Raise the base of all future priorities to the priority of the best victim.
+
+        A value gets a new priority when it is read, so values that are never read fall behind. The
+        base does not rise above the priority of the last value that has asked for room.
+        """
         ranking = self._budget.ranking
         highest_priority = max([victim.priority for victim in victims], default=0.0)
-        # Raise the base of new priorities, so that values which are never read fall behind.
         ranking.age(min(highest_priority, ranking.newest))
 
+    def _note_possible_losses(self, victims: list[LargeValue], now: float) -> None:
+        """Count the evictions, and note as missing the valuable values that a fault forces out."""
         for victim in victims:
             may_be_a_loss = self.store.missing.count_eviction(victim.size_bytes, victim.band, now)
             if may_be_a_loss:
                 self.store.note_missing(victim, Loss.EVICTED)
-
-        # This node stored the extra values only in place of an absent node. The peers must keep
-        # those, and are asked to send them again later. They may evict the others too.
-        own_victims = [victim for victim in victims if not self._is_extra(victim)]
-        extra_ids = [victim.id for victim in victims if self._is_extra(victim)]
-        self.request_new_copies(extra_ids)
-        self._evict(victims)
-        self._announce_evictions(own_victims)
 
     def _announce_evictions(self, victims: list[LargeValue]) -> None:
         """Tell the other nodes that this node has evicted these large values."""
@@ -500,18 +523,14 @@ class Room:
     ) -> PartState | None:
         """Evict a namespace's large values until a new part fits its quota on this node.
 
-        ``eviction_limit`` is an `Evicts`, which says how much the part may evict. The result is
-        None on success, BUSY if the writer should ask again, or OVER_QUOTA.
+        Returns:
+            None if the part fits now, BUSY if its writer should ask again, or OVER_QUOTA.
         """
-        needed_bytes = disk_bytes_of(part)
         # The space that the namespace's existing parts may take, once this part is added.
+        needed_bytes = disk_bytes_of(part)
         max_bytes = account.max_part_bytes(value.size_bytes + needed_bytes) - needed_bytes
-        may_exceed_quota = self._table.bytes_by_namespace[account.name] > max_bytes
-        live_values = self._purge_and_list_live_values(account) if may_exceed_quota else []
 
-        # Old parts that are moving to other nodes are not charged. New ones always are, or else a
-        # writer could fill this node with parts that do not belong here.
-        charged_bytes = self._bytes_charged_to_quota(live_values, account.resized_at)
+        charged_bytes = self._charges_if_over(max_bytes, account)
         excess_bytes = sum(charged_bytes.values()) - max_bytes
         if excess_bytes <= 0:
             return None
@@ -520,8 +539,10 @@ class Room:
         is_collection_over = self._poll_garbage_collection(part, now)
         if not is_collection_over:
             return PartState.BUSY
+
+        # A mere replica of a value is not worth evicting other values of the namespace.
         is_redundant_copy = eviction_limit <= Evicts.LESSER
-        if is_redundant_copy:  # it is not worth evicting other values of the namespace
+        if is_redundant_copy:
             return PartState.OVER_QUOTA
 
         evictable_bytes = {
@@ -535,6 +556,19 @@ class Room:
 
         self._evict_from_namespace(account, evictable_bytes, excess_bytes, value.priority)
         return None
+
+    def _charges_if_over(self, max_bytes: float, account: Account) -> dict[LargeValue, int]:
+        """Return a namespace's live values in eviction order, with the bytes charged for each.
+
+        Listing them is slow, so the result is empty if all their files fit in ``max_bytes``.
+        """
+        if self._table.bytes_by_namespace[account.name] <= max_bytes:
+            return {}
+
+        # Parts that were written after the quota last changed are always charged. Otherwise a
+        # writer could fill this node with parts that do not belong here.
+        live_values = self._purge_and_list_live_values(account)
+        return self._bytes_charged_to_quota(live_values, exempt_until=account.resized_at)
 
     def _bytes_charged_to_quota(
         self, values: list[LargeValue], exempt_until: float
@@ -577,19 +611,25 @@ class Room:
         excess_bytes = total_bytes - _quota_for_large_values(account, charged_bytes.values())
 
         # Dead values must go before live ones, so give the garbage collector some time first.
-        if excess_bytes > 0:
-            over_quota_since = min(account.over_since, now)
-            is_garbage_gone = self.collector.collect_until_clean(over_quota_since, now)
-            has_timed_out = now > over_quota_since + MAX_COLLECTION_WAIT_S
-            if not is_garbage_gone and not has_timed_out:
-                account.note_over(over_quota_since)
-                return total_bytes - excess_bytes
+        if excess_bytes > 0 and self._should_trim_await_collector(account, now):
+            return total_bytes - excess_bytes
 
         account.note_over(inf)  # no longer over its quota, once the excess is evicted
         freed_bytes = self._evict_from_namespace(
             account, charged_bytes, excess_bytes, new_priority=inf
         )
         return total_bytes - freed_bytes
+
+    def _should_trim_await_collector(self, account: Account, now: float) -> bool:
+        """Return whether a namespace over its quota should wait for more garbage to be found."""
+        over_quota_since = min(account.over_since, now)
+        is_garbage_gone = self.collector.collect_until_clean(over_quota_since, now)
+        has_timed_out = now > over_quota_since + MAX_COLLECTION_WAIT_S
+        if is_garbage_gone or has_timed_out:
+            return False
+
+        account.note_over(over_quota_since)
+        return True
 
     def _purge_and_list_live_values(self, account: Account) -> list[LargeValue]:
         """Return a namespace's live large values in eviction order, and remove its dead ones."""

@@ -420,9 +420,11 @@ class PartService(Job):
         """Serve a request to read or write a part. Return None if the answer is sent later."""
         args = request.args
 
-        # A retry of a transfer that has already begun on an open connection (channel) gets the
-        # same answer again. After a refusal, the client and the transfer would wait for each other.
-        if args.channel and args in self._tickets_in_use:
+        # On a channel that is already open, a transfer begins as soon as its ticket is issued. If
+        # the client repeats its request, send that ticket again. A refusal would leave the transfer
+        # waiting for the client, and the client waiting for the transfer to end.
+        is_retry_of_running_transfer = args.channel and args in self._tickets_in_use
+        if is_retry_of_running_transfer:
             return _answer_with_ticket(self._tickets_in_use[args])
 
         is_from_client = not args.is_copy  # as opposed to a node that replicates the part
@@ -504,21 +506,32 @@ class PartService(Job):
         if is_absent and args.is_cheap and self._files.has_long_queue(now):
             return PartState.NO_DISK  # recomputing the value is quicker than waiting
 
-        # If the disk is not responding, send the writer to another node, unless the value is worth
-        # waiting for and the writer has said that it is willing to wait.
-        compute_time_s = args.cost * args.value_bytes
-        patience_s = deadline_of(origin, now) - now
-        unresponsive_state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
+        state_of_silent_disk = self._state_if_disk_is_silent(args, origin, now)
         needs_writing = state in (PartState.ABSENT, PartState.ARRIVING)
-        if needs_writing and unresponsive_state is not None:
-            is_worth_waiting = unresponsive_state is PartState.BUSY
-            return PartState.BUSY if is_worth_waiting and args.is_patient else PartState.NO_DISK
+        if needs_writing and state_of_silent_disk is not None:
+            return state_of_silent_disk
 
         if state is PartState.ARRIVING:
             held_part = self._table.held_parts.get(part)
             if held_part is not None and _must_wait_for_other_writer(args, held_part, now):
                 return PartState.BUSY
         return state
+
+    def _state_if_disk_is_silent(
+        self, args: MovePart, origin: Origin, now: float
+    ) -> PartState | None:
+        """Return what to tell a writer if the disk has stopped responding, and otherwise None.
+
+        The writer is sent to another node, unless it is willing to wait and its value is worth it.
+        """
+        compute_time_s = args.cost * args.value_bytes
+        patience_s = deadline_of(origin, now) - now
+        state = self._files.state_if_unresponsive(compute_time_s, patience_s, now)
+        if state is None:
+            return None
+
+        is_worth_waiting = state is PartState.BUSY
+        return PartState.BUSY if is_worth_waiting and args.is_patient else PartState.NO_DISK
 
     def _reserve_and_transfer(self, request: _TransferRequest, now: float) -> Answer | None:
         """Make room for a new part, and begin to write it. Return None to answer later."""
@@ -527,8 +540,8 @@ class PartService(Job):
         value = self._table.value_for(part, args.cost, args.hits, args.lease_s)
         value.note_writer(request.sender.application)
 
-        # A part that is stored only in place of an absent node (an extra copy) may use only spare
-        # room. But a value's last copy may evict more, as its sender says in `args.evicts`.
+        # An extra copy, which this node stores only in place of an absent node, may use only spare
+        # room. A value's last copy is exempt, and is recognized by its higher eviction limit.
         is_last_copy = args.is_copy and args.evicts > Evicts.LESSER
         is_extra_copy = self.extras.includes(part) and not is_last_copy
         refusal = self._check_admission(request, value, is_extra_copy=is_extra_copy)
@@ -680,7 +693,7 @@ class PartService(Job):
         if not settings.port:
             return b""
 
-        # Each ticket gets its own unguessable number and secret.
+        # Each ticket gets its own unguessable number and secret, derived from the node's secret.
         random_bytes = hmac.digest(settings.secret, b"%d" % self._issued_count, "sha256")
         number = random_bytes[:NUMBER_BYTES]
         secret = random_bytes[NUMBER_BYTES:]
@@ -693,15 +706,21 @@ class PartService(Job):
             )
             return packed_ticket
 
-        # The requester has a connection open already, so the transfer begins at once.
+        self._start_on_open_channel(args, held_part, command, sender, now)
+        return packed_ticket
+
+    def _start_on_open_channel(
+        self, args: MovePart, held_part: HeldPart, command: ColdMovePart, sender: Sender, now: float
+    ) -> None:
+        """Begin a transfer at once. While it runs, keep its ticket for retries of the request."""
+
         def forget_ticket(outcome: ColdPartDone | None, now: float) -> None:
             self._tickets_in_use.pop(args, None)
 
-        self._tickets_in_use[args] = packed_ticket
+        self._tickets_in_use[args] = command.ticket
         has_begun = self._files.start_transfer(held_part, command, forget_ticket, now, sender)
         if not has_begun:
             self._tickets_in_use.pop(args, None)
-        return packed_ticket
 
     def connected(self, number: bytes, descriptor: int, now: float) -> None:
         """Begin the transfer on a new connection, if it has presented a valid ticket's number."""
