@@ -548,10 +548,11 @@ class LedgerTable:
             self._note_too_large(record.key, slot)
             return False
 
-        # Use the key's row, unless that may be outdated (expiry UNCHECKED). Otherwise add a row.
+        # The entry needs a new row if its key has none, or only a hidden one that may be outdated.
         row = self.find(record.key, slot) if may_have_row else None
         row_id, row_expiry = row or (None, UNCHECKED)
-        if row_expiry == UNCHECKED:
+        needs_new_row = row_expiry == UNCHECKED
+        if needs_new_row:
             accepts_rows = self.is_open and slot not in self.unloaded_slots
             has_room = self.pending_bytes < MAX_PENDING_BYTES
             if row_id is not None:
@@ -580,11 +581,14 @@ class LedgerTable:
         key, version, flags, value = record
         size_bytes = len(key) + len(value)
 
-        # A row's number has three bit fields: a serial number, a bit that marks a manifest, and a
-        # size class (at most 512 B, 2 KiB, 8 KiB, and so on).
-        size_class = min(max(size_bytes.bit_length() - _SMALLEST_BITS + 1, 0) // 2, _SIZE_MASK)
+        # A row's number has three bit fields: serial number | marks a manifest | size class.
+        # Hot path: this runs for every persistent write, so the fields are computed inline.
+        # The size classes are 0 for under 512 B, 1 for under 2 KiB, 2 for under 8 KiB, and so on.
+        # Each is four times as large as the one before, which is two more bits.
+        extra_bits = max(size_bytes.bit_length() - _SMALLEST_BITS, 0)
+        size_class = min((extra_bits + 1) // 2, _SIZE_MASK)
         manifest_bit = MANIFEST_BIT if is_manifest(value, flags) else 0
-        # Setting all bits of the two low fields makes the 1 carry into the serial number.
+        # Add 1 to the serial number: with all lower bits set, the 1 carries into that field.
         next_serial = (self.last_row | MANIFEST_BIT | _SIZE_MASK) + 1
         number = next_serial | manifest_bit | size_class
         self.last_row = number
@@ -597,12 +601,13 @@ class LedgerTable:
             self.missing.note_changed(key, slot)
 
         # Rank the row for eviction. Its stamp gives its place in the order of writes, which
-        # protects it while it is recent. Only the tokens of tags reach TOKEN_PRIORITY.
+        # protects it while it is recent.
         budget = self._budget
         key_hash, check = self._hashes.hash_and_check(key)
         stamp = budget.ranking.stamp(size_bytes + ROW_OVERHEAD_BYTES, size_bytes, budget.limit)
         priority = self._compute_priority(key, key_hash, worth)
-        if priority < TOKEN_PRIORITY:
+        is_tag_token = priority >= TOKEN_PRIORITY  # tokens outrank all values
+        if not is_tag_token:
             budget.ranking.note_newest(priority)
 
         ledger_expiry = expires - self.index.shift_s
@@ -734,7 +739,8 @@ class LedgerTable:
             if may_be_on_disk:
                 self._make_dirty(key)
         elif slot in self.suspended_slots:
-            # The row is hidden, and would be restored with its old expiry. Prevent that.
+            # The row is hidden, but would later be restored with its old expiry. Mark its key as
+            # changed, so that the row is deleted instead.
             self.suspended_slots[slot].changed.add_key(self._hashes.fingerprint_of(key))
             self._make_dirty(key)
         elif row_id in self.pending_expiries or slot in self.slots_to_hide:
@@ -986,12 +992,7 @@ class LedgerTable:
         asks which keys have changed since then, and makes the rows of all other keys visible again.
         The keys in ``changed`` are already known to have changed.
         """
-        has_indexed_rows = slot in self.index.leaves
-        # The disk may also have rows that are not loaded yet, or that a prefix delete has removed.
-        may_have_other_rows = slot in self.unloaded_slots or bool(changed.prefixes)
-        # An active ledger suspends even an empty slot: restoring it proves that nothing was lost.
-        is_ledger_active = self.is_used and self.is_open
-        if not (has_indexed_rows or may_have_other_rows or is_ledger_active):
+        if not self._needs_suspension(slot, changed):
             return
 
         suspension = self.suspended_slots.setdefault(slot, Suspension(baseline))
@@ -1001,6 +1002,20 @@ class LedgerTable:
 
         self.forget_hot_copies((slot,))
         self._hide_suspended(slot)
+
+    def _needs_suspension(self, slot: int, changed: ChangedKeys) -> bool:
+        """Return whether `suspend` has anything to do for this slot."""
+        if slot in self.index.leaves:
+            return True
+
+        # The disk may have rows that the index lacks: they are not loaded yet, or a prefix delete
+        # has removed them only from the index so far.
+        if slot in self.unloaded_slots or changed.prefixes:
+            return True
+
+        # While the ledger is in use, even an empty slot is suspended. Restoring the slot later
+        # proves that none of its entries was lost.
+        return self.is_used and self.is_open
 
     def _hide_suspended(self, slot: int) -> None:
         """Hide the rows of a suspended slot, and save their expiries for when they are restored."""
@@ -1074,13 +1089,19 @@ class LedgerTable:
         for slot in loaded_slots:
             suspension = self.suspended_slots[slot]
             if suspension.is_unverifiable:
-                # The slot's owner cannot say which keys have changed, and is missing entries
-                # itself. So these rows may be the last copies, and are recorded as possibly lost.
-                leaves = self.index.leaves.get(slot, ())
-                for leaf, position, expires in suspension.unchanged_rows(leaves):
-                    self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
-                    self.has_kept_rows = False
+                self._note_unverifiable_rows(slot, suspension)
             self._delete_hidden_rows(slot)
+
+    def _note_unverifiable_rows(self, slot: int, suspension: Suspension) -> None:
+        """Record a slot's hidden rows as possibly lost, before they are deleted.
+
+        The slot's owner cannot say which keys have changed, so the rows cannot be trusted. But the
+        owner is missing entries itself, so these rows may have been the last copies.
+        """
+        leaves = self.index.leaves.get(slot, ())
+        for leaf, position, expires in suspension.unchanged_rows(leaves):
+            self._note_missing(slot, leaf, position, expires, Loss.UNVERIFIED)
+            self.has_kept_rows = False
 
     def _delete_hidden_rows(self, slot: int) -> None:
         """End the check of a slot's hidden rows, by deleting those that have not proved current.
@@ -1094,21 +1115,24 @@ class LedgerTable:
             return
         self.last_hiding_commit = self.next_commit
 
-        # After a large prefix delete, deleting each row would make one huge commit. Instead, mark
-        # the whole slot as hidden on the disk, which then removes the rows at its own pace.
         row_count = sum(len(leaf.locations) for leaf in self.index.leaves[slot])
         are_most_rows_hidden = 2 * len(hidden_rows) > row_count
-        if self.has_max_queued_deletes and are_most_rows_hidden:
-            self._hide_on_disk(slot)
-            # A row with a queued change must still be deleted by itself, or else that change would
-            # make the row visible again.
-            hidden_rows = [
-                (key_hash, number)
-                for key_hash, number in hidden_rows
-                if self._has_queued_change(_row_id(slot, number))
-            ]
+        if not (self.has_max_queued_deletes and are_most_rows_hidden):
+            self._delete_rows(slot, hidden_rows)
+            return
 
-        self._delete_rows(slot, hidden_rows)
+        # After a large prefix delete, deleting each row would make one huge commit. Instead, mark
+        # the whole slot as hidden on the disk, which then removes the rows at its own pace.
+        self._hide_on_disk(slot)
+
+        # A row with a queued change, such as a new expiry, must still be deleted by itself.
+        # Otherwise that change would make the row visible again on the disk.
+        rows_with_queued_changes = [
+            (key_hash, number)
+            for key_hash, number in hidden_rows
+            if self._has_queued_change(_row_id(slot, number))
+        ]
+        self._delete_rows(slot, rows_with_queued_changes)
 
     def _delete_rows(self, slot: int, rows: Iterable[tuple[int, int]]) -> None:
         """Delete rows, each given by its key's hash and its number, from the index and the disk."""
@@ -1189,8 +1213,8 @@ class LedgerTable:
             replace(leaf, expiries=leaf.expiries[:]) for leaf in self.index.leaves.get(slot, ())
         ]
 
-        # Possibly outdated rows are hidden by a special expiry. Save them with their real ones, in
-        # a copy of the leaves. The ledger's header tells the next process to hide them again.
+        # The rows of a suspended slot have the expiry UNCHECKED in memory. Put their real expiries
+        # into the copied leaves. The ledger's header tells the next process to hide the rows again.
         if slot in self.suspended_slots:
             for leaf, position, expires in self.suspended_slots[slot].unchanged_rows(leaves):
                 leaf.expiries[position] = expires
@@ -1208,9 +1232,11 @@ class LedgerTable:
         size_bytes = 0
         for put in self.pending_rows.values():
             is_full = size_bytes >= max_bytes or len(puts) >= max_rows
-            # Rows are numbered in the order in which they are sent.
-            if is_full and _row_number(put.id) > self.last_sent_row:  # this row has never been sent
-                break
+            if is_full:
+                # Rows are sent in the order of their numbers.
+                was_sent_before = _row_number(put.id) <= self.last_sent_row
+                if not was_sent_before:
+                    break
             puts.append(put)
             size_bytes += len(put.key) + len(put.value) + PENDING_OVERHEAD_BYTES
 

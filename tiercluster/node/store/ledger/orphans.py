@@ -103,8 +103,8 @@ class Orphans(Job):
             self._last_seen_commit = ledger.next_commit
             self._changed_at = now
 
-        # Do not remove orphans while the disk takes no commits. The disk would then have outdated
-        # rows, and the cluster would have to distrust the whole ledger.
+        # Do not remove orphans while the disk takes no commits. They would be removed only in
+        # memory, so the disk would have outdated rows, and the whole ledger could not be trusted.
         if not ledger.is_open or store.is_frozen_for_shutdown:
             return
         if not store.kept_slots or ledger.unloaded_slots:

@@ -12,7 +12,9 @@ the keys of such a prefix's namespace are read from the disk first. Requests for
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
+from itertools import islice
 
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.cold_messages import DEFAULT_READ_TIMEOUT_S
@@ -95,24 +97,32 @@ class Restorer(Job):
     def _find_unread_rows(self, suspension: Suspension) -> list[NeedsFetch]:
         """Return the next batch of hidden rows whose keys must be read from the disk.
 
-        Only its key shows whether a row was removed by a prefix delete that this node has missed.
-        The index has just hashes of keys, which narrow the search down to the prefix's namespace.
+        Suppose that this node has missed a delete of the prefix "user:". The index cannot tell
+        which rows match, because it has only hashes of keys. But a hash does show the namespace, so
+        only the keys in the namespaces of such deletes have to be read.
         """
-        hashes = self._store.hashes
-        hash_ranges = dict.fromkeys(
-            hashes.hash_range_of(prefix_of(selector)) for selector in suspension.changed.prefixes
+        unread_rows = (
+            NeedsFetch(self._slot, address)
+            for namespace_hashes in self._namespaces_with_prefix_deletes(suspension)
+            for address in self._hidden_addresses(namespace_hashes)
+            if address not in self._heads_by_address
         )
+        return list(islice(unread_rows, ENTRIES_PER_TURN))
 
-        unread_rows: list[NeedsFetch] = []
-        for hash_range in hash_ranges:
-            rows = self._ledger_index.rows(self._slot, hash_range, include_hot_copies=True)
-            for _, address, expires in rows:
-                is_hidden = expires == UNCHECKED
-                if is_hidden and address not in self._heads_by_address:
-                    unread_rows.append(NeedsFetch(self._slot, address))
-                    if len(unread_rows) == ENTRIES_PER_TURN:
-                        return unread_rows
-        return unread_rows
+    def _namespaces_with_prefix_deletes(self, suspension: Suspension) -> list[range]:
+        """Return the range of key hashes of each namespace in which a prefix delete was missed."""
+        hash_ranges = [
+            self._store.hashes.hash_range_of(prefix_of(selector))
+            for selector in suspension.changed.prefixes
+        ]
+        return list(dict.fromkeys(hash_ranges))  # without duplicates
+
+    def _hidden_addresses(self, key_hashes: range) -> Iterator[int]:
+        """Yield the addresses of the current slot's hidden rows, within a range of key hashes."""
+        rows = self._ledger_index.rows(self._slot, key_hashes, include_hot_copies=True)
+        for _, address, expires in rows:
+            if expires == UNCHECKED:  # the special expiry that hides a row
+                yield address
 
     def _read_keys(self, rows: list[NeedsFetch], now: float) -> None:
         """Start to read the heads (keys and versions) of these rows from the disk."""
@@ -132,7 +142,8 @@ class Restorer(Job):
 
     def _restore(self, suspension: Suspension) -> None:
         """Finish the current slot: unhide its unchanged rows, and delete all other hidden rows."""
-        # Find the rows that missed prefix deletes have certainly, or possibly, removed.
+        # This node may have missed prefix deletes. Find the rows that they have certainly removed,
+        # and the rows for which that cannot be verified.
         deleted, unverifiable = self._match_prefix_deletes(suspension.changed)
         self._ledger_index.unhide_unchanged_rows(
             self._slot, deleted_addresses=deleted, unverifiable_addresses=unverifiable

@@ -133,11 +133,14 @@ def _merge_similar_prefixes(prefixes: _Prefixes) -> _Prefixes:
     nonzero_lengths = [length for length in common_lengths if length > 0]
     min_common_length = median_high(nonzero_lengths) if nonzero_lengths else 1
 
+    # Each delete either joins the last result, which is cut down to their common prefix, or is
+    # added as a new result.
     merged = deletes[:1]
     for delete, common_length in zip(deletes[1:], common_lengths, strict=True):
         if common_length >= min_common_length:
             previous_selector, _ = merged[-1]
-            merged[-1] = prefix_of(previous_selector)[:common_length], ANY_VERSION
+            common_prefix = prefix_of(previous_selector)[:common_length]
+            merged[-1] = common_prefix, ANY_VERSION
         else:
             merged.append(delete)
     return tuple(merged)

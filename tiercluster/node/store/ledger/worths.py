@@ -79,7 +79,7 @@ def bytes_of_worth(worth: int) -> int:
 @cache
 def band_of_worth(worth: int) -> int:
     """Return the band of a row with this worth."""
-    return band_of(_cost_in(worth), hits_of_worth(worth))
+    return band_of(_cost_per_byte_of(worth), hits_of_worth(worth))
 
 
 def gain_of_worth(worth: int, key_hash: int) -> float:
@@ -89,17 +89,19 @@ def gain_of_worth(worth: int, key_hash: int) -> float:
         worth: The row's worth.
         key_hash: The hash of its key, which serves as the random draw.
     """
-    return gain_of(_cost_in(worth), hits_of_worth(worth), (key_hash & _DRAW_MASK) / _DRAW_MASK)
+    return gain_of(
+        _cost_per_byte_of(worth), hits_of_worth(worth), (key_hash & _DRAW_MASK) / _DRAW_MASK
+    )
 
 
 @cache
-def _cost_in(worth: int) -> float:
+def _cost_per_byte_of(worth: int) -> float:
     """Return the row's computing cost in seconds per byte."""
-    return _seconds_in(worth) / bytes_of_worth(worth)
+    return _compute_time_s_of(worth) / bytes_of_worth(worth)
 
 
 @cache
-def _seconds_in(worth: int) -> float:
+def _compute_time_s_of(worth: int) -> float:
     """Return how long the entry took to compute, as far as its cost class tells."""
     return COSTS_S[(worth >> _HITS_BITS) & _COST_MASK]
 
@@ -233,22 +235,27 @@ class RowWorths:
             self._update_totals(id >> ROW_BITS, rows.pop(position), -1)
 
     def _update_totals(self, slot: int, packed_row: int, count: int) -> None:
-        """Add ``count`` equal rows to the statistics of a slot; a negative count removes them.
+        """Update all totals for ``count`` rows like ``packed_row``; a negative count removes them.
 
-        ``packed_row`` has their worth in its low bits, and flags above that.
+        Only the row's worth and flags matter here, and its number is ignored.
         """
-        self.count += count
         worth = packed_row & MAX_WORTH
-        band = band_of_worth(worth)  # the computing time saved per byte, on a logarithmic scale
+        is_manifest_row = packed_row & _IS_MANIFEST
+        may_lack_replica = packed_row & _LACKS_COPY
+        band = band_of_worth(worth)
+
+        self.count += count
         self._by_band.add(band, count * bytes_of_worth(worth))
 
-        # Count the valuable rows. A manifest only lists a large value's files, which count instead.
-        if is_valuable(band) and not packed_row & _IS_MANIFEST:
+        # A manifest is only the list of a large value's files. The table of those files already
+        # counts that value as valuable, so it must not be counted here a second time.
+        if is_valuable(band) and not is_manifest_row:
             self.valuable.add(slot, worth, count)
-            if _seconds_in(worth) >= VERY_COSTLY_S:
+            compute_time_s = _compute_time_s_of(worth)
+            if compute_time_s >= VERY_COSTLY_S:
                 self._by_band.very_costly[band] += count
 
-        if packed_row & _LACKS_COPY:  # another node may be missing its copy
+        if may_lack_replica:
             self.lacking.add(slot, worth, count)
 
     # --- copies -----------------------------------------------------------------------------------
@@ -272,11 +279,11 @@ class RowWorths:
 
     def _mark_lacking(self, slot: int, rows: array[int], position: int) -> None:
         """Mark a row as possibly missing on another holder, if it is valuable."""
-        if not rows[position] & _LACKS_COPY and is_valuable(
-            band_of_worth(rows[position] & MAX_WORTH)
-        ):
+        is_already_marked = rows[position] & _LACKS_COPY
+        worth = rows[position] & MAX_WORTH
+        if not is_already_marked and is_valuable(band_of_worth(worth)):
             rows[position] |= _LACKS_COPY
-            self.lacking.add(slot, rows[position] & MAX_WORTH, 1)
+            self.lacking.add(slot, worth, 1)
 
     def lacking_in(self, slot: int) -> tuple[list[tuple[int, int]], int]:
         """Return the slot's rows of which another node may be missing its copy.

@@ -222,9 +222,11 @@ class LedgerWriter(Job):
         self._sweep_throttle = self.background.throttle()
         self._is_stopped = False
 
-        # Each process starts at another commit number, so the number tells which ledger it is.
+        # The high bits of a commit number are a hash of the process that has created the ledger.
+        # So a commit number also tells which ledger it belongs to.
         process_hash = xxh32_intdigest(self.view.process_id.encode())
-        self._table.number_commits_from(process_hash << _COMMIT_COUNTER_BITS | 1)
+        first_commit = (process_hash << _COMMIT_COUNTER_BITS) | 1
+        self._table.number_commits_from(first_commit)
 
         # What is on the disk.
         self.commits = 0  # the number of successful commits
@@ -547,15 +549,17 @@ class LedgerWriter(Job):
         rules = self._rules
         held_answers, self._held_answers = self._held_answers, []
 
-        # A disk that is short of space commits only a little at a time, so its writers must wait
-        # for more than one commit.
+        # A disk that is short of space commits only a little at a time. To slow its writers down,
+        # hold their answers until the backlog of rows is small, and not just for one commit.
         is_lagging = self._budget.is_short_of_space and self._table.pending_bytes > MAX_LAG_BYTES
 
         for held_answer in held_answers:
             is_committed = held_answer.commit <= self._table.durable_commit
             if held_answer.is_for_safety:
-                # A crash could undo what this answer reveals, if a restart trusts the ledger.
+                # Until the commit, a crash could undo the change that this answer reveals. That is
+                # no risk if a restart would not trust the ledger anyway.
                 may_send = is_committed or not rules.is_trusted
+                # A client that was told to keep waiting has extended its deadline to `waits_until`.
                 is_out_of_time = now > held_answer.until and now > held_answer.origin.waits_until
             else:
                 # The answer only slows its writer down, which is useless if the ledger is closed.
@@ -643,7 +647,8 @@ class LedgerWriter(Job):
         to the other slots are *deferred* until their index has been loaded.
         """
         table = self._table
-        may_load = bool(table.unloaded_slots) and self.store.tier_health.tiers[COLD].is_readable
+        is_disk_readable = self.store.tier_health.tiers[COLD].is_readable
+        may_load = bool(table.unloaded_slots) and is_disk_readable
 
         if self._may_commit(now):
             must_load_first = may_load and self._should_load_first
@@ -686,7 +691,8 @@ class LedgerWriter(Job):
         if table.has_too_many_deferred_changes:
             self.store.discard_unloaded_slots(list(table.deferred_changes))
 
-        if table.last_row > MAX_ROW_NUMBER:  # row numbers are running out, so start a new ledger
+        are_row_numbers_used_up = table.last_row > MAX_ROW_NUMBER
+        if are_row_numbers_used_up:  # start a new ledger
             self.store.record_loss(None, "tier_lost", table.count)
             self.store.abandon_ledger()
             table.renumber_rows()
@@ -763,10 +769,11 @@ class LedgerWriter(Job):
         if table.pending_rows or table.cleared_selectors or table.dirty_keys:
             return True
 
-        # The ledger also lists the files of large values. And a provisional header, which calls
-        # some keys uncertain, has to be replaced.
-        has_changed_parts = bool(self.store.parts.uncommitted_parts)
-        return self._is_header_provisional or has_changed_parts or self.has_stale_rows
+        # The ledger also lists the files of large values.
+        if self.store.parts.uncommitted_parts:
+            return True
+        # A provisional header says that some keys are uncertain, so it must be replaced soon.
+        return self._is_header_provisional or self.has_stale_rows
 
     def _is_maintenance_due(self, now: float) -> bool:
         """Return whether to commit only to remove dead rows, or to record a jump of the clock."""
@@ -912,8 +919,9 @@ class LedgerWriter(Job):
         also remembered here, so that a later change of the map leads to a new header.
         """
         if not self._rules.writes_header:
-            # The ledger is not up to date, so it must not claim to be. Resetting the version makes
-            # a commit with a header due as soon as one may be written again.
+            # The ledger is not up to date, so it gets no header that says it is. Forget the version
+            # of the last header. The map then counts as changed, which makes a new header due as
+            # soon as one is allowed again.
             self._map_version = 0
             return b""
 
@@ -1079,7 +1087,7 @@ class LedgerWriter(Job):
         expires, key_in_hot = self._table.note_removed_by_disk(row_id, key_hash)
         is_live = expires > now
 
-        # The hot tier may have a copy of the entry, which usually goes too.
+        # If the hot tier has a copy of the entry, evict that too, unless it is worth keeping.
         position_in_hot = store.hot_index.positions[slot].get(key_in_hot)
         if position_in_hot:
             if self._keep_hot_copy(key_in_hot, position_in_hot, is_extra_copy):
@@ -1092,8 +1100,8 @@ class LedgerWriter(Job):
         if not is_live or not self._is_key_intact(key, key_hash, slot):
             return False
 
-        # Check later whether this was the last copy. For a large value, the row only lists its
-        # files, and those are checked instead.
+        # Have the loss check find out later whether another node still has the entry. A manifest is
+        # skipped, because the files of its large value are checked instead.
         is_manifest = row_id & MANIFEST_BIT
         if not is_manifest and not is_extra_copy:
             store.missing.note_evicted(key, worth, expires, now)
