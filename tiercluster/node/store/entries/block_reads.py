@@ -130,7 +130,8 @@ class BlockReads(Job):
         batch: _Batch = {}
         batch_bytes = 0
 
-        # Count the loop itself as a pending read, so that the request cannot finish during it.
+        # A request goes on or finishes as soon as its `pending_count` drops to 0, and a read can
+        # end at once. Hold one extra count, so that this cannot happen in the middle of the loop.
         reading.pending_count += 1
         start = reading.started_count
         for location in reading.locations[start : start + ENTRIES_PER_TURN]:
@@ -164,7 +165,7 @@ class BlockReads(Job):
 
         if batch:
             self._read_from_disk(reading, batch, batch_bytes, now)
-        self._count_finished(reading, 1, now, waits_for_next_turn=True)  # the loop itself has ended
+        self._count_finished(reading, 1, now, waits_for_next_turn=True)  # give up the extra count
 
     def _running_reads_like(self, reading: Reading) -> dict[int, _Readers]:
         """Return the running disk reads whose results this request could use, by address."""

@@ -195,7 +195,8 @@ class BlockWriter(Job):
         """
         self.blocks_under_way = 0
         self._budget.note_write(0)  # no write is under way any more
-        was_store_emptied = first_serial < self._log.oldest_serial  # since the write was sent
+        # If the log was emptied after the write was sent, it has moved on past these serials.
+        was_store_emptied = first_serial < self._log.oldest_serial
 
         if isinstance(answer, ColdWritten):
             if not was_store_emptied:

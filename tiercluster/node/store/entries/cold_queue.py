@@ -507,7 +507,8 @@ class ColdQueue(Job):
             if not self._has_timed_out(sent, now, is_out_of_service):
                 continue
 
-            # While the disk is in service, keep the record: its age shows whether the disk hangs.
+            # A command that has timed out usually stays in `_in_flight`, because a disk that hangs
+            # is recognized by the age of its unanswered commands.
             has_exceeded_max_wait = now - sent.sent_at >= self.disk.longest_s
             if is_out_of_service or has_exceeded_max_wait:
                 self._in_flight.pop(request_id, None)

@@ -60,10 +60,10 @@ class Completeness:
         self.postponed: dict[int, float] = {}  # no tier had room; with the time of the next attempt
         self._unrecoverable: set[int] = set()  # no other node has their entries
 
-        # By slot, the number of the newest loss. `_losses` has those that are not repaired yet,
-        # under the tier whose outage hides the entries, or under GONE if they are lost for good.
+        # The unrepaired losses, as {cause: {slot: newest loss number}}. The cause is the tier whose
+        # outage hides the entries, or GONE if they are lost for good.
         self._losses: dict[TierIndex, dict[int, int]] = {GONE: {}}
-        self._newest_losses: dict[int, int] = {}
+        self._newest_losses: dict[int, int] = {}  # by slot, whether it is repaired or not
 
         # The slots that get no backfill, although other nodes may have more of their entries.
         self.partly_stored: dict[int, int] = {}  # this disk is too small; with the loss number
@@ -73,10 +73,9 @@ class Completeness:
         # The slots in which this node has entries that the other nodes were never sent.
         self.slots_with_unshared_entries: set[int] = set()
 
-        # For reporting lost persistent entries: the slots in which this node can name them, and
-        # the slots in which it cannot, and which no other node could supply either.
-        self.slots_with_known_rows: set[int] = set()
-        self.unaccounted: set[int] = set()
+        # These two serve to report lost persistent entries (rows).
+        self.slots_with_known_rows: set[int] = set()  # this node knows which rows they should have
+        self.unaccounted: set[int] = set()  # it does not, and no other node could supply the rows
 
     def mark_incomplete(self, slots: Iterable[int], tier_index: TierIndex = GONE) -> None:
         """Mark slots as incomplete, so that they are backfilled.

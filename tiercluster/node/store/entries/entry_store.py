@@ -169,9 +169,8 @@ class EntryStore(Job):
         self.removed_counts = Counter(dict.fromkeys(REMOVAL_REASONS, 0))
         self.unpacked_bytes = 0
         self.is_frozen_for_shutdown = False
-        self.is_absent_data_replicated = (
-            False  # whether all data on absent nodes and disks has another copy
-        )
+        # Whether all data on absent nodes and disks has another copy.
+        self.is_absent_data_replicated = False
 
         # The state of the tiers when `note_tier_changes` last ran, by which it notices changes.
         self._was_short_of_space = False
@@ -365,7 +364,8 @@ class EntryStore(Job):
         if not ledger.is_used or isinstance(result, tuple):
             return result
 
-        # Try the ledger. After a restart, its index may not have been loaded for this slot yet.
+        # No tier has supplied the key, so try the ledger. After a restart, its index may not be
+        # loaded for this slot yet.
         if slot in ledger.unloaded_slots:
             ledger.request_loading((slot,))
             return self._result_while_ledger_is_not_ready()
@@ -575,6 +575,7 @@ class EntryStore(Job):
         if key in self.hot_index.positions[slot]:
             tier_index = GONE if self.is_garbage(key, slot, now) else HOT
         else:
+            # Look for an unexpired entry in the compressed blocks, in memory or on the disk.
             tier_index = GONE
             index_entry = self.packed.index.find(key, slot)
             if index_entry is not None:
@@ -590,8 +591,9 @@ class EntryStore(Job):
         """Return whether the key has an unexpired ledger row, and no copy in the hot tier."""
         ledger = self.ledger_index
         if slot in ledger.unloaded_slots:
-            # The slot's index is not loaded yet, so the ledger may or may not have the key. If
-            # the disk has failed, assume that it does. Otherwise a lookup will wait for the index.
+            # The slot's index is not loaded yet, so the ledger may or may not have the key. If the
+            # disk works, a lookup waits for the index and finds out. If the disk has failed, that
+            # is impossible, so assume that the key is there.
             return self.is_out_of_service(COLD)
 
         row = ledger.find(key, slot)
@@ -677,8 +679,8 @@ class EntryStore(Job):
 
         self.owned = owned
 
-        # The upload of a large value ends when its manifest (the list of its files) is stored.
-        # A slot's new owner may lack that manifest, so such uploads may not have ended after all.
+        # The upload of a large value counts as finished once this node has seen its manifest (the
+        # list of its files) stored. Forget that, because a slot's new owner may lack the manifest.
         self.parts.uploads_with_stored_manifest.clear()
 
         # Make new entries' versions higher than any that were given out under an earlier ring.
@@ -820,24 +822,27 @@ class EntryStore(Job):
                 old_position, key, version, flags, expires, value, stamp, is_promotion
             )
 
-            # A key that is new in the hot tier may have an older entry in a compressed block.
-            if not old_position:
+            is_new_in_hot = not old_position
+            if is_new_in_hot:
                 positions[key] = position
                 hot_index.stems.add(key, slot)
-                if packed.index.count:
+                if packed.index.count:  # the key may have an older entry in a compressed block
                     packed.forget(key, slot)
-            elif old_position in hot.policy.pinned:
+            elif old_position in hot.policy.pinned:  # only the old value was protected
                 hot.policy.unpin(old_position)
 
             # A write makes the key's old row outdated, and a persistent entry needs a new one.
             if ledger.is_used and not is_promotion:
                 ledger.forget(key, slot)
-            if flags >= PERSISTENT:  # that is the highest bit
+            is_persistent = flags >= PERSISTENT  # PERSISTENT is the highest bit of the flags
+            if is_persistent:
                 record = _new(Record, (key, version, flags, value))
                 is_in_hot = True
                 ledger.persist(record, slot, expires, is_in_hot, is_promotion)
             elif flags & COST and not is_promotion:
-                hot.policy.hit(position)  # count a costly value as read, so a full disk admits it
+                # The value took long to compute. Count it as read, because a full disk may refuse
+                # the entries that leave the hot tier unread.
+                hot.policy.hit(position)
 
         if self.accounts:
             self._charge_to_quotas(batch, is_promotion)
@@ -892,9 +897,10 @@ class EntryStore(Job):
             return False
 
         (position,) = self.current_positions((key,), (slot,), now, self.tier_health.live[HOT])
-        if position:
-            # The entry is neither expired nor outdated, so a prefix delete must have hidden it.
-            # That delete's tombstone counts the removed keys for its client.
+        is_expired_or_outdated = not position
+        if not is_expired_or_outdated:
+            # Then the entry is garbage because a prefix delete has hidden it. Tell that delete's
+            # tombstone, which counts the removed keys for its client.
             tombstone = self.tombstones.tombstone_covering(key, slot, self.hot.versions[position])
             if tombstone:
                 tombstone.note_removed(key)
@@ -934,8 +940,8 @@ class EntryStore(Job):
 
         slots = self.kept_slots if slots is None else slots
         if self.budget.is_shrunk or not self.tier_health.tiers[COLD].is_readable:
-            # The disk has failed, or a write has found it full. Fetch the entries again later,
-            # because doing so now would only evict others.
+            # The disk has failed, or a write has found it full. Fetch the entries from the other
+            # nodes later. Fetching them now would only evict other entries.
             self.removed_counts["tier_lost"] += count
             self.completeness.postpone(slots, now + SHRUNK_DISK_DELAY_S)
             return
@@ -982,7 +988,8 @@ class EntryStore(Job):
             self.record_loss((slot,), "unreadable", count=1 if was_alive else 0)
             return
 
-        # A row may be missing only because a full disk has evicted it, and has yet to tell us.
+        # A running commit may have just evicted the row, and not reported that yet. The row is then
+        # not damaged, although it could not be read.
         may_have_been_evicted = self.ledger_index.is_evicting and not self.is_out_of_service(COLD)
         if not may_have_been_evicted:
             self.discard_damaged(slot, address, ALL_KEY_HASHES)
@@ -1089,7 +1096,8 @@ class EntryStore(Job):
         entry_count = self.count(tier_index)
         self.removed_counts["tier_lost"] += entry_count
         was_in_service = self._live_generations[tier_index] != NOT_LIVE
-        if entry_count and was_in_service:  # otherwise the outage has already marked the slots
+        # If the tier was already out of service, `_track_outage` has marked the slots.
+        if entry_count and was_in_service:
             self.completeness.mark_incomplete(self.kept_slots)
         self.completeness.end_outage(tier_index, is_kept=False)
 

@@ -129,32 +129,36 @@ class Lookup(Job):
     def run(self, query: Query, now: float) -> Answer | None:
         """Look up the query's keys, and pass the results to its callback ``on_outcomes``.
 
-        If some entries must first be fetched from the disk or from a replica, return None. This
-        method is then called again when they have arrived. Otherwise return the callback's answer.
+        Returns:
+            The callback's answer, or None if some entries must first be fetched from the disk or
+            from a replica. This method is then called again when they have arrived.
         """
         store = self.store
-        # Hot path: answer a batch at once if all its keys are in the hot tier, or all are absent.
-        if len(query.keys) > 1 and not query.wait_count:
-            in_hot = store.find_all_in_hot(query.keys, now)
-            if in_hot is not None:
-                return query.on_outcomes([*in_hot], now)
+
+        # Hot path: answer a new batch at once if all its keys are in the hot tier, or all absent.
+        is_batch = len(query.keys) > 1
+        is_first_run = not query.wait_count
+        if is_batch and is_first_run:
+            hot_entries = store.find_all_in_hot(query.keys, now)
+            if hot_entries is not None:
+                return query.on_outcomes([*hot_entries], now)
             if not query.asks_replicas_if_absent and store.has_none_of(query.keys):
                 return query.on_outcomes([None] * len(query.keys), now)
 
-        fetched = query.fetched
+        # Look up each key on this node. That may decompress blocks in memory, which is slow. So
+        # after MAX_UNPACKED_BYTES, the other compressed entries are left to a fetch.
         find = store.find
-
-        # Look up each key. Decompress blocks in memory right away, up to MAX_UNPACKED_BYTES.
-        unpack_limit = store.unpacked_bytes + MAX_UNPACKED_BYTES
+        fetched = query.fetched
+        stop_unpacking_at = store.unpacked_bytes + MAX_UNPACKED_BYTES  # `find` raises that counter
         results = [
-            find(key, slot, now, fetched, store.unpacked_bytes < unpack_limit)
+            find(key, slot, now, fetched, store.unpacked_bytes < stop_unpacking_at)
             for key, slot in query.keys
         ]
         if query.asks_replicas_if_absent:
-            # Pretend that this node may be missing the absent keys, so that the replicas are asked.
+            # Replace "certainly absent" (None) with the result that makes us ask the replicas.
             results = [SLOT_INCOMPLETE if result is None else result for result in results]
 
-        # A key is resolved if it was found, or is certainly absent (None).
+        # A key is unresolved if it was neither found, nor is certainly absent.
         unresolved_indexes = [
             index for index, result in enumerate(results) if result and type(result) is not Found
         ]
@@ -163,11 +167,13 @@ class Lookup(Job):
             if is_fetching:
                 return None
 
-        # Nothing more can be fetched, so settle the remaining keys with what is known.
+        # Nothing more can be fetched. The results of the resolved keys are their outcomes already,
+        # so reuse the list, and replace only the results of the unresolved keys.
         outcomes: list[Outcome] = results  # type: ignore[assignment]
         for index in unresolved_indexes:
             key, slot = query.keys[index]
             outcomes[index] = self._final_outcome(key, slot, results[index], query, now)
+
         self.replicas.forget(query.from_replicas)
         return query.on_outcomes(outcomes, now)
 
@@ -192,8 +198,8 @@ class Lookup(Job):
             self._read_from_blocks(query, keys_by_location, now)
             return True
 
-        # Second choice: ask the replicas. They are not asked for an entry that this node has merely
-        # had no memory or time to read (TRY_LATER).
+        # Second choice: ask the replicas. Skip the keys with the result TRY_LATER: this node has
+        # their entries, and has only lacked the memory or the time to read them.
         missing_keys = [
             query.keys[index] for index in unresolved_indexes if results[index] is not TRY_LATER
         ]
@@ -285,13 +291,14 @@ class Lookup(Job):
         # 2. A CAS is applied here, which now changes only a replica.
         # 3. The new owner accepts another CAS on the same version.
         owned = self.store.owned
-        client = origin.client  # None for a read
-        if client and not all(owned[slot] for _, slot in query.keys):
+        writing_client = origin.client  # None for a read
+        if writing_client and not all(owned[slot] for _, slot in query.keys):
             return _NOT_OWNED
 
         # After a write's deadline, the client may have given up and written the key again. A client
         # that is still waiting sends the write with a new deadline.
-        if _is_write(origin) and 0 < origin.deadline < now:
+        is_past_deadline = 0 < origin.deadline < now  # 0 means that it has no deadline
+        if _is_write(origin) and is_past_deadline:
             return RETRY_LATER_ANSWER
 
         # A retried write such as INCR is in doubt if the previous owner may have applied it. A node

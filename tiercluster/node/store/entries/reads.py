@@ -88,6 +88,7 @@ class ReadCounts(Job):
             # Hot path: this selects the keys that were not misses, without a loop in Python.
             self.recent.sample([*compress(keys, map(MISS.__ne__, sizes))])
 
+        # The second sample takes a key at random gaps, so count down to the next one.
         hot_keys = self._hot
         hot_keys.reads_until_sample -= len(keys)
         if hot_keys.reads_until_sample < 0:
@@ -98,7 +99,8 @@ class ReadCounts(Job):
 
         A key begins with its namespace, whose length is in the first byte.
         """
-        # Hot path: if the lowest and the highest key share a namespace, all keys do.
+        # Hot path: usually all keys are in one namespace, and can be counted together. They are if
+        # the lowest and the highest key in sort order share their namespace.
         lowest_key = min(keys)
         prefix = lowest_key[: 1 + lowest_key[0]]
         if max(keys).startswith(prefix):
@@ -205,8 +207,9 @@ class HotKeys:
         from the end.
         """
         while self.reads_until_sample < 0:
-            key = keys[self.reads_until_sample]
-            was_answered = sizes[self.reads_until_sample] != LEFT_OUT
+            index_from_end = self.reads_until_sample
+            key = keys[index_from_end]
+            was_answered = sizes[index_from_end] != LEFT_OUT
             if was_answered and not is_internal(key):
                 self._counts[key] += self._gap  # a sample stands for all reads since the last one
 

@@ -149,7 +149,8 @@ class Retention:
         # The disk evicts its oldest blocks, and a scan ahead of that saves the entries that were
         # read. If the scan has already passed this entry, only a promotion can still save it.
         _, disk_serial, _ = self._store.locate(found.address)
-        is_about_to_be_evicted = 0 < disk_serial < self._store.log.rescue_scan_serial
+        is_on_disk = disk_serial > 0
+        is_about_to_be_evicted = is_on_disk and disk_serial < self._store.log.rescue_scan_serial
         if is_about_to_be_evicted:
             return True
         if not was_read_before:
@@ -157,6 +158,7 @@ class Retention:
         if found.tier_index != COLD:
             return True  # an entry in memory moves on its second read, as usual
 
+        # The block records only the first read. The second is recorded in `_recently_reread`.
         is_third_read = self._recently_reread.pop(key)
         if is_third_read:
             return True

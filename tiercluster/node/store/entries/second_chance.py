@@ -8,6 +8,7 @@ have been read are, and each rewrite costs one *credit*, which is earned by writ
 from __future__ import annotations
 
 from functools import partial
+from typing import NamedTuple
 
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import MAX_ENTRIES, Record, record_of
@@ -33,6 +34,14 @@ COMPACTED_BYTES = 64 * 2**20  # that the rescue scan may pass in one step of a c
 MAX_CREDIT = 100_000  # entries
 
 _Locations = list[tuple[int, int]]  # for each entry, its block's serial and its index in the block
+
+
+class _ScanStep(NamedTuple):
+    """The entries that one step of the rescue scan has chosen to rewrite."""
+
+    locations: _Locations
+    end_serial: int  # the block at which the scan continues
+    size_bytes: int  # the unpacked size of the blocks that must be read
 
 
 def _set_bits_of(mask: int) -> list[int]:
@@ -164,11 +173,14 @@ class SecondChance(Job):
         budget = self._budget
         is_idle = not self._is_log_changing
 
-        # The tier may be allowed to exceed its configured size for a while. Afterwards it shrinks
-        # in small steps, each only when the live entries of the oldest blocks have been rewritten.
+        # The tier may be allowed to exceed its configured size for a while. When that ends, it
+        # shrinks in small steps. Each step evicts the oldest blocks, so it must wait until the
+        # rescue scan has rewritten their live entries.
         budget.grow_to_fit()
-        if budget.is_over_allowed_size and is_idle and self._log.bytes_due_for_scan <= 0:
-            budget.shrink_toward_configured_size()
+        if budget.is_over_allowed_size and is_idle:
+            has_scan_caught_up = self._log.bytes_due_for_scan <= 0
+            if has_scan_caught_up:
+                budget.shrink_toward_configured_size()
 
         if self._store.is_frozen_for_shutdown:
             return
@@ -183,38 +195,37 @@ class SecondChance(Job):
         has_entries_to_free = bool(self._store.packed.leaves_to_release)
         return self._writer.is_busy or self.is_reading or has_entries_to_free
 
-    def _choose_entries(self) -> tuple[_Locations, int, int]:
-        """Scan the next old blocks on the disk, and choose the entries to save from eviction.
-
-        Returns:
-            The block serial and the position in the block of each chosen entry; the serial of the
-            block at which to continue; and the unpacked size of the blocks that must be read.
-        """
+    def _choose_entries(self) -> _ScanStep:
+        """Scan the next old blocks on the disk, and choose the entries to save from eviction."""
         log = self._log
         locations = _Locations()
         size_bytes = 0
         serial = log.rescue_scan_serial
         unscanned_bytes = self._bytes_to_scan
         saves_only_read_entries = log.must_evict_live_entries
-        end_serial = min(log.end - self._writer.blocks_under_way, serial + STEP_BLOCKS)
 
-        while (
-            serial < end_serial
-            and unscanned_bytes > 0
-            and len(locations) < STEP_ENTRIES
-            and size_bytes < BATCH_BYTES
-        ):
-            position = serial - log.first_serial
-            # The masks have one bit for each entry of the block.
-            entry_bits = log.live_masks[position]
+        # The blocks that are still being written cannot be read yet.
+        end_of_written_blocks = log.end - self._writer.blocks_under_way
+        end_serial = min(end_of_written_blocks, serial + STEP_BLOCKS)
+
+        while serial < end_serial and unscanned_bytes > 0:
+            is_step_full = len(locations) >= STEP_ENTRIES or size_bytes >= BATCH_BYTES
+            if is_step_full:
+                break
+
+            # Each of the block's masks has one bit for each of its entries.
+            block_position = serial - log.first_serial  # in the log's arrays
+            entries_to_save = log.live_masks[block_position]
             if saves_only_read_entries:
-                entry_bits &= log.read_masks[position]
-            if entry_bits:
-                locations += [(serial, ordinal) for ordinal in _set_bits_of(entry_bits)]
-                size_bytes += log.unpacked_kib[position] * 1024
+                entries_to_save &= log.read_masks[block_position]
+
+            if entries_to_save:
+                locations += [(serial, ordinal) for ordinal in _set_bits_of(entries_to_save)]
+                size_bytes += log.unpacked_kib[block_position] * 1024
             serial += 1
-            unscanned_bytes -= log.disk_bytes[position]
-        return locations, serial, size_bytes
+            unscanned_bytes -= log.disk_bytes[block_position]
+
+        return _ScanStep(locations, end_serial=serial, size_bytes=size_bytes)
 
     def _repack_read_entries(
         self, locations: _Locations, end_serial: int, answer: Excerpts | Failure, now: float

@@ -160,8 +160,9 @@ class ExpirySweep(Job):
             last_oldest_serial = oldest_serial
             yield from self._prune_index(lowest_dropped_block, checks_all=are_blocks_gone)
 
-            # Pause for a second, in steps, so that the caller can do more urgent work in between:
-            # the disk's log cannot shrink until the entries of discarded slots are released.
+            # Pause for a second, by reporting a second's worth of cost without doing any work.
+            # Split that into steps, so that the caller can release the entries of discarded slots
+            # in between. That is more urgent, because the disk's log cannot shrink until then.
             for _ in range(STEPS_BETWEEN_ROUNDS):
                 yield ENTRIES_PER_S // STEPS_BETWEEN_ROUNDS
 
@@ -192,12 +193,12 @@ class ExpirySweep(Job):
         """
         packed = self._store.packed
 
-        # To save time, work out which blocks certainly still exist: those from the oldest that is
-        # stored, up to the first that was recently dropped from memory.
-        first_block = self._store.log.lowest or packed.warm.blocks.first
-        existing_blocks = range(
-            first_block, min(lowest_dropped_block, packed.block_numbers.last + 1)
-        )
+        # Checking whether an entry's block is gone is slow, so give the index a range of block
+        # numbers that need no check. It begins at the oldest stored block: the first on the disk,
+        # or else in the warm tier. It ends before any block that was recently dropped from memory.
+        oldest_block = self._store.log.lowest or packed.warm.blocks.first
+        next_new_block = packed.block_numbers.last + 1
+        existing_blocks = range(oldest_block, min(lowest_dropped_block, next_new_block))
 
         removed_addresses = packed.index.prune(
             slot,
@@ -356,7 +357,7 @@ class Purge(Job):
         if not self.is_busy:
             return
 
-        # Take the first task and move it to the end, so that namespaces take turns.
+        # Take the first task, and move it to the end of the dict, so that the tasks take turns.
         scope = next(iter(self._tasks))
         task = self._tasks.pop(scope)
         self._tasks[scope] = task
@@ -396,7 +397,8 @@ class Purge(Job):
         live_count = 0
         released_count = 0
 
-        # First the persistent entries, as far as the next disk commit has room for their deletes.
+        # First the persistent entries. Each needs a delete in the ledger, and the ledger's next
+        # commit takes only so many deletes.
         while tombstone.detached_rows and released_count < STEP_ENTRIES:
             rows = tombstone.detached_rows[-1]
             released_count += len(rows.leaf.key_hashes)
@@ -438,7 +440,8 @@ class Purge(Job):
             else:
                 task.unreadable_slots.add(slot)
 
-        # The persistent entries of these slots were not listed, as their index is still on disk.
+        # After a restart, the ledger's index of some slots may not be loaded yet. The page then
+        # lacks their persistent entries, so treat those like the unreadable entries above.
         if listing.unloaded_slots and self._should_discard_unreadable:
             store.discard_unloaded_slots(listing.unloaded_slots)
         else:

@@ -58,6 +58,9 @@ from .retention import Retention, pin_queue_for
 WARM_BUFFER_DIVISOR = 8
 WARM_FULL_DIVISOR = 16  # above capacity - capacity / WARM_FULL_DIVISOR writers wait for the disk
 MAX_QUEUED_FOR_DISK_BYTES = 12 * 2**20  # they also wait above this much bypassing warm
+# A node is BEHIND, or FULL, when its backlog exceeds 1 / n of the memory for the disk's queue.
+BEHIND_DIVISOR = 8
+FULL_DIVISOR = 2
 MAX_DEMOTED = 250  # between two ticks; then writers wait for the next
 DEMOTION_US = 50  # the estimated work of one demotion
 DEMOTED_BYTES = 8192  # this many bytes of a value count as one more demotion
@@ -283,10 +286,15 @@ class Tiering(Job):
             position = policy.victim()
             if not position:
                 break
+
+            # Only so many entries may move between two ticks, and a large value counts as several.
             victim = hot.entry(position)
             demotion_cost = 1 + len(victim.value) // DEMOTED_BYTES
             self._demotions_left = max(self._demotions_left - demotion_cost, 0)
 
+            # There are three cases. An entry that others depend on, such as a manifest, is pinned
+            # and stays. A new entry that the full disk does not admit is evicted, if possible. Any
+            # other entry moves down a tier.
             slot = slot_of(victim.key)
             pin_queue = pin_queue_for(victim.key, victim.flags, victim.value)
             may_be_pinned = pin_queue and position not in policy.pinned
@@ -307,8 +315,9 @@ class Tiering(Job):
             self.block_writer.write(warm_excess_bytes, now)
             self._drop_overflow(self._queue_bytes, "dropped_disk_too_slow")
         else:
-            # A disk that has entries may return. Until then, allow some overflow, so that incoming
-            # copies do not push out entries of which this node has the only copy.
+            # The disk takes no writes, so drop the warm tier's overflow and the disk's queue.
+            # A disk that still has entries may return. Until then, allow some overflow, or else
+            # copies from other nodes could push out entries that only this node has.
             allowed_bytes = LENT_WHILE_OUT_BYTES if store.count(COLD) else 0
             self._drop_overflow(allowed_bytes, "dropped")
             dropped_count = self._packed.drop(queued_for_disk, queued_for_disk.by_number)
@@ -505,7 +514,8 @@ class Tiering(Job):
         if self.store.tombstones.weight >= 2 * MAX_TOMBSTONES:
             flags |= Pressure.TOMBSTONES  # too many prefix deletes are unfinished
 
-        # The backlog is the data that waits in memory to move down a tier. First the hot tier's.
+        # The backlog is the data that waits in memory to move down a tier. Begin with the amount by
+        # which the hot tier exceeds its limit.
         backlog_bytes = 0
         if self.is_overfull:
             backlog_bytes = self.store.hot.size_bytes - self.room_bytes[HOT]
@@ -514,7 +524,7 @@ class Tiering(Job):
         if backlog_bytes > 0 or is_ledger_lagging:
             flags |= Pressure.BUSY
 
-        # Then the compressed blocks that wait for the disk.
+        # Add the compressed blocks that wait for the disk, in the warm tier or in the disk's queue.
         if COLD in self._tier_health.writable:
             warm_excess_bytes = self._warm_excess_bytes(WARM_BUFFER_DIVISOR)
             queued_bytes = self._packed.queued_for_disk.size_bytes
@@ -525,9 +535,9 @@ class Tiering(Job):
         elif not self._takes_backfills_without_disk:
             flags |= Pressure.NO_ROOM  # the disk takes no writes, and memory cannot replace it
 
-        if backlog_bytes > self._queue_bytes // 8 and not self.is_disk_silent:
+        if backlog_bytes > self._queue_bytes // BEHIND_DIVISOR and not self.is_disk_silent:
             flags |= Pressure.BEHIND
-        if backlog_bytes > self._queue_bytes // 2:
+        if backlog_bytes > self._queue_bytes // FULL_DIVISOR:
             flags |= Pressure.FULL
         return flags
 
@@ -554,8 +564,8 @@ class Tiering(Job):
         if health.are_copies_kept and has_entries_on_failed_disk:
             return False
 
-        # An excluded disk is one whose entries other nodes have taken over. Nobody depends on this
-        # node then, so it does not fetch entries again that it has had to drop for lack of room.
+        # Once the disk is excluded, other nodes store its entries, and nobody depends on this node.
+        # So if memory has already been too small for some entries, do not fetch them again.
         has_dropped_entries = bool(store.completeness.postponed)
         if health.is_disk_excluded and has_dropped_entries:
             return False

@@ -235,9 +235,10 @@ class Verbs:
             # Hot path: test the encodings first, because every manifest has the encoding ENVELOPE.
             encodings = bytes(flags).translate(TO_ENCODINGS)
             has_manifests = ENVELOPE in encodings and any(map(is_manifest, values, flags))
+
             # A miss in the hot tier is final only if no other tier has any entries.
             is_complete = not has_manifests and (not misses or self.store.is_all_in_hot)
-            # The size of a miss is -1, so adding the misses gives the total size of the values.
+            # Each miss has the size -1, so adding `misses` leaves the total size of the values.
             if is_complete and sum(sizes) + misses <= self._answer_bytes:
                 self.misses += misses
                 self.read_counts.note(args.keys, sizes)
@@ -283,8 +284,8 @@ class Verbs:
                     partial_answer.fill(index, outcome)
                 self._note_read(key, slot, outcome, max_promoted, now)
 
-            # The entry of a large value is only a manifest, which lists its files. If the client
-            # wants the files' content too, choose the values to add, and allow a larger answer.
+            # The client may want large values in the answer itself, in place of their manifests.
+            # Choose those values, whose files are read later, and allow a larger answer for them.
             if args.inline_bytes:
                 origin.manifests = partial_answer.choose_values_to_inline(args, MAX_READ_BYTES)
             max_bytes = MAX_READ_BYTES if origin.manifests else self._answer_bytes
@@ -436,7 +437,8 @@ class Verbs:
             includes_value = not metadata_only and len(outcome.value) <= MAX_INSPECTED_BYTES
             partial_answer.fill(index, outcome if includes_value else outcome._replace(value=b""))
 
-            # If the collector reads an entry's value, a large value depends on that entry.
+            # The collector asks for a value only if a large value depends on that entry, as it does
+            # on its manifest. Such an entry should not be evicted.
             is_below_hot_tier = outcome.address != 0
             if is_below_hot_tier and not metadata_only:
                 self._protect_inspected_entry(key, slot, outcome, max_promoted, now)
@@ -474,9 +476,11 @@ class Verbs:
             return _MISPLACED
 
         keys = list(zip(args.keys, slots, strict=True))
-        # A claim is an entry which says that a client is computing the key's value.
+
+        # A client claims a key by adding an entry which says that it is computing the value. If the
+        # key exists, the client relies on the existing entry, so that is pinned in the hot tier.
+        # It is moved (promoted) there only for a single key, since a whole batch might not fit.
         is_claim_request = args.mode == Mode.ADD and bool(slots) and is_claim(body, args.flags[0])
-        # Only a single old entry may move to the hot tier, as a whole batch might not fit there.
         may_promote = is_claim_request and len(slots) == 1
 
         def store_if_allowed(old_entries: list[Found | None], now: float) -> Answer | None:
@@ -486,8 +490,8 @@ class Verbs:
             batch = self._build_batch(args, slots, body, now)
             return self._store_conditionally(args, batch, old_entries, origin, now)
 
-        # `is_fill` marks the result of a cached function. If the disk hangs, store it without
-        # reading the old entry. Otherwise the client would time out, and stop using this node.
+        # `is_fill` marks the result of a cached function. If the disk hangs, answer such a request
+        # without reading the old entry. Otherwise the client would time out, and avoid this node.
         needs_only_existence = args.is_fill and self.tiering.is_disk_silent
         return self._change(
             keys,
@@ -556,31 +560,37 @@ class Verbs:
         false, or UNSTORED if this node declined the value or had no room for it.
         """
         allowed_indexes = []
-        versions_by_key = [NOT_STORED] * len(old_entries)
-        may_decline = args.is_fill and self.may_decline_recomputed_values()
-        rows = zip(batch.keys, batch.slots, old_entries, strict=True)
-        for index, (key, slot, old_entry) in enumerate(rows):
+        answered_versions = [NOT_STORED] * len(old_entries)
+        is_function_result = args.is_fill
+        may_decline = is_function_result and self.may_decline_recomputed_values()
+
+        keys_with_entries = zip(batch.keys, batch.slots, old_entries, strict=True)
+        for index, (key, slot, old_entry) in enumerate(keys_with_entries):
             is_absent = old_entry is None
             # Each tag has a token entry, and a new token invalidates all values with that tag.
             # So do not create a token while the old one may be on an unavailable node or tier.
             if is_absent and has_fallback_token(key) and self._is_token_away(key, slot, now):
                 continue
 
-            # A cached function's result (`is_fill`) must not replace an entry on a failing disk.
-            is_unreadable = old_entry is _UNREADABLE and args.is_fill
-            if is_unreadable or (may_decline and self.declines_recomputed_value(key, slot)):
-                versions_by_key[index] = UNSTORED
+            # A cached function's result must not replace an entry on a failing disk.
+            would_replace_unreadable = old_entry is _UNREADABLE and is_function_result
+            if would_replace_unreadable or (
+                may_decline and self.declines_recomputed_value(key, slot)
+            ):
+                answered_versions[index] = UNSTORED
             elif _is_allowed(args, index, old_entry):
                 allowed_indexes.append(index)
             elif is_absent:
-                self._remove(key, slot)  # a replica or a failed tier may still have a value
+                # The client is told that the key is absent. Make sure that it stays so, because a
+                # replica or a failed tier may still have a value.
+                self._remove(key, slot)
         self._not_stored += len(old_entries) - len(allowed_indexes)
 
         def answer(written_versions: Sequence[int]) -> Answer:
             """Build the answer, given the new version of each entry that was allowed."""
             for index, version in zip(allowed_indexes, written_versions, strict=True):
-                versions_by_key[index] = version or UNSTORED
-            return _stored(versions_by_key)
+                answered_versions[index] = version or UNSTORED
+            return _stored(answered_versions)
 
         if not allowed_indexes:
             return answer(())
@@ -689,7 +699,8 @@ class Verbs:
         ``tier_indexes`` has the tier that took each entry, or GONE if none did. ``build_answer``
         makes the answer from the entries' versions. Return None if the answer is sent later.
         """
-        # The entries that have gone to the cold tier are still in memory, in queued blocks.
+        # The entries that have gone to the cold tier are still in memory, in blocks that are queued
+        # for the disk. So the answer waits until the newest block has been written.
         cold_indexes = [
             index for index, tier_index in enumerate(tier_indexes) if tier_index == COLD
         ]
@@ -711,7 +722,8 @@ class Verbs:
         def send_answer() -> None:
             self.outbox.answer(origin, final_answer())
 
-        if any(versions) and must_wait():
+        is_any_stored = any(versions)
+        if is_any_stored and must_wait():
             self.tiering.hold_writer(must_wait, send_answer, origin.deadline, now)
             return None
         return final_answer()
@@ -1008,13 +1020,17 @@ class Verbs:
         version = self.store.next_version()
         tombstone = self.purge.clear(args.selector, slots, version, now, application)
 
-        # Remember the newest tombstones for the clients' polls. The version serves as the cursor.
-        self._tombstones_by_cursor[version] = tombstone
-        if len(self._tombstones_by_cursor) > 2 * MAX_TOMBSTONES:
-            oldest_version = next(iter(self._tombstones_by_cursor))
-            del self._tombstones_by_cursor[oldest_version]
+        cursor = version  # it is unique, so it can identify this delete in the client's polls
+        self._remember_for_polls(cursor, tombstone)
         self.sender.clear(args.selector, slots, version)
-        return OK, Count(0, version), b""
+        return OK, Count(0, cursor), b""
+
+    def _remember_for_polls(self, cursor: int, tombstone: Tombstone) -> None:
+        """Keep a prefix delete's tombstone under its cursor. Only the newest ones are kept."""
+        self._tombstones_by_cursor[cursor] = tombstone
+        if len(self._tombstones_by_cursor) > 2 * MAX_TOMBSTONES:
+            oldest_cursor = next(iter(self._tombstones_by_cursor))
+            del self._tombstones_by_cursor[oldest_cursor]
 
     def _has_room_for_tombstone(self, selector: bytes, slots: list[int], application: int) -> bool:
         """Return False if too many prefix deletes are unfinished, here or on a replica."""
@@ -1119,7 +1135,8 @@ class PartialAnswer:
         for index, value in enumerate(self.values):
             total_bytes = bytes_before + len(value)
             is_hit = self.sizes[index] > 0  # a miss has a negative size
-            if bytes_before and is_hit and total_bytes > max_bytes:
+            is_first_value = not bytes_before
+            if not is_first_value and is_hit and total_bytes > max_bytes:
                 self._leave_out(index)
             bytes_before = total_bytes
 

@@ -142,20 +142,25 @@ class Versions(Job):
                     or entries_to_read >= PAGE_ENTRIES
                     or bytes_to_read >= BATCH_BYTES
                 )
-                if is_full and key_hash != previous_hash:  # equal hashes stay on one page
+                # Entries with equal hashes have one scan position, so they must share a page.
+                if is_full and key_hash != previous_hash:
                     end_position = slot_start | key_hash
                     return _PagePlan(end_position, entry_counts, bytes_to_read)
                 entries_on_page += 1
                 previous_hash = key_hash
+
                 is_persistent = address < 0
                 if is_persistent:
                     continue  # Its version is always in memory.
 
+                # Read the entry's block if it is on the disk, and its versions are not known yet.
                 _, serial, block_bytes = packed.locate(address)  # the serial is 0 unless on disk
                 is_new_disk_block = serial and serial not in entry_counts
                 if is_new_disk_block and not log.knows_versions(serial):
-                    entry_counts[serial] = log.counts[serial - log.first_serial]
-                    entries_to_read += entry_counts[serial]
+                    block_position = serial - log.first_serial
+                    entries_in_block = log.counts[block_position]
+                    entry_counts[serial] = entries_in_block
+                    entries_to_read += entries_in_block
                     bytes_to_read += block_bytes
 
         return _PagePlan(until, entry_counts, bytes_to_read)

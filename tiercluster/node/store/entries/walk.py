@@ -148,13 +148,13 @@ class Walk:
             return
 
         store = self._store
-        stem = stem_of(listing.prefix) or b""
+        wanted_stem = stem_of(listing.prefix) or b""
         for slot, address in listing.lower_tiers:
             record = listing.fetched[address]
             if not isinstance(record, Record):
                 continue
             key = record.key
-            is_wanted = key.startswith(stem) and not key.startswith(listing.skipped_stems)
+            is_wanted = key.startswith(wanted_stem) and not key.startswith(listing.skipped_stems)
             if is_wanted:
                 continue
 
@@ -166,22 +166,26 @@ class Walk:
     def _choose_entries(self, listing: Listing, now: float) -> list[int]:
         """Choose the entries of a page from the indexes, and set the position at which it ends.
 
-        No block is read here. A page never ends between two entries with the same key hash.
+        No block is read here. A page never ends between two entries with the same key hash. The
+        results go into ``listing``, except for the one that is returned.
 
         Returns:
-            Where the hot tier's arrays have the entries that ``listing.hot_slots`` describes.
+            The position in the hot tier's arrays of each hot entry on the page.
         """
         store = self._store
         ledger = store.ledger_index
         prefix = listing.prefix
         namespace_hashes = store.hashes.hash_range_of(prefix)
-        # A backfill's page is limited by its values, which the owner is about to ask for.
+        # A backfill, which has no prefix, is about to request the values of the listed keys. So
+        # those values count toward the size of its page.
         counts_keys_only = listing.metadata_only and bool(prefix)
         enough_entries = min(listing.target_entries, listing.max_entries)
         stem = stem_of(prefix)
-        stems = listing.stem_filter()
+        stem_filter = listing.stem_filter()
 
-        slots = listing.slots[bisect_left(listing.slots, listing.first >> KEY_HASH_BITS) :]
+        # Skip the slots of earlier pages, and note which of the others may have matching hot keys.
+        first_slot = listing.first >> KEY_HASH_BITS
+        slots = listing.slots[bisect_left(listing.slots, first_slot) :]
         slots_in_hot: Container[int] = range(SLOTS)
         if stem is not None:
             slots_in_hot = store.hot_index.stems.select_slots(stem, slots)
@@ -201,15 +205,16 @@ class Walk:
         for slot in slots:
             positions = store.hot_index.positions[slot] if slot in slots_in_hot else _NO_POSITIONS
 
-            # The order of keys does not matter in a slot that is sure to be on the page as a whole.
-            if (
+            # The quick case: if the whole slot is sure to fit on the page, take its keys unsorted.
+            fits_unsorted = (
                 slot not in slots_to_sort
                 and entry_count + len(positions) < enough_entries
                 and checked_key_count < PAGE_CHECKS
                 and size_bytes < listing.max_bytes
-            ):
+            )
+            if fits_unsorted:
                 checked_key_count += len(positions)
-                if stems is not None and not _may_have_prefix(positions, prefix):
+                if stem_filter is not None and not _may_have_prefix(positions, prefix):
                     continue
                 for key, position in positions.items():
                     if key.startswith(prefix):
@@ -218,7 +223,8 @@ class Walk:
                         entry_count += 1
                 continue
 
-            slot_start = slot << KEY_HASH_BITS
+            # Otherwise the page may end within this slot, so go through its keys in hash order.
+            slot_start = slot << KEY_HASH_BITS  # the slot's first scan position
             is_unloaded = slot in ledger.unloaded_slots or slot in ledger.restoring_slots
             is_in_lower_tiers = (
                 slot in store.packed.index.leaves or slot in ledger.index.leaves or is_unloaded
@@ -226,6 +232,7 @@ class Walk:
             if not (positions or is_in_lower_tiers):
                 continue
 
+            # If the previous page has ended within this slot, continue from there.
             unlisted_hashes = namespace_hashes
             if listing.first > slot_start:
                 first_hash = max(namespace_hashes.start, listing.first - slot_start)
@@ -241,43 +248,50 @@ class Walk:
             if is_unloaded:
                 listing.unloaded_slots.append(slot)
 
+            # Skip the slot if no tier can have a key with the wanted stem.
             if stem is not None and not positions and not self._may_be_in_lower_tiers(slot, stem):
                 checked_key_count += self._count_in_lower_tiers(slot) // SKIPPED_PER_CHECK
                 continue
 
+            # Select the hot keys. A slot with very many keys gives only one bucket of them at a
+            # time, which covers a part of the range of hashes.
             bucket, covered_hashes = bucket_of(
                 store.hot_index.positions, slot, unlisted_hashes, store.hashes.hash_of
             )
             checked_key_count += len(bucket)
             hot_keys = []
-            if stems is None or _may_have_prefix(bucket, prefix):
+            if stem_filter is None or _may_have_prefix(bucket, prefix):
                 hot_keys = [key for key in bucket if key.startswith(prefix)]
             if listing.skips:
                 hot_keys = [key for key in hot_keys if key not in listing.skips]
             if listing.skipped_stems:
                 hot_keys = [key for key in hot_keys if not key.startswith(listing.skipped_stems)]
+
+            # Select the lower tiers' entries in the same range of hashes.
             in_lower_tiers = None
             if is_in_lower_tiers:
-                in_lower_tiers = self._lower_tier_candidates(listing, slot, covered_hashes, stems)
-                if stems is not None:
+                in_lower_tiers = self._lower_tier_candidates(
+                    listing, slot, covered_hashes, stem_filter
+                )
+                if stem_filter is not None:
                     checked_key_count += self._count_in_lower_tiers(slot)
 
+            # Add the entries of all tiers in hash order, until the page is full.
             previous_hash = -1
             in_hot = self._first_hot_candidates(listing, hot_keys, unlisted_hashes.start)
             candidates = merge(in_hot, in_lower_tiers or (), key=itemgetter(0))
             for key_hash, key_or_address, expires in candidates:
+                scan_position = slot_start + key_hash
                 is_full = entry_count >= listing.max_entries or size_bytes >= listing.max_bytes
-                if (
-                    is_full and key_hash != previous_hash
-                ) or slot_start + key_hash >= listing.until:
-                    listing.end = slot_start + key_hash
+                if (is_full and key_hash != previous_hash) or scan_position >= listing.until:
+                    listing.end = scan_position
                     return hot_positions
                 if key_or_address in listing.skips:
                     continue
 
                 entry_count += 1
                 previous_hash = key_hash
-                if isinstance(key_or_address, bytes):
+                if isinstance(key_or_address, bytes):  # a key of the hot tier
                     hot_positions.append(positions[key_or_address])
                     hot_slots.append(slot)
                     if not listing.metadata_only:
@@ -288,8 +302,8 @@ class Walk:
                     if tier_index != GONE:
                         listing.lower_tiers.append(NeedsFetch(slot, key_or_address))
 
-            # A slot with very many keys is listed one bucket at a time.
-            if covered_hashes.stop < namespace_hashes.stop:
+            has_more_buckets = covered_hashes.stop < namespace_hashes.stop
+            if has_more_buckets:  # they are left for the next pages
                 listing.end = slot_start + covered_hashes.stop
                 break
         return hot_positions
