@@ -124,8 +124,10 @@ class Packer:
             # Return the preamble's content, which follows its own checksum and method.
             return block[_PAYLOAD_OFFSET:preamble_end]
 
-        method = block[preamble_end + _CHECKSUM_BYTES : preamble_end + _PAYLOAD_OFFSET]
-        payload = block[preamble_end + _PAYLOAD_OFFSET :]
+        method_start = preamble_end + _CHECKSUM_BYTES
+        payload_start = preamble_end + _PAYLOAD_OFFSET
+        method = block[method_start:payload_start]
+        payload = block[payload_start:]
         if method == _UNCOMPRESSED:
             return payload
 

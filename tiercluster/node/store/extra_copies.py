@@ -89,8 +89,8 @@ class ExtraCopies:
         # The persistent entries (rows) that were already chosen will free their space soon.
         chosen_worths = [ledger.worths.get(row_id) for row_id in ledger.rows_to_evict_first]
         chosen_bytes = sum(bytes_of_worth(worth) for worth in chosen_worths if worth)
-        missing_margin_bytes = budget.margin_bytes - budget.disk_bytes_of_rows(chosen_bytes)
-        wanted_bytes = needed_bytes + missing_margin_bytes
+        soon_free_bytes = budget.disk_bytes_of_rows(chosen_bytes)
+        wanted_bytes = needed_bytes + budget.margin_bytes - soon_free_bytes
 
         @cache
         def bytes_to_free(band: int) -> int:

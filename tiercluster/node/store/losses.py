@@ -177,14 +177,17 @@ class Losses(Job):
 
         # This node itself may have the data. If a slot moved away while this disk was out of
         # service, its rows are still on the disk, where they are hidden (suspended).
-        slots_on_own_disk = slots.intersection(ledger.suspended_slots) - set(self.store.kept_slots)
+        suspended_slots = slots.intersection(ledger.suspended_slots)
+        slots_on_own_disk = suspended_slots - set(self.store.kept_slots)
         if slots_on_own_disk:
             own_id = self.view.node
             self._absence_reports[own_id] = self._make_report(own_id, Whereabouts.AWAY)
 
-        # For the other slots, find the absent nodes that would store them.
-        other_slots = slots - slots_on_own_disk
-        holders_per_slot = list(_absent_holders(self.view.map, other_slots))
+        self._report_slots_of_absent_nodes(slots - slots_on_own_disk)
+
+    def _report_slots_of_absent_nodes(self, slots: set[int]) -> None:
+        """Report the absent nodes that would store these slots. A slot without any is lost."""
+        holders_per_slot = list(_absent_holders(self.view.map, slots))
         absent_members = {node for holders in holders_per_slot for node in holders}
         for node in sorted(absent_members):
             self._absence_reports[node] = self._make_report(node, Whereabouts.AWAY)

@@ -157,8 +157,11 @@ class Probes:
         """
         # Compare what the probe has found with what this node believes to be on the disk.
         has_lost_log = is_empty and self.store.budget.log_bytes > 0
-        had_ledger = any(self.ledger_writer.commits_on_disk)
-        has_lost_index = is_empty and self.found_empty(has_ledger)  # saved at the last shutdown
+        expected_a_ledger = any(self.ledger_writer.commits_on_disk)  # (0, 0) without a ledger
+
+        # After a restart, the node may still be waiting to load the entries that it saved at its
+        # shutdown. `found_empty` gives those up, and returns whether there were any.
+        has_lost_saved_entries = is_empty and self.found_empty(has_ledger)
 
         # The persistent entries have survived, so at most the log of the other entries is gone.
         if has_ledger:
@@ -166,7 +169,7 @@ class Probes:
                 self.store.abandon_log()
             return False
 
-        has_lost_everything = has_lost_index or has_lost_log or had_ledger
+        has_lost_everything = has_lost_saved_entries or has_lost_log or expected_a_ledger
         if has_lost_everything:
             self.store.abandon(COLD)
         return has_lost_everything

@@ -30,6 +30,13 @@ from .parts.service import PartService
 ABANDONED_S = 10.0  # without a request
 MIN_DEAD_DIVISOR = 4  # the log is rewritten only if at least 1 / MIN_DEAD_DIVISOR of it is dead
 
+_DONE = 0  # the cursor that tells a client to stop polling
+
+
+def _answer_with_cursor(cursor: int) -> Count:
+    """Build the answer to a poll. It has only a cursor, and its count is always 0."""
+    return Count(0, cursor)
+
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class Reclaimer(Job):
@@ -60,16 +67,18 @@ class Reclaimer(Job):
         the round to wait for. It polls with that number as its cursor, until the answer has 0.
         """
         self._asked_at = now
-        next_round = self._last_begun_round + 1
-        is_known_round = 0 < cursor <= self._last_begun_round
-        awaited_round = cursor if is_known_round else next_round
-        if awaited_round <= self._last_ended_round:
-            return Count(0, 0)  # done
 
-        # Start a round if the client awaits a new one, or if its round was given up unfinished.
-        if awaited_round == next_round or self._task.is_idle:
+        # A new client waits for the next round, since the running one may miss its deletes.
+        next_round = self._last_begun_round + 1
+        has_round_begun = 0 < cursor <= self._last_begun_round
+        awaited_round = cursor if has_round_begun else next_round
+        if awaited_round <= self._last_ended_round:
+            return _answer_with_cursor(_DONE)
+
+        # A round is given up if nobody polls for a while. The next one then takes its place.
+        if not has_round_begun or self._task.is_idle:
             self._last_requested_round = next_round
-        return Count(0, awaited_round)
+        return _answer_with_cursor(awaited_round)
 
     def tick(self, now: float) -> None:
         """Start or continue a round of cleanup, or give it up if no client is asking any more."""

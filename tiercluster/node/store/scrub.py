@@ -218,11 +218,8 @@ class DeepScrub(_Scrub):
 
     def _run_pass(self, now: float) -> Steps[None]:
         """Verify every part and every row on the disk once, slot by slot."""
-        # The position is not saved across restarts, so the wall clock picks the first slot. That
-        # slot advances more slowly than a pass does, so a node that restarts daily skips none.
         if self._first_slot is None:
-            wall_time = self._wall.stamp(now).wall
-            self._first_slot = int(wall_time / ROTATION_S * SLOTS) % SLOTS
+            self._first_slot = self._slot_for_wall_time(now)
 
         yield from self._task.until(self._is_due)
         parts_by_slot = yield from self._parts_by_slot()
@@ -236,6 +233,17 @@ class DeepScrub(_Scrub):
             while remaining_hashes and slot in self._store.ledger_index.index.leaves:
                 remaining_hashes = yield from self._verify_rows(slot, remaining_hashes)
 
+    def _slot_for_wall_time(self, now: float) -> int:
+        """Return the slot at which a new process begins to scrub.
+
+        A pass's position is not saved, so a node that restarts daily and always began at slot 0
+        would never reach the last slots. Instead, the first slot rotates with the wall clock, once
+        in ROTATION_S. That is slower than a pass advances, so no slot is skipped.
+        """
+        wall_time = self._wall.stamp(now).wall
+        rotations = wall_time / ROTATION_S
+        return int(rotations * SLOTS) % SLOTS
+
     def _count_read(self, size_bytes: int, work_s: float) -> None:
         """Count a read, and schedule the next one so that a whole pass takes about PASS_S.
 
@@ -248,8 +256,8 @@ class DeepScrub(_Scrub):
         # Measure from when this read was due, so that a late start does not slow the pass down.
         # But make up for at most PAGE_PAUSE_S.
         now = self._task.now
-        scheduled_at = min(max(self._next_command_at, now - PAGE_PAUSE_S), now)
-        self._next_command_at = scheduled_at + size_bytes / bytes_per_s
+        due_at = max(self._next_command_at, now - PAGE_PAUSE_S)
+        self._next_command_at = min(due_at, now) + size_bytes / bytes_per_s
 
         self.read_bytes += size_bytes
         self._throttle.spend(work_s, now)
@@ -298,7 +306,7 @@ class DeepScrub(_Scrub):
         discard_count_at_start = ledger.discard_count
         page, remaining_hashes = self._choose_page(slot, key_hashes)
 
-        # The disk reads a row like a block of entries, in which the row is at position 0.
+        # A `ColdRead` names a block and a position in it. Each row counts as a block of one entry.
         read = partial(ColdRead, numbers=tuple(page), ordinals=(0,) * len(page))
 
         # The ledger stores a row's key and version apart from its value, so read both.
@@ -313,12 +321,13 @@ class DeepScrub(_Scrub):
             elif ledger.is_evicting:
                 continue  # absent rows may just have been evicted, which the commit will report
 
-            # Discard the unreadable rows, unless the whole ledger was discarded meanwhile.
             for row, content in zip(page.values(), outcome.blocks, strict=True):
+                is_unreadable = content is None
+                # If the whole ledger was discarded meanwhile, the row is gone already.
                 is_same_ledger = ledger.discard_count == discard_count_at_start
-                if content is None and is_same_ledger:
-                    search_range = range(row.key_hash, row.key_hash + 1)
-                    self._store.discard_damaged(slot, row.address, search_range)
+                if is_unreadable and is_same_ledger:
+                    only_this_hash = range(row.key_hash, row.key_hash + 1)
+                    self._store.discard_damaged(slot, row.address, only_this_hash)
         return remaining_hashes
 
     def _count_row_reads(self, outcome: ColdBlocks, *, only_metadata: bool) -> None:

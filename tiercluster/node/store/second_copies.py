@@ -111,8 +111,9 @@ class SecondCopies:
         if me is None or tier_map.copies == 1 or len(healthy) == len(members):
             return set()
 
-        # Find the usual holders of each slot, before and after a running rebalance. A drain is not
-        # a fault, so drained disks are left out.
+        # Find the nodes that would store each slot if all were healthy, both now and after a
+        # running rebalance. A drain is not a fault, so drained disks are left out, and a node that
+        # replaces one counts as a usual holder.
         member_ids = {member.id for member in members}
         drained_ids = {
             member.id for member in members if member.tier(Tier.COLD).admin is not AdminState.IN
@@ -124,7 +125,9 @@ class SecondCopies:
             """Return whether this usual holder can be relied on to keep the slot's values."""
             if node not in healthy or node not in future_holders[slot]:
                 return False
-            return healthy[node].weight >= me.weight or slot not in self.kept_by_larger_disk(node)
+            # A small disk may fill up early, and leave it to a larger one to keep the values.
+            is_as_large_as_ours = healthy[node].weight >= me.weight
+            return is_as_large_as_ours or slot not in self.kept_by_larger_disk(node)
 
         # Many slots have the same group of holders, such as (A, B), so test each group only once.
         degraded_groups = {
@@ -191,13 +194,15 @@ class SecondCopies:
         is_backfilling = member is not None and member.is_backfilling
         is_returning = is_backfilling and not is_new(self._view, node)
 
-        is_move = is_returning or self._view.map.copies == 1 or slot in self._moving_slots
+        is_only_copy = self._view.map.copies == 1
+        is_move = is_returning or is_only_copy or slot in self._moving_slots
         if is_move:
+            # If a larger disk keeps the value anyway, this copy only adds redundancy after all.
             is_safe_on_larger_disk = slot in self.kept_by_larger_disk(node)
             return Evicts.LESSER if is_safe_on_larger_disk else Evicts.ALWAYS
-        if is_backfilling:
-            return Evicts.LESSER
-        if self._stands_in_briefly(node, slot, now):
+
+        # The node that is briefly away will soon be back with the value, so evict nothing for it.
+        if not is_backfilling and self._stands_in_briefly(node, slot, now):
             return Evicts.NEVER
         return Evicts.LESSER
 
@@ -257,7 +262,7 @@ def _find_slots_to_hand_back(tier_map: TierMap) -> set[tuple[str, int]]:
     return {
         (node, slot)
         for slot, nodes in enumerate(present_holders)
-        if nodes != future_holders[slot]
+        if nodes != future_holders[slot]  # a shortcut for the slots that do not move
         for node in nodes
         if node not in future_holders[slot]
     }

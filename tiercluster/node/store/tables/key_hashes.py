@@ -112,9 +112,9 @@ def _hashing_for_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[
     namespace_hash = base_hash(prefix) >> (IN_NAMESPACE_BITS + 1)  # 39 of the 64 bits
     first_hash = namespace_hash << IN_NAMESPACE_BITS
 
-    # For keys, prefer the much faster XXH3 with a secret seed. A client could work the seed out
-    # from scan cursors, so each namespace has its own. Namespaces that all clients share use
-    # BLAKE2.
+    # Keys are hashed often, so they usually get the much faster XXH3, with a secret seed. A client
+    # could work out that seed from scan cursors. So each namespace has its own seed, and the
+    # namespaces that all clients share keep the slower BLAKE2.
     if prefix in SHARED_PREFIXES or not secret:
         return first_hash, base_hash
     seed = base_hash(prefix + b"seed")

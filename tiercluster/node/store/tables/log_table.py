@@ -229,7 +229,9 @@ class LogTable:
             self._cached_versions[group_number] = group
             self._cached_version_bytes += GROUP_BLOCKS * group.itemsize
 
-        group[serial % GROUP_BLOCKS] = len(group)
+        # Append the versions, and record in the block's offset where they begin.
+        index_of_offset = serial % GROUP_BLOCKS
+        group[index_of_offset] = len(group)
         group.extend(versions)
         self._cached_version_bytes += len(versions) * group.itemsize
 
@@ -263,15 +265,17 @@ class LogTable:
 
         # The entries' sizes are not stored. But the block knows which entries are unusually large,
         # and their share of its bytes in 256ths. Assume equal sizes within each of the two kinds.
-        large_bits = self.large_masks[position]
-        all_large_bytes = self.disk_bytes[position] * self.large_shares[position] // 256
-        small_count = self.counts[position] - large_bits.bit_count()
-        bytes_per_small_entry = (self.disk_bytes[position] - all_large_bytes) // small_count
+        large_mask = self.large_masks[position]
+        block_bytes = self.disk_bytes[position]
+        all_large_bytes = block_bytes * self.large_shares[position] // 256
+        all_small_bytes = block_bytes - all_large_bytes
+        all_small_count = self.counts[position] - large_mask.bit_count()
 
-        size_bytes = (bits & ~large_bits).bit_count() * bytes_per_small_entry
-        if large_bits:
-            bytes_per_large_entry = all_large_bytes // large_bits.bit_count()
-            size_bytes += (bits & large_bits).bit_count() * bytes_per_large_entry
+        selected_small_count = (bits & ~large_mask).bit_count()
+        size_bytes = selected_small_count * (all_small_bytes // all_small_count)
+        if large_mask:
+            selected_large_count = (bits & large_mask).bit_count()
+            size_bytes += selected_large_count * (all_large_bytes // large_mask.bit_count())
         self._budget.add_live(sign * size_bytes)
 
     def advance_rescue_scan(self, serial: int) -> None:
@@ -299,15 +303,18 @@ class LogTable:
         Return how many live entries they had.
         """
         self.advance_rescue_scan(oldest_serial)
-        positions = range(self.oldest_serial - self.first_serial, oldest_serial - self.first_serial)
+
+        # The arrays begin at `first_serial`, and may still have blocks that were evicted earlier.
+        start_position = self.oldest_serial - self.first_serial
+        end_position = oldest_serial - self.first_serial
         live_count = 0
-        for position in positions:
+        for position in range(start_position, end_position):
             if self.live_masks[position]:
                 live_count += self.release(position, self.live_masks[position])
         self.oldest_serial = max(self.oldest_serial, oldest_serial)
 
         # Deleting from the arrays is slow, so wait until many of their blocks have been evicted.
-        are_many_evicted = positions.stop > len(self.live_masks) // EVICTION_ZONE_DIVISOR
+        are_many_evicted = end_position > len(self.live_masks) // EVICTION_ZONE_DIVISOR
         self._drop_evicted(with_columns=are_many_evicted)
         return live_count
 

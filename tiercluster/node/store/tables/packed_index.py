@@ -244,8 +244,8 @@ class PackedIndex:
         leaf.earliest = min(leaf.earliest, expires)
 
         if exists:
-            # The index also has a hash of the key's stem ("user:" for "user:7"), for scans. At a
-            # new address there may be another key with the same two hashes, so compute it again.
+            # A new address may belong to a different key whose two hashes happen to be the same.
+            # So hash the key's stem ("user:" for "user:7") again, on which scans rely.
             if location != leaf.locations[position]:
                 leaf.stems[position] = _hash_stem(stem_of(key))
             leaf.locations[position] = location
@@ -348,10 +348,12 @@ class PackedIndex:
         first_leaf.stems = _unknown_stems(len(key_hashes))
         self.count += len(key_hashes)
 
-        # Cut half-full leaves off the end, but never between entries with the same hash.
+        # Split that leaf, by cutting off half a leaf's worth of entries from its end each time.
+        # Cut before the first entry with a hash, so that entries with that hash stay together.
         later_leaves = []
         while len(key_hashes) > MAX_LEAF_ENTRIES:
-            start = bisect_left(key_hashes, key_hashes[-MAX_LEAF_ENTRIES // 2])
+            hash_at_cut = key_hashes[-MAX_LEAF_ENTRIES // 2]
+            start = bisect_left(key_hashes, hash_at_cut)
             if start == 0:
                 break
             later_leaves.append(first_leaf.cut(start, len(key_hashes)))
@@ -515,9 +517,12 @@ class PackedIndex:
         items = zip(leaf.locations, leaf.expiries, strict=True)
         for position, (location, expires) in enumerate(items):
             is_expired = expires <= stored_cutoff and not (keeps_unchecked and expires == UNCHECKED)
-            # Hot path: only an address outside `existing_blocks` needs the call of `is_dead`. The
-            # mask drops the check, and turns an address below the range into a very large offset.
-            may_be_dead = ((location - first_address) & _ADDRESS_MASK) >= address_count
+
+            # Hot path: call `is_dead` only for an address outside `existing_blocks`. One comparison
+            # tests both ends of that range, because the mask wraps a negative offset around to a
+            # very large one. The mask also removes the second hash from the location's high bits.
+            offset_in_range = (location - first_address) & _ADDRESS_MASK
+            may_be_dead = offset_in_range >= address_count
             if is_expired or (may_be_dead and is_dead(self.address(location))):
                 dead_positions.append(position)
 

@@ -405,9 +405,8 @@ class DiskBudget:
         """
         if evicts != Evicts.CHEAP or not is_valuable(band):
             return False
-        return (
-            size_bytes + self.limit // NEWCOMERS_SHARE + self.min_reserve_bytes > self.spare_bytes
-        )
+        write_reserve_bytes = self.limit // NEWCOMERS_SHARE + self.min_reserve_bytes
+        return size_bytes + write_reserve_bytes > self.spare_bytes
 
     def note_recent_value(self, stamp: int, value_bytes: int) -> None:
         """Track the largest recently written value, after a value has gained a part.
@@ -435,22 +434,24 @@ class DiskBudget:
         return self._free_bytes + evictable_bytes
 
     def _protected_bytes_up_to(self, highest_band: int) -> int:
-        """Return how much of the cheap data may be too recently written to be evicted.
+        """Return the most disk space in the bands up to ``highest_band`` that may be unevictable.
 
-        The most recently written fifth of the disk is protected. This assumes the worst case, that
-        all of it is in the bands up to ``highest_band``.
+        The data that was written last, a fifth of the disk's limit, is protected from eviction. Its
+        bands are not tracked, so this assumes the worst case: that it is all in these bands.
         """
-        recent_bytes = self.limit // NEWCOMERS_SHARE
+        protected_bytes = self.limit // NEWCOMERS_SHARE
 
-        # Persistent entries (rows) take more than their size, because the ledger has overhead.
-        recent_row_bytes = min(self.ranking.rows.up_to(highest_band), recent_bytes)
-        row_overhead_bytes = max(self.disk_bytes_of_rows(recent_row_bytes) - recent_row_bytes, 0)
+        # That fifth is measured in raw bytes. Rows may take more than that on the disk, so assume
+        # that as much of it as possible is rows, and add their overhead.
+        raw_row_bytes = min(self.ranking.rows.up_to(highest_band), protected_bytes)
+        row_overhead_bytes = max(self.disk_bytes_of_rows(raw_row_bytes) - raw_row_bytes, 0)
+        protected_bytes += row_overhead_bytes
 
-        # A single huge value may be larger than the whole fifth.
-        cheap_part_bytes = self.ranking.parts.up_to(highest_band)
-        largest_recent_bytes = min(self._largest_recent_value_bytes, cheap_part_bytes)
+        # A recent large value is protected as a whole, even if it alone exceeds the fifth.
+        part_bytes_in_bands = self.ranking.parts.up_to(highest_band)
+        protected_value_bytes = min(self._largest_recent_value_bytes, part_bytes_in_bands)
 
-        return max(recent_bytes + row_overhead_bytes, largest_recent_bytes)
+        return max(protected_bytes, protected_value_bytes)
 
     def room_for_extra_copies(self, band: int) -> int:
         """Return the bytes that can be written before the extra copies of this band must go.
@@ -501,9 +502,11 @@ class DiskBudget:
         if is_larger_disk and (is_short or is_worth_keeping):
             return False
 
-        free_bytes = max(self._free_bytes, 0) if is_larger_disk or is_valuable(band) else 0
-        low_priority_bytes = self._bytes_up_to(band - MUCH_LESS)
-        return free_bytes + low_priority_bytes < self.limit // SPARE_DIVISOR
+        reclaimable_bytes = self._bytes_up_to(band - MUCH_LESS)  # the values worth much less
+        if is_larger_disk or is_valuable(band):
+            reclaimable_bytes += max(self._free_bytes, 0)
+        has_room_to_spare = reclaimable_bytes >= self.limit // SPARE_DIVISOR
+        return not has_room_to_spare
 
     @property
     def reported_limit(self) -> ReportedLimit:

@@ -87,8 +87,9 @@ class Ghosts:
 
         is_table_too_small = len(self._table) < 2 * self._max_age
         if is_table_too_small:
-            # Rehashing would be slow. Repeating the table puts each ghost into both buckets to
-            # which it may now belong. The wrong copy is never found, and is soon overwritten.
+            # In a table of twice the size, a ghost belongs either at its old index or at the same
+            # index of the new half. Rehashing would be slow, so copy the table into that half. The
+            # copy in the wrong bucket is never looked up, and is soon overwritten.
             self._table *= 2
         elif len(self._table) > max(16 * self._max_age, MIN_GHOSTS):
             # The table is far too large, so halve it. The remaining ghosts stay in their buckets.
@@ -313,8 +314,9 @@ class S3Fifo:
             read_counts[position] = 0 if is_new else read_counts[position] - 1
             self._unlink(position)
             self._push(position, _MAIN)
-            # Reset the entry's age, unless it is a new, very large (bulky) one. Many of those may
-            # move together. If they all looked young, small entries would be evicted instead.
+            # Reset the entry's age, unless it comes from the small queue of bulky entries. Many of
+            # those may move at once. If that made the bulky entries look young, `_next_queue` would
+            # evict ordinary entries in their place.
             if queue != _BULKY_SMALL:
                 self._age_origins[position] = self._age_clock_bytes
         return 0
@@ -332,7 +334,8 @@ class S3Fifo:
             if sizes[queue] * PINNED_LIMIT_DIVISOR > self.size_bytes:
                 return queue
 
-        # Choose the ordinary or the bulky pair of queues, whichever has more of size times age.
+        # Choose between the ordinary and the bulky pair of queues: the pair whose entries have the
+        # higher product of size and age gives one up.
         small_queue = _SMALL
         has_bulky_entries = sizes[_BULKY_SMALL] or sizes[_BULKY_MAIN]
         if has_bulky_entries:
@@ -371,7 +374,8 @@ class S3Fifo:
         newest_position = older[queue]
         older[position] = newest_position
         newer[position] = queue
-        older[queue] = newer[newest_position] = position
+        older[queue] = position
+        newer[newest_position] = position
 
         self._queues[position] = queue
         self._queue_bytes[queue] += cost

@@ -234,9 +234,11 @@ class LargeSlot(dict[bytes, int]):
             self._sort_some_keys()
             return (), key_hashes[:0]
 
+        # A bucket ends where the next one begins.
         index = self._bucket_index(key_hashes.start)
         stop = key_hashes.stop
-        if index + 1 < len(self._bucket_starts):
+        has_next_bucket = index + 1 < len(self._bucket_starts)
+        if has_next_bucket:
             stop = min(stop, self._bucket_starts[index + 1])
         return self._buckets[index], range(key_hashes.start, stop)
 
