@@ -47,7 +47,8 @@ class SlotCursor:
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
         self._unfinished_slots = list(slots_with(prefix))  # in ascending order
-        self._cursors: dict[int, int] = {}  # the position in each slot in which a page has ended
+        # Where to continue in each slot in the middle of which a page has ended.
+        self._cursor_by_begun_slot: dict[int, int] = {}
         self._have_slots_moved = False
         self._router: Router | None = None
         self._skipped_stems: tuple[bytes, ...] = ()
@@ -70,7 +71,7 @@ class SlotCursor:
         if router is None:
             router = yield from _known_router(self._prefix)
         first_slot = self._unfinished_slots[0]
-        cursor = self._cursors.get(first_slot, _start_of(first_slot))
+        cursor = self._cursor_by_begun_slot.get(first_slot, _start_of(first_slot))
         node = router.owner(first_slot)
         if node is None:
             raise Unavailable(_NO_SERVING_MEMBER)
@@ -85,32 +86,45 @@ class SlotCursor:
             return []  # We cannot tell which slots this page covers.
 
         keys = operation.page.keys
-        end = _END_CURSOR if operation.page.cursor < 0 else operation.page.cursor
-        covered_slots = self._advance(node, router, end)
-        if not self._have_slots_moved:  # Then the node has listed none of these keys before.
+        has_node_finished = operation.page.cursor < 0
+        end_cursor = _END_CURSOR if has_node_finished else operation.page.cursor
+        covered_slots = self._record_progress(node, router, end_cursor)
+        if not self._have_slots_moved:
             return list(keys)
+
+        # The node may have taken over slots whose keys their previous owner has already listed.
         return [
             key for key, slot in zip(keys, slots_of(keys), strict=True) if slot in covered_slots
         ]
 
-    def _advance(self, node: str, router: Router, end: int) -> set[int]:
-        """Record that a node has listed its keys up to the cursor ``end``; return their slots.
+    def _record_progress(self, node: str, router: Router, end_cursor: int) -> set[int]:
+        """Record that a node has listed its keys up to ``end_cursor``.
 
-        These are the first unfinished slot, and the node's later slots that were not begun. A page
-        may also run into slots that were begun at a former owner, but would repeat their keys.
+        A cursor is a slot in its high bits, and a position within that slot in its low bits.
+
+        Returns:
+            The slots for which the page has new keys.
         """
-        end_slot, end_position = divmod(end, 1 << POSITION_BITS)
-        count = bisect_left(self._unfinished_slots, end_slot + 1 if end_position else end_slot)
-        reached_slots = self._unfinished_slots[:count]
-        covered_slots = {slot for slot in reached_slots if router.owner(slot) == node}
-        covered_slots -= self._cursors.keys() - {self._unfinished_slots[0]}
+        end_slot, position_in_end_slot = divmod(end_cursor, 1 << POSITION_BITS)
+        first_unreached_slot = end_slot + 1 if position_in_end_slot > 0 else end_slot
+        reached_count = bisect_left(self._unfinished_slots, first_unreached_slot)
+        reached_slots = self._unfinished_slots[:reached_count]
 
+        # The page continues only its first slot, and reads each later slot from the beginning. If a
+        # previous owner has listed part of such a slot, the page repeats keys, so ignore that slot.
+        first_slot = self._unfinished_slots[0]
+        repeated_slots = self._cursor_by_begun_slot.keys() - {first_slot}
+        owned_slots = {slot for slot in reached_slots if router.owner(slot) == node}
+        covered_slots = owned_slots - repeated_slots
+
+        # All covered slots are now finished, except the one in which the page has ended.
         finished_slots = covered_slots - {end_slot}
-        self._unfinished_slots[:count] = [
+        self._unfinished_slots[:reached_count] = [
             slot for slot in reached_slots if slot not in finished_slots
         ]
         if end_slot in covered_slots:
-            self._cursors[end_slot] = max(self._cursors.get(end_slot, 0), end)
+            previous_cursor = self._cursor_by_begun_slot.get(end_slot, 0)
+            self._cursor_by_begun_slot[end_slot] = max(previous_cursor, end_cursor)
         return covered_slots
 
 
@@ -146,9 +160,9 @@ def _fetch_router(prefix: bytes) -> Procedure[Router]:
 def _ask_owner(router: Router, operation: NodeOp) -> Procedure[Router]:
     """Send a node a request about all the keys it owns, and return the newest routing table.
 
-    A member refuses a request whose map has other owners than its own. So the operation has an
-    answer only if the returned map has the same owners as ``router``, and the answer then covers
-    the slots that ``router`` assigns to the member.
+    The caller must compare the result with ``router``. If the slots have the same owners in both,
+    the operation's answer covers the slots that ``router`` assigns to the node. Otherwise the
+    operation may have no answer, because a node refuses a request that assumes different owners.
     """
     operation.ring_version = router.tier_map.ring_version
     try:

@@ -261,7 +261,8 @@ class _LocalCopy:
         removes the file when it is done, so that no descriptor is closed while in use.
         """
         self._is_closed = True
-        if not self._work_lock.acquire(blocking=False):
+        is_worker_idle = self._work_lock.acquire(blocking=False)
+        if not is_worker_idle:
             return
         unfinished = self._partial
         self._partial = None
@@ -292,7 +293,9 @@ class _LocalCopy:
         except DamagedFile as damage:
             self._report(self._wrap_error(damage))
             with suppress(FileNotFoundError), self._open_folder() as folder:
-                check_formats(folder)  # a newer format looks like damage
+                # A newer version of tiercluster may have written the file, in a format that only
+                # looks damaged to us. This raises in that case, so that the file stays.
+                check_formats(folder)
                 path = folder / self._name
                 if _is_same_file(descriptor, path):
                     path.unlink()
@@ -408,10 +411,15 @@ def _make_room(folder: Path, key_hash: str, needed_bytes: int, limit_bytes: int)
         OSError: The copy cannot fit. If the sizes alone show that, no live copy has been evicted.
     """
     sizes = _remove_obsolete_files(folder, key_hash)
-    disk = shutil.disk_usage(folder)
-    spare_bytes = min(disk.total // SPARE_SPACE_DIVISOR, MAX_SPARE_BYTES)
-    room_bytes = min(limit_bytes - sum(sizes.values()), disk.free - spare_bytes)
 
+    # The new copy must stay within the cache's size limit, and must leave some of the disk free.
+    disk = shutil.disk_usage(folder)
+    keep_free_bytes = min(disk.total // SPARE_SPACE_DIVISOR, MAX_SPARE_BYTES)
+    room_in_cache_bytes = limit_bytes - sum(sizes.values())
+    room_on_disk_bytes = disk.free - keep_free_bytes
+    room_bytes = min(room_in_cache_bytes, room_on_disk_bytes)
+
+    # Evict nothing if even all finished copies together would not make enough room.
     evictable_names = [name for name in sizes if not name.endswith(PARTIAL)]
     evictable_bytes = sum(sizes[name] for name in evictable_names)
     if room_bytes + evictable_bytes < needed_bytes:

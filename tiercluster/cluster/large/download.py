@@ -68,10 +68,15 @@ class _Arrivals:
         """Record that the wanted bytes of a part have arrived up to this offset."""
         self._end_by_part[part.number] = part.offset + end_in_part
 
-        end = self._offset
-        while self._end_by_part.get(end // self._part_bytes, 0) > end:
-            end = self._end_by_part[end // self._part_bytes]
-        self._report(end - self._offset)
+        # Go from part to part, until the first byte that has not arrived.
+        gapless_end = self._offset
+        while True:
+            part_number = gapless_end // self._part_bytes
+            arrived_end = self._end_by_part.get(part_number, 0)
+            if arrived_end <= gapless_end:
+                break
+            gapless_end = arrived_end
+        self._report(gapless_end - self._offset)
 
 
 @dataclass(slots=True)
@@ -220,11 +225,11 @@ class Download:
                 yield from fill_new_buffer(size_bytes, read_from_start, is_writable=is_writable)
             )
         except Stalled:
-            # `_owner_without_value` is the key's owner, if its reply should have included the value
-            # but did not. The value cannot be read elsewhere if no other node holds the key.
+            # Suppose that the owner has already failed to include this value in its reply, and that
+            # no other node holds the key. Then the value's only disk hangs. Report a miss, as for
+            # an ordinary entry on that disk.
             is_only_on_stalled_owner = self._key_holders == (self._owner_without_value,)
             if is_only_on_stalled_owner:
-                # The value's only disk hangs. Report a miss, as for an ordinary entry on that disk.
                 raise PartGone(GONE) from None
             raise
 
@@ -276,12 +281,15 @@ class Download:
         previous_offsets = [pending.start for pending in ranges]
 
         def note_any_progress() -> Procedure[None]:
+            """If bytes have arrived since the last call, keep the value and restart the timeout."""
             nonlocal previous_offsets
             offsets = [pending.start for pending in ranges]
             if offsets == previous_offsets:
                 return
             previous_offsets = offsets
-            if not is_last or any(pending.into for pending in ranges):
+
+            has_more_to_read = not is_last or any(pending.into for pending in ranges)
+            if has_more_to_read:
                 yield from self.keep()
             self._transfer.note_progress()
 
@@ -296,7 +304,9 @@ class Download:
         jobs = [download.job for download in downloads]
         yield from self._transfer.run_jobs(jobs, while_waiting, watches_speed=True)
 
-        self._note_speeds(downloads, already_noted=self._abandoned_as_slow - abandoned_before)
+        # The speed of an abandoned member was recorded when it was abandoned.
+        abandoned_in_this_round = self._abandoned_as_slow - abandoned_before
+        self._note_speeds(downloads, already_noted=abandoned_in_this_round)
         yield from note_any_progress()
 
     def _request_range(
@@ -441,14 +451,15 @@ class Download:
             now = monotonic()
             self._speeds.note(node, Measurement(size_bytes, now - sent_at, path.is_far), now)
         elif answer.state not in (PartState.BUSY, PartState.QUEUED, PartState.FAILED):
-            pending.nodes_without_part.add(node)
+            pending.nodes_without_part.add(node)  # Asking this node again would not help.
         return answer.state
 
     def _choose_via(self, node: str) -> Via:
         """Return whether to download from a member over a channel, or in its replies (relayed)."""
         usual_via = self._transfer.via(node)
 
-        # `is_far` must not rest on slow answers alone, or an overload would feed itself:
+        # Relay only if the network itself is slow (`is_far`). If slow answers were enough, an
+        # overload would feed itself:
         # 1. Many readers make a node answer slowly.
         # 2. They take the node for distant, and have its serving thread relay their values.
         # 3. That thread falls further behind, until the node loses its lease.

@@ -106,11 +106,12 @@ class _Content:
 
     def views(self, start: int, end: int) -> Iterator[memoryview]:
         """Yield the bytes between these offsets in the value, without copying them."""
-        index = bisect_right(self._starts, start) - 1
+        index = bisect_right(self._starts, start) - 1  # the buffer that contains `start`
         while self._starts[index] < end:
             buffer_start = self._starts[index]
-            view = view_of(self._buffers[index])
-            yield view[max(start - buffer_start, 0) : end - buffer_start]
+            start_in_buffer = max(start - buffer_start, 0)
+            end_in_buffer = end - buffer_start  # may be past the buffer's end, which slicing allows
+            yield view_of(self._buffers[index])[start_in_buffer:end_in_buffer]
             index += 1
 
 
@@ -120,8 +121,8 @@ class _OutgoingPart:
 
     Attributes:
         written: The bytes confirmed by each member that has reserved room for the part.
-        most_sent: The most bytes that any attempt has sent to each member. A retry counts as
-            progress only once it gets further.
+        max_sent_bytes: The most bytes that any attempt has sent to each member. A retry counts
+            as progress only once it gets further.
         refused_in_version: For each member that had no disk or no room, the map version then.
         refusal_message: The error message to use if all members refuse the part.
         may_ask_again: A member may have refused only because its disk is slow. If all members
@@ -131,7 +132,7 @@ class _OutgoingPart:
     part: Part
     content: _Content
     written: dict[str, int] = field(default_factory=dict)
-    most_sent: Counter[str] = field(default_factory=Counter)
+    max_sent_bytes: Counter[str] = field(default_factory=Counter)
     refused_in_version: dict[str, int] = field(default_factory=dict)
     refusal_message: str = NO_DISK
     may_ask_again: bool = False
@@ -147,6 +148,10 @@ class _OutgoingPart:
     def adopt_copies(self, growing: _OutgoingPart) -> None:
         """Count the copies that were sent while this part's size was not known yet."""
         self.written = dict.fromkeys(growing.copies, self.part.size_bytes)
+
+    def note_contacted(self, node: str) -> None:
+        """Remember that a node may get bytes of this part, so that its lease is ended later."""
+        self.max_sent_bytes.setdefault(node, 0)
 
     def send(self, channel: Channel) -> None:
         channel.store(self.views(0, self.part.size_bytes))
@@ -280,7 +285,8 @@ class Upload:
         store_manifest = commit(in_envelope(manifest.pack(), MANIFEST, self._metadata))
         version = yield from with_deadline(self._lease_safe_until, store_manifest)
 
-        # The key's holders end the lease themselves if they have stored the manifest.
+        # The nodes that hold the key end the lease themselves when they store the manifest. The
+        # version is 0 if it was not stored, and then they must be told like all other nodes.
         key_holders = self._transfer.placement.holders(manifest.part(self._key, 0))
         already_released = key_holders if version else ()
         yield from self._release_lease(already_released)
@@ -305,7 +311,7 @@ class Upload:
         # The lease covers the whole value, so it is enough to name one part to each member.
         part_by_node = {}
         for outgoing in self._parts_with_own_lease:
-            for node in (*outgoing.written, *outgoing.most_sent):
+            for node in (*outgoing.written, *outgoing.max_sent_bytes):
                 part_by_node[node] = outgoing.part
 
         with suppress(TierclusterError):  # the lease will expire anyway
@@ -344,9 +350,10 @@ class Upload:
             self._transfer = Transfer(
                 self._context, map_request, may_be_entry=self._can_store_inline
             )
-            # A distant writer would have stored the value inline if it could. So for such a value,
-            # slow answers come from a busy node and not from distance.
-            self._is_far = map_request.path.slack_s > 0 and not self._can_store_inline
+            # A distant client stores a value as an ordinary entry whenever it fits in one. So if
+            # this value would fit, the client is near, and slow answers only show a busy node.
+            has_slow_answers = map_request.path.slack_s > 0
+            self._is_far = has_slow_answers and not self._can_store_inline
 
         yield from self._disks.require(size_bytes)
 
@@ -412,21 +419,17 @@ class Upload:
         if self._part_bytes is None:
             self._part_bytes = self._choose_part_bytes(content.end, is_whole_value)
 
-        # This manifest is never stored. It only computes the numbers and the ranges of the parts.
-        layout = Manifest(flags=0, size_bytes=content.end, part_bytes=self._part_bytes, id=self._id)
-        parts_already_sent = self.size_bytes // self._part_bytes
-        new_numbers = layout.numbers[parts_already_sent:]
-        parts = [_OutgoingPart(layout.part(self._key, number), content) for number in new_numbers]
+        parts = self._split_into_parts(content, self._part_bytes)
         self.size_bytes = content.end
         if is_whole_value:
             self._estimated_bytes = content.end
 
         started_at = monotonic()
-        if self._head_start is not None:
+        if self._head_start is not None:  # `send_growing` has already tried to send the first part.
             parts[0].adopt_copies(self._head_start.outgoing)
             started_at = self._head_start.started_at
             self._head_start = None
-        yield from self._protect(parts)
+        yield from self._ensure_lease(parts)
 
         if self._is_far:
             # Cross the slow link only once, and let the nodes make the other copies.
@@ -437,7 +440,15 @@ class Upload:
         # The records of these parts may outlive this call, but their bytes must not.
         content.release()
 
-    def _protect(self, parts: list[_OutgoingPart]) -> Procedure[None]:
+    def _split_into_parts(self, content: _Content, part_bytes: int) -> list[_OutgoingPart]:
+        """Return the parts that hold ``content``, the bytes after those that were already sent."""
+        # This manifest is never stored. It only computes the numbers and the ranges of the parts.
+        layout = Manifest(flags=0, size_bytes=content.end, part_bytes=part_bytes, id=self._id)
+        parts_already_sent = self.size_bytes // part_bytes
+        new_numbers = layout.numbers[parts_already_sent:]
+        return [_OutgoingPart(layout.part(self._key, number), content) for number in new_numbers]
+
+    def _ensure_lease(self, parts: list[_OutgoingPart]) -> Procedure[None]:
         """Make sure that a lease will stop the nodes from removing these parts.
 
         A short upload sends a lease with each part, and a long one stores one lease as an entry.
@@ -456,35 +467,57 @@ class Upload:
         """Make one attempt to send a part of unknown size to the members that offer a channel."""
         part_bytes = self._part_bytes
         assert part_bytes is not None
-        part = Part(self._id, self.size_bytes // part_bytes, self.size_bytes, part_bytes, self._key)
-        outgoing = _OutgoingPart(part, _Content((), self.size_bytes))
+
+        # Describe the next part as if it were full. It has no content, as `follow` has its bytes.
+        offset = self.size_bytes
+        part = Part(
+            self._id,
+            number=offset // part_bytes,
+            offset=offset,
+            size_bytes=part_bytes,
+            key=self._key,
+        )
+        outgoing = _OutgoingPart(part, _Content((), offset))
         self._head_start = _HeadStart(outgoing, started_at=monotonic())
-        yield from self._protect([outgoing])
+        yield from self._ensure_lease([outgoing])
 
         def send(channel: Channel) -> None:
             channel.store(follow(), part_bytes)
 
         self._transfer.restart_timeouts()
         yield from self._renew_if_due()
+        jobs = yield from self._request_channels(outgoing, send)
+        yield from self._transfer.run_jobs(jobs, self._while_sending, is_brief=self._is_brief)
+
+        for job in jobs:
+            if job.error is None:
+                outgoing.written[job.node] = part_bytes
+                self._note_upload_advanced()
+
+    def _request_channels(
+        self, outgoing: _OutgoingPart, send: Callable[[Channel], None]
+    ) -> Procedure[list[PartTransfer]]:
+        """Ask the part's nodes for channels, and return a job that runs ``send`` on each one.
+
+        Nodes that have failed, refuse the part or offer no channel are skipped.
+        """
+        part = outgoing.part
         max_copies = 1 if self._is_far else MAX_CHANNELS
         jobs = []
         for node in self._nodes_to_send_to(outgoing)[:max_copies]:
             if self._transfer.via(node) is not Via.CHANNEL or self._transfer.has_failed(node):
                 continue
 
-            fields = self._build_write_request(part, 0, part_bytes, Via.CHANNEL)
+            fields = self._build_write_request(part, 0, part.size_bytes, Via.CHANNEL)
             answer, _ = yield from self._transfer.request_move(node, fields)
-            if answer.state == PartState.READY:
-                outgoing.most_sent.setdefault(node, 0)
-                job = self._transfer.create_job(node, answer.ticket, send, is_write=True)
-                if job is not None:
-                    jobs.append(job)
+            if answer.state != PartState.READY:
+                continue
 
-        yield from self._transfer.run_jobs(jobs, self._while_sending, is_brief=self._is_brief)
-        for job in jobs:
-            if job.error is None:
-                outgoing.written[job.node] = part_bytes
-                self._note_upload_advanced()
+            outgoing.note_contacted(node)
+            job = self._transfer.create_job(node, answer.ticket, send, is_write=True)
+            if job is not None:
+                jobs.append(job)
+        return jobs
 
     @property
     def _likely_total_bytes(self) -> int:
@@ -538,6 +571,7 @@ class Upload:
             if not parts:
                 return
 
+            # Ask each node about the copies that it lacks, as many as fit in one request.
             expected_by_node = defaultdict[str, list[_OutgoingPart]](list)
             for outgoing in parts[-MAX_FOUND_PARTS:]:
                 for node in self._nodes_to_send_to(outgoing):
@@ -585,21 +619,22 @@ class Upload:
         stored_on = outgoing.copies
         candidates = self._find_candidates(outgoing, stored_on)
 
-        # Count the copies still to send. The configured number of copies is required. More are
-        # wanted if the map assigns the part to more members (holders) than that, as during a
-        # rebalance.
-        usable_holders = {*stored_on, *candidates}.intersection(placement.holders(outgoing.part))
-        required_count = max(placement.map.copies - len(stored_on), 0)
-        wanted_count = max(len(usable_holders) - len(stored_on), required_count)
-
         ranked = self._transfer.sort_by_failures(candidates)
+
+        # The configured number of copies is required, even if it takes nodes that have failed.
+        required_count = max(placement.map.copies - len(stored_on), 0)
         required_nodes = ranked[:required_count]
-        # Holders beyond the usual number are not worth waiting for, so they are skipped after a
-        # failure. The other holders will copy the part to them.
-        extra_nodes = ranked[required_count:wanted_count]
-        return required_nodes + [
-            node for node in extra_nodes if not self._transfer.has_failed(node)
+
+        # The map may assign the part to more nodes than that, as during a rebalance. Those extra
+        # copies are not worth waiting for a failed node: the other nodes will copy the part to it.
+        usable_holders = {*stored_on, *candidates}.intersection(placement.holders(outgoing.part))
+        wanted_count = max(len(usable_holders) - len(stored_on), required_count)
+        extra_nodes = [
+            node
+            for node in ranked[required_count:wanted_count]
+            if not self._transfer.has_failed(node)
         ]
+        return required_nodes + extra_nodes
 
     def _find_candidates(self, outgoing: _OutgoingPart, stored_on: list[str]) -> list[str]:
         """Return the members that could take another copy of the part, the preferred first.
@@ -680,9 +715,10 @@ class Upload:
             start = end = 0
 
         fields = self._build_write_request(outgoing.part, start, end, via)
-        # Unless it is our last resort, a node refuses rather than waits for a slow disk. Such a
-        # node is worth asking again if all others refuse too, and the value cannot be stored
-        # inline.
+
+        # A node with a slow disk answers NO_DISK, unless we ask it to wait (`is_last_resort`). We
+        # can still ask that if all other nodes refuse, too. For a value that also fits an ordinary
+        # entry we never do, as memory can take the value.
         could_wait_next_time = not self._transfer.is_last_resort and not self._can_store_inline
         answer, _ = yield from self._transfer.request_move(node, fields, body)
         if answer.state == PartState.NO_DISK and could_wait_next_time:
@@ -690,7 +726,7 @@ class Upload:
 
         if answer.state == PartState.READY and via is Via.CHANNEL:
             # Remember the node now, because the job goes on even if the call is cancelled.
-            outgoing.most_sent.setdefault(node, 0)
+            outgoing.note_contacted(node)
             return self._transfer.create_job(node, answer.ticket, outgoing.send, is_write=True)
 
         self._note_answer(node, outgoing, answer.state, answer.written)
@@ -745,8 +781,8 @@ class Upload:
 
     def _note_moved(self, node: str, outgoing: _OutgoingPart, moved_bytes: int) -> None:
         """Count an attempt as progress if it has sent more of the part than any earlier attempt."""
-        if moved_bytes > outgoing.most_sent[node]:
-            outgoing.most_sent[node] = moved_bytes
+        if moved_bytes > outgoing.max_sent_bytes[node]:
+            outgoing.max_sent_bytes[node] = moved_bytes
             self._note_upload_advanced()
 
     def _note_upload_advanced(self) -> None:
@@ -780,11 +816,13 @@ class _DiskCapacity:
         # The sizes are in bytes. A disk that is too small to count has the size 0.
         self._sizes = list(known_sizes.values())
 
-        # The members still to ask. `require` takes them from the end, so the member that has just
-        # answered is sorted to the front, and the list is then reversed.
+        # Ask the member that has just answered first, since we are connected to it.
         members = sorted(router.members, key=lambda member: member.id != map_request.answered_by)
-        running_nodes = [member.id for member in members if member.state is NodeState.UP]
-        self._unasked = [node for node in reversed(running_nodes) if node not in known_sizes]
+        self._nodes_to_ask = deque(
+            member.id
+            for member in members
+            if member.state is NodeState.UP and member.id not in known_sizes
+        )
 
     @property
     def part_pieces(self) -> int:
@@ -799,8 +837,8 @@ class _DiskCapacity:
 
     def require(self, size_bytes: int) -> Procedure[None]:
         """Raise ValueTooLarge if the cluster's disks cannot hold a value of this size."""
-        while size_bytes > self._max_value_bytes(unknown_disks=0) and self._unasked:
-            yield from self._fetch_disk_size(self._unasked.pop())
+        while size_bytes > self._max_value_bytes(unknown_disks=0) and self._nodes_to_ask:
+            yield from self._fetch_disk_size(self._nodes_to_ask.popleft())
 
         max_bytes = self._max_value_bytes(unknown_disks=self._member_count - len(self._sizes))
         if self._sizes and size_bytes > max_bytes:

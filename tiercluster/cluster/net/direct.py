@@ -134,7 +134,8 @@ class Direct:
         a distant node. There is no limit on the whole handshake, because a client advances it only
         during its calls.
         """
-        # The handshake has advanced if either of these changes.
+        # The handshake has advanced if the greeting gets queued, or if the socket starts or stops
+        # having bytes to write.
         state_before = self._unsent_greeting, self.is_writing
         try:
             self._advance_handshake()
@@ -304,6 +305,7 @@ class Direct:
             arrived.extend(messages)
 
             # A long message on a slow network must not outlast the call's deadline.
+            # So stop blocking once it has been arriving for QUICK_WAIT_MS.
             if recv_flags == _BLOCKING:
                 if stop_blocking_at is None:
                     stop_blocking_at = monotonic() + QUICK_WAIT_MS / 1000

@@ -449,23 +449,23 @@ class Link:
         We cannot leave this to ZeroMQ, which is configured to retry less and less often. Otherwise
         each attempt would queue events in its monitor, which an idle client may not read for days.
         """
-        # The events are stale if nobody has read the monitor lately, as in an idle client.
-        are_events_stale = now - self._monitor_read_at > RETRY_S
+        # An idle client does not read the monitor, so its events may be days old.
+        was_client_idle = now - self._monitor_read_at > RETRY_S
         self._monitor_read_at = now
         if self.is_up or self.failed_at is None:
             return
 
-        if are_events_stale:  # the failure may be long past, so it does not count
+        if was_client_idle:  # The member may be back by now, so forget the old failure.
             self.failed_at = None
-        if self.pulse.phase is Phase.HANDSHAKING:  # let the current attempt finish
+        if self.pulse.phase is Phase.HANDSHAKING:  # Let the current attempt finish.
             return
 
         next_retry_at = now + (RETRY_S + self.round_trip.smoothed_s)
         is_retry_due = self._retry_at is not None and self._retry_at <= now
-        if are_events_stale or is_retry_due:
+        if was_client_idle or is_retry_due:
             self._reconnect()
             self._retry_at = next_retry_at
-        elif self._retry_at is None:
+        elif self._retry_at is None:  # This is the first failure, so start the timer.
             self._retry_at = next_retry_at
 
     def _handle_event(self, event: int, value: int, now: float) -> None:
@@ -478,7 +478,8 @@ class Link:
             self._note_handshake_succeeded(now)
         elif event == zmq.EVENT_CONNECT_RETRIED:
             self.pulse.note_closed()
-            # This event follows every failure. If no reason came first, nothing is listening.
+            # ZeroMQ sends this after every failure. A disconnect or a failed handshake has its own
+            # event just before. Without such an event, nothing is listening at the address.
             if not self._was_failure_explained:
                 self.failed_at = now
                 self._is_key_mismatch_suspected = False
@@ -615,8 +616,8 @@ class Link:
         reply = self.decode(frames, now)
 
         if reply.kind is Kind.RECEIVING:
-            # The member is still receiving a long request of ours, so the link is alive but slow.
-            # Reset the size up to which writes are expected to arrive quickly.
+            # The member reports that a long request of ours is still arriving. So the link is
+            # alive, but slow: from now on, expect every large write to take long.
             self.pulse.note_progress(now)
             self.quick_bytes = LARGE_BYTES
         elif previous_offset_ms is not None and now < self.pulse.progress_at + QUICK_S:

@@ -220,12 +220,16 @@ class Connections:
         """Record opened and closed connections, and close the excess ones."""
         self.has_unreported_events = False
 
-        # A descriptor may be closed and reused just before we look up its user. ZeroMQ reports the
-        # end of a connection before it closes the descriptor. So a lookup counts only if no event
-        # about that descriptor is waiting afterwards.
-        is_own_user: dict[int, bool | None] = {}
+        # On a private port, we look up which system user has opened each connection. There is a
+        # race:
+        # 1. We read the event that a connection was opened on some descriptor.
+        # 2. That connection is closed, and another user's connection gets the same descriptor.
+        # 3. Our lookup finds the second user.
+        # ZeroMQ reports step 2 before it closes the descriptor. So a lookup is trusted only if no
+        # later event concerns its descriptor.
+        pending_lookups: dict[int, bool | None] = {}  # whether it is our own user; None if unknown
         for event, fd in monitor_events(self.monitor):
-            is_own_user.pop(fd, None)
+            pending_lookups.pop(fd, None)
             if event == zmq.EVENT_CLOSED:
                 # The port was released (`Listener.rotate_key`). That ends all its connections, and
                 # the monitor reports none of them.
@@ -234,17 +238,19 @@ class Connections:
                 self._table.discard(fd)
                 if self._authors is not None:
                     self._authors.closed(fd)
-            else:
+            else:  # A connection was accepted.
                 self._add(fd)
                 if self._authors is not None:
                     self._authors.opened(fd)
-                    is_own_user[fd] = self._is_from_own_user(fd)
+                    pending_lookups[fd] = self._is_from_own_user(fd)
 
         self.without_room = self._table.without_room()
+
+        # All events have been read, so the remaining lookups are valid.
         if self._authors is not None:
-            for fd, is_own in is_own_user.items():
-                if is_own is not None:
-                    self._authors.identified(fd, is_own_user=is_own)
+            for fd, is_own_user in pending_lookups.items():
+                if is_own_user is not None:
+                    self._authors.identified(fd, is_own_user=is_own_user)
 
     def _add(self, fd: int) -> None:
         """Record a new connection, and close others if that is needed to enforce the limit."""

@@ -241,8 +241,9 @@ class Pulse:
         """Update the count of received but unread bytes, to detect a long incoming message.
 
         ZeroMQ delivers only whole messages. So if the kernel has received many more bytes than the
-        link has read, a long message is arriving. It counts as progress once it has grown in two
-        intervals between checks.
+        link has read, a long message is arriving. The first check that sees this only marks the
+        link as busy (`loaded_at`). If the message is still growing at the next check, that also
+        counts as progress, which extends the timeouts of waiting calls.
 
         Args:
             now: The monotonic time.

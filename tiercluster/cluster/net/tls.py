@@ -50,7 +50,7 @@ class TlsStream(TcpStream):
     No call leaves readable data inside OpenSSL, so it is enough to poll the socket.
     """
 
-    __slots__ = ("_encrypted_bytes", "_incoming", "_outgoing", "_tls", "_unsent")
+    __slots__ = ("_incoming", "_outgoing", "_tls", "_unreported_bytes", "_unsent")
     _feed_bytes = FEED_BYTES
 
     def __init__(self, connection: _socket.socket, context: ssl.SSLContext) -> None:
@@ -60,7 +60,7 @@ class TlsStream(TcpStream):
         is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self._incoming, self._outgoing, is_server)
         self._unsent: bytes | memoryview = b""  # ciphertext that the socket has not accepted yet
-        self._encrypted_bytes = 0  # of plaintext that is encrypted, but not yet reported as sent
+        self._unreported_bytes = 0  # of plaintext that is encrypted, but not yet reported as sent
 
     @property
     def has_unsent(self) -> bool:
@@ -104,7 +104,9 @@ class TlsStream(TcpStream):
         incoming = self._incoming
         tls = self._tls
         incoming.write(ciphertext)
-        has_leftover = False  # the body has ended within a TLS record, whose rest OpenSSL holds
+        # If the body ends in the middle of a TLS record, OpenSSL keeps the rest of the record's
+        # plaintext. That must be read even if no ciphertext is left in `incoming`.
+        has_leftover = False
         try:
             if body is not None and body.missing:
                 self._decrypt_into(body)
@@ -113,7 +115,7 @@ class TlsStream(TcpStream):
             while (has_leftover or incoming.pending) and not self.is_over:
                 record = tls.read(RECORD_BYTES)
                 plaintext.append(record)
-                self.is_over = not record
+                self.is_over = not record  # An empty read means that the peer has closed TLS.
                 has_leftover = False
         except ssl.SSLWantReadError:  # the last record is not complete
             pass
@@ -130,37 +132,40 @@ class TlsStream(TcpStream):
     def send(self, data: bytes | memoryview) -> int:
         """Encrypt and send without blocking, and return how many plaintext bytes were sent.
 
-        Bytes count as sent only when the socket has accepted all their TLS records. So nothing
-        stays buffered here unless the caller knows that it has more to send.
+        Bytes count as sent only when the socket has accepted all their TLS records. If the socket
+        fills up halfway, the caller therefore passes the same bytes again. That next call does not
+        encrypt them a second time, but sends the rest of their ciphertext and then counts them.
         """
         sent_bytes = 0
         size_bytes = len(data)
         while sent_bytes < size_bytes:
-            # Ciphertext that is left from an earlier call goes out before more is encrypted.
-            if not self._encrypted_bytes and not self._unsent:
+            is_earlier_batch_pending = self._unreported_bytes or self._unsent
+            if not is_earlier_batch_pending:
                 # Hot path: a short message is encrypted whole, without creating a view.
                 remaining = memoryview(data)[sent_bytes:] if sent_bytes else data
                 self._encrypt(remaining)
 
-            if self._unsent and not self._flush():  # the socket is full
+            if self._unsent and not self._flush():  # The socket is full.
                 break
-            sent_bytes += self._encrypted_bytes
-            self._encrypted_bytes = 0
+
+            # The whole batch has been sent, so count its plaintext.
+            sent_bytes += self._unreported_bytes
+            self._unreported_bytes = 0
         return sent_bytes
 
     def _encrypt(self, data: bytes | memoryview) -> None:
         """Encrypt up to SEND_BYTES from the start of ``data``, and keep them for `_flush`."""
         if len(data) <= RECORD_BYTES:
-            self._encrypted_bytes = self._tls.write(data)
+            self._unreported_bytes = self._tls.write(data)
             self._unsent = self._outgoing.read()
             return
 
         # One record at a time, because OpenSSL's output buffer never shrinks.
         view = memoryview(data)[:SEND_BYTES]
         records = []
-        while self._encrypted_bytes < len(view):
-            offset = self._encrypted_bytes
-            self._encrypted_bytes += self._tls.write(view[offset : offset + RECORD_BYTES])
+        while self._unreported_bytes < len(view):
+            offset = self._unreported_bytes
+            self._unreported_bytes += self._tls.write(view[offset : offset + RECORD_BYTES])
             records.append(self._outgoing.read())
         self._unsent = b"".join(records)
 

@@ -81,15 +81,13 @@ def encode_request(request: Request) -> list[bytes]:
     """Encode a request as a header frame, followed by a body frame if it has a body."""
     fields = _PACK[type(request.fields)](request.fields)
 
-    # The retry field has three forms, and the shortest that holds everything is used. `slow` has
-    # the extra fields of a write that may take long, and `prior` is the id of an earlier request
-    # that may have been applied.
+    # The header's retry field has three forms. Use the shortest that holds everything.
     retry: Any
-    if request.slow:
+    if request.slow:  # a large write, or one over a slow link, with its extra fields
         retry = (int(request.retry), request.prior, request.began_ms, *request.slow)
-    elif request.prior:
+    elif request.prior:  # a retry under a new id, which names the id of the earlier request
         retry = (request.prior, request.began_ms)
-    else:
+    else:  # just a flag, for a first request or a resend under the same id
         retry = request.retry
 
     header_items = (
@@ -127,6 +125,7 @@ def decode_request(frames: Sequence[bytes]) -> Request:
         # Hot path: nearly every request ends here, and keyword arguments would slow it down.
         return Request(kind, rid, map_version, deadline_ms, client, retry, fields, body, to)
 
+    # The retry field is an array, so this is a retry under a new id, or a large or slow write.
     history = _decode_retry_field(retry)
     body_bytes = _described_body_bytes(kind, history.slow, body) if history.slow else len(body)
     fields.check(body_bytes)
@@ -250,7 +249,8 @@ def _decode_header(frames: Sequence[bytes], lengths: tuple[int, ...]) -> tuple[A
 
     if type(header) is tuple and len(header) in lengths:
         protocol, kind, rid, map_version, time_ms = header[:5]
-        # Hot path: the shift checks at once that all three numbers are from 0 to 2**63 - 1.
+        # Hot path: the last line checks that three numbers are all from 0 to 2**63 - 1. Dropping
+        # the low 63 bits leaves 0 of such a number, but not of a negative or a larger one.
         if (
             type(protocol) is type(kind) is type(rid) is type(map_version) is type(time_ms) is int
             and protocol == PROTOCOL

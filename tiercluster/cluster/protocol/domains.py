@@ -75,7 +75,8 @@ class Domains:
             self._choose_evenly(slots, rank, room)
             return
 
-        unlimited_room = [1] * len(self._weights)  # It is never counted down.
+        # Without a limit, pretend that each node always has room for one more slot.
+        unlimited_room = [1] * len(self._weights)
         for crowded, order in slots:
             position = self._first_eligible_position(order, rank, crowded, unlimited_room)
             order.insert(rank, order.pop(position))
@@ -91,28 +92,37 @@ class Domains:
             rank: The position to fill. Earlier positions are final.
             room: How many more slots each node may take, by node index. It is counted down.
         """
-        remaining_slots = Counter(crowded for crowded, _ in slots)
+        # How many slots with each set of domains to avoid have yet to choose.
+        waiting_counts = Counter(crowded for crowded, _ in slots)
 
-        # Slots that must avoid a large share of the cluster choose first. Otherwise slots that
-        # could go elsewhere would fill the few nodes open to them, and those nodes would be
-        # overloaded. All shares below TIGHT count as equal, so that those slots keep their order.
-        # Otherwise a slight change of the weights would move many slots.
-        total_weight = fsum(self._weights)
-        excluded_share = {
-            crowded: max(TIGHT, self._weight_of(crowded) / total_weight)
-            for crowded in remaining_slots
-        }
-        least_choice_first = sorted(slots, key=lambda slot: excluded_share[slot[0]], reverse=True)
-
-        for crowded, order in least_choice_first:
+        for crowded, order in self._most_constrained_first(slots):
             position = self._first_eligible_position(order, rank, crowded, room)
-            if not position:  # All eligible nodes are full.
-                self._grant_more_room(remaining_slots[crowded], order[rank:], crowded, room)
+            are_eligible_nodes_full = position == 0
+            if are_eligible_nodes_full:
+                self._grant_more_room(waiting_counts[crowded], order[rank:], crowded, room)
                 position = self._first_eligible_position(order, rank, crowded, room)
 
             order.insert(rank, order.pop(position))
-            room[order[rank]] -= 1
-            remaining_slots[crowded] -= 1
+            chosen_node = order[rank]
+            room[chosen_node] -= 1
+            waiting_counts[crowded] -= 1
+
+    def _most_constrained_first(
+        self, slots: list[tuple[_Crowded, list[int]]]
+    ) -> list[tuple[_Crowded, list[int]]]:
+        """Sort the slots so that those which must avoid a large share of the cluster come first.
+
+        Otherwise slots that could go anywhere would fill the few nodes that are open to the
+        constrained slots, and those nodes would end up overloaded.
+        """
+        # All shares below TIGHT count as equal, so that those slots keep their order. Otherwise a
+        # slight change of the weights would move many slots.
+        total_weight = fsum(self._weights)
+        excluded_share = {
+            crowded: max(TIGHT, self._weight_of(crowded) / total_weight)
+            for crowded in {crowded for crowded, _ in slots}
+        }
+        return sorted(slots, key=lambda slot: excluded_share[slot[0]], reverse=True)
 
     def _first_eligible_position(
         self, order: list[int], rank: int, crowded: _Crowded, room: list[int]

@@ -145,44 +145,54 @@ class FrameReader:
         if len(data) > _PREFIX_BYTES:
             header_bytes, body_bytes = _SIZES.unpack_from(data)
             body_start = _PREFIX_BYTES + header_bytes
-            # A message this small cannot exceed the limit for a header or for a body.
-            if header_bytes and body_start + body_bytes == len(data) <= MAX_HEADER_BYTES:
+            message_bytes = body_start + body_bytes
+            # A message of at most MAX_HEADER_BYTES is within the limits for both header and body.
+            if header_bytes and message_bytes == len(data) and message_bytes <= MAX_HEADER_BYTES:
                 if body_bytes:
                     return [[data[_PREFIX_BYTES:body_start], data[body_start:]]]
                 return [[data[_PREFIX_BYTES:]]]
         return self._split(data)
 
     def _split(self, data: bytes | memoryview) -> list[list[bytes]]:
-        """Return the frames of the complete messages in ``data``, and keep the rest for later."""
-        messages: list[list[bytes]] = []
-        offset = 0
-        size = len(data)
-        needed_bytes = _PREFIX_BYTES  # of the current message, before it can be processed
+        """Return the frames of the complete messages in ``data``, and keep the rest for later.
 
-        while size - offset >= _PREFIX_BYTES:
-            header_bytes, body_bytes = _SIZES.unpack_from(data, offset)
+        Each message is laid out as: size of the header | size of the body | header | body.
+        """
+        messages: list[list[bytes]] = []
+        message_start = 0
+        data_end = len(data)
+        needed_bytes = _PREFIX_BYTES  # of an incomplete message, before it is looked at again
+
+        while message_start + _PREFIX_BYTES <= data_end:
+            header_bytes, body_bytes = _SIZES.unpack_from(data, message_start)
             if not 0 < header_bytes <= MAX_HEADER_BYTES or body_bytes > MAX_BODY_BYTES:
                 raise WireError("a frame exceeds the size limit")
-            header_start = offset + _PREFIX_BYTES
+            header_start = message_start + _PREFIX_BYTES
             body_start = header_start + header_bytes
-            needed_bytes = _PREFIX_BYTES + header_bytes + body_bytes
+            message_end = body_start + body_bytes
 
-            if size - offset < needed_bytes:  # The message is incomplete.
-                # A large body gets its own buffer as soon as its beginning has arrived.
-                if body_bytes >= LARGE_BYTES:
-                    needed_bytes = _PREFIX_BYTES + header_bytes + BEGUN_BYTES
-                if size - offset >= needed_bytes:
-                    self.body = Body(bytes(data[header_start:body_start]), body_bytes)
-                    self.body.fill(memoryview(data)[body_start:])
-                    return messages
+            if message_end <= data_end:  # The message is complete.
+                header = bytes(data[header_start:body_start])
+                if body_bytes:
+                    messages.append([header, bytes(data[body_start:message_end])])
+                else:
+                    messages.append([header])
+                message_start = message_end
+                continue
+
+            if body_bytes < LARGE_BYTES:  # Wait for the whole message.
+                needed_bytes = message_end - message_start
+                break
+            if data_end - body_start < BEGUN_BYTES:  # Wait for the beginning of the large body.
+                needed_bytes = _PREFIX_BYTES + header_bytes + BEGUN_BYTES
                 break
 
-            offset += needed_bytes
-            header = bytes(data[header_start:body_start])
-            messages.append([header, bytes(data[body_start:offset])] if body_bytes else [header])
-            needed_bytes = _PREFIX_BYTES
+            # Receive the rest of the large body straight into a buffer of its own.
+            self.body = Body(bytes(data[header_start:body_start]), body_bytes)
+            self.body.fill(memoryview(data)[body_start:])
+            return messages
 
-        if offset < size:
-            self._buffered += data[offset:] if offset else data
+        if message_start < data_end:
+            self._buffered += data[message_start:] if message_start else data
             self._needed_bytes = needed_bytes
         return messages

@@ -175,11 +175,11 @@ def _describe_drain_loss(leaving: Sequence[Member], after: TierMap, count: _Read
     if any(disk.suspect or not disk.is_readable for disk in disks):
         return f"{warning}, on a disk that cannot be read now: bring the disk back first"
 
-    # The values move to other disks in two cases: the map assigns substitutes (stand-ins) for the
-    # drained disks, or the leaving nodes have no usable tier left and so give up their keys.
+    # 1. Will the values move at all? They do if the map assigns substitutes (stand-ins) for the
+    # drained disks, or if the leaving nodes have no usable tier left and so give up their keys.
     leaving_ids = {member.id for member in leaving}
     has_stand_ins = leaving_ids <= after.excluded_disks
-    still_serve = any(
+    keep_their_keys = any(
         member.has_usable_tier for member in after.members if member.id in leaving_ids
     )
     receivers = [
@@ -187,10 +187,11 @@ def _describe_drain_loss(leaving: Sequence[Member], after: TierMap, count: _Read
         for member in after.serving
         if member.id not in leaving_ids and has_working_disk(member)
     ]
-    will_values_move = has_stand_ins or not still_serve
+    will_values_move = has_stand_ins or not keep_their_keys
     if not receivers or not will_values_move:
         return f"{warning}, and no other disk can take over: add a node, or repair a disk, first"
 
+    # 2. Do the other disks have enough room between them?
     size_bytes = sum(count(member, "last_copy_bytes") for member in leaving)
     spare_bytes = [count(member, "spare_bytes") for member in receivers]
     if not _has_room(size_bytes, receivers, spare_bytes, after.copies):
@@ -200,7 +201,8 @@ def _describe_drain_loss(leaving: Sequence[Member], after: TierMap, count: _Read
             f"{advice}"
         )
 
-    # Without stand-ins, the values go to their other holders, which may be the fullest nodes.
+    # 3. Is that room in the right place? Without stand-ins, each value can go only to a node that
+    # replicates its key, and that may be the fullest node.
     has_oversized_rows = any(count(member, "rows_too_large") for member in leaving)
     may_be_refused = size_bytes > min(spare_bytes) or has_oversized_rows
     if after.copies > 1 and not has_stand_ins and may_be_refused:

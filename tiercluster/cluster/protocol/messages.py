@@ -221,23 +221,26 @@ def _joined_keys(max_keys: int) -> Form:
         if type(plain) is bytes and _KEY_SEPARATOR_INT not in plain:  # a single key
             return (_unpack_key(plain),)
 
-        # A key's first byte gives the length of its namespace.
+        # Get the keys, and find out whether they all begin with the same byte. That byte is the
+        # length of the key's namespace.
         if type(plain) is bytes:
             keys = tuple(plain.split(_KEY_SEPARATOR, max_keys))
-            # Hot path: count how many separators are followed by the first key's first byte.
-            matching_count = plain.count(_KEY_SEPARATOR + plain[:1])
-            have_same_first_byte = matching_count == len(keys) - 1
-        elif type(plain) is tuple and _BYTES.issuperset(map(type, plain)):
+            # Hot path: every key but the first follows a separator, so one search counts them.
+            first_byte = plain[:1]
+            other_keys_with_that_byte = plain.count(_KEY_SEPARATOR + first_byte)
+            have_same_namespace_length = other_keys_with_that_byte == len(keys) - 1
+        elif type(plain) is tuple and _BYTES.issuperset(map(type, plain)):  # All items are bytes.
             keys = plain
-            have_same_first_byte = len(set(map(_FIRST_BYTE, keys))) == 1
+            have_same_namespace_length = len(set(map(_FIRST_BYTE, keys))) == 1
         else:
             raise WireError("invalid field of keys")
         if len(keys) > max_keys:
             raise WireError(f"this message may have at most {max_keys} keys")
 
-        # If all namespaces are equally long, it is enough to check the shortest and longest key.
+        # If all namespaces are equally long, the same length limits apply to all keys. It is then
+        # enough to validate the shortest and the longest key.
         by_size = sorted(keys, key=len)
-        to_check = (by_size[0], by_size[-1]) if have_same_first_byte else keys
+        to_check = (by_size[0], by_size[-1]) if have_same_namespace_length else keys
         for key in to_check:
             _unpack_key(key)
         return keys
@@ -1206,7 +1209,8 @@ class Replicate(Fields):
             raise WireError("a Replicate request has the wrong number of idempotency keys")
 
         if self.kept or self.kept_spans or self.kept_ttls:
-            # Each span is four numbers, of which the last is its count of versions.
+            # `kept_spans` is a flat list of (slot, first position, last position, count). Each
+            # count says how many of the versions in `kept` belong to that span.
             version_counts = self.kept_spans[3::4]
             are_spans_complete = len(self.kept_spans) % 4 == 0
             if not (are_spans_complete and _add_up(version_counts, len(self.kept))):

@@ -289,11 +289,15 @@ def _with_stand_ins(
             table.append(usual)
             continue
 
-        # No node in between is left out, because it may become the owner: see `Domains.needed`.
-        end = len(preference)
-        if len(with_disk) >= count:
-            end = max(preference.index(usual[-1]), preference.index(with_disk[-1])) + 1
-        table.append(tuple([node for node in preference[:end] if node in among]))
+        # Take the preference list up to the last node that is needed. Skip no node on the way,
+        # because a skipped node could become the owner without having the slot's entries.
+        has_enough_disks = len(with_disk) >= count
+        if has_enough_disks:
+            last_needed = max(preference.index(usual[-1]), preference.index(with_disk[-1]))
+            needed_nodes = preference[: last_needed + 1]
+        else:
+            needed_nodes = preference
+        table.append(tuple([node for node in needed_nodes if node in among]))
     return tuple(table)
 
 
@@ -323,19 +327,20 @@ def is_newcomer(tier_map: TierMap, member: Member) -> bool:
 def holders(tier_map: TierMap) -> Choices:
     """Return each slot's owner followed by its replicas; () for a slot if no member serves.
 
-    The holders are the first `TierMap.copies` serving members on the slot's preference list, and up
-    to EXTRA_HOLDERS more if needed to reach another failure domain. A member whose disk has left
-    the placement keeps its slots, but counts as no copy: the next member is its *stand-in*.
+    Normally these *holders* are the first `TierMap.copies` serving members on the slot's preference
+    list. A slot gets further replicas in these cases:
 
-    Future holders are replicas too, so that a slot's entries arrive before the slot moves. These
-    are the members that will hold the slot once all backfills end, by the current ring and, during
-    a rebalance, by the next ring. So is every possible next owner: each backfilling member ahead of
-    the owner and, with one copy of each entry, the members after a leaving owner, up to the first
-    member that stays.
-
-    A member that is out of sync with the owner is left out, and the next member on the list becomes
-    a temporary replica. The temporary replica stays while a member ahead of it is catching up with
-    the slot's current owner or an earlier owner.
+    - Up to EXTRA_HOLDERS more are needed to reach another zone or host.
+    - A holder's disk is out of service. It keeps the slot, but the next member on the list keeps a
+      copy in its place, as its *stand-in*.
+    - A member will hold the slot once all backfills have ended, or after a rebalance. It becomes a
+      replica now, so that the entries arrive before the slot moves.
+    - A member could become the next owner. That is any backfilling member ahead of the owner on the
+      list. Without replication, it is also each member after a leaving owner, up to the first that
+      stays.
+    - A replica is out of sync with the owner. It is left out, and the next member becomes a
+      temporary replica. That one stays for as long as a member ahead of it is catching up with the
+      current owner or an earlier one.
     """
     ring = ring_of(tier_map)
     serving = serving_nodes(tier_map)
@@ -465,24 +470,13 @@ def _holders_with_lagging_replicas(
         if not usual_holders:
             continue
         owner = usual_holders[0]
-
-        # Find the nodes that lag behind this owner or an earlier one. Earlier owners matter because
-        # an owner may die while its usual replicas lag. Its temporary replica then has the only
-        # copy, and must remain a holder until the others have fetched the entries from it.
-        owners_so_far = preference[: preference.index(owner) + 1]
-        lagging = {node for source in owners_so_far for node in lagging_by_owner.get(source, ())}
+        lagging = _lagging_in_slot(preference, owner, lagging_by_owner)
         if lagging.isdisjoint(usual_holders):
             continue
 
-        # Nodes that lag or have no disk do not count as copies. More copies than usual may be
-        # needed to reach another zone or host.
+        # Nodes that lag or have no disk do not count as copies.
         uncounted = lagging | cluster.excluded_disks
-        copies = cluster.copies
-        if domains:
-            counted = (
-                node for node in preference if node in cluster.serving and node not in uncounted
-            )
-            copies = domains.needed(list(islice(counted, copies + EXTRA_HOLDERS)), copies)
+        copies = _copies_to_span_domains(cluster, domains, preference, uncounted)
 
         # List the holders and then the future holders, without those that the owner cannot reach.
         unreachable = unreachable_by_owner.get(owner, ())
@@ -494,6 +488,34 @@ def _holders_with_lagging_replicas(
             nodes += [node for node in future_table[slot] if node not in unreachable]
         table[slot] = tuple(dict.fromkeys(nodes))  # without duplicates
     return tuple(table)
+
+
+def _lagging_in_slot(
+    preference: tuple[str, ...], owner: str, lagging_by_owner: Mapping[str, Iterable[str]]
+) -> set[str]:
+    """Return the nodes that have missed writes of a slot's owner, or of one of its earlier owners.
+
+    Earlier owners, which are ahead in ``preference``, matter because an owner may die while its
+    usual replicas lag. Its temporary replica then has the only copy, and must remain a holder until
+    the others have fetched the entries from it.
+    """
+    owners_so_far = preference[: preference.index(owner) + 1]
+    return {node for source in owners_so_far for node in lagging_by_owner.get(source, ())}
+
+
+def _copies_to_span_domains(
+    cluster: _ClusterState,
+    domains: Domains | None,
+    preference: tuple[str, ...],
+    uncounted: set[str],
+) -> int:
+    """Return how many copies a slot needs: more than usual, to reach another zone or host."""
+    if not domains:
+        return cluster.copies
+
+    counted = (node for node in preference if node in cluster.serving and node not in uncounted)
+    candidates = list(islice(counted, cluster.copies + EXTRA_HOLDERS))
+    return domains.needed(candidates, cluster.copies)
 
 
 @lru_cache(CACHED_RINGS)

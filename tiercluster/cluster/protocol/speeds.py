@@ -74,6 +74,7 @@ class Speeds:
         if read.size_bytes < MIN_BYTES:
             return
 
+        # The record has the member's best speed so far, and its latest read or run of slow reads.
         best_bytes_per_s = read.bytes_per_s
         recent = read
         earlier = self._records.get(node)

@@ -105,12 +105,12 @@ class Attempt:
 
     __slots__ = (
         "_budget",
-        "_session_call_count",
         "_jitter",
         "_needs_planning",
         "_progress_at",
         "_quiet_at",
         "_resend_after_s",
+        "_session_call_count",
         "_slack_s",
         "_timeout_s",
         "began",

@@ -201,8 +201,8 @@ class LoopSession:
         session.pump_or_fail(now, only_directly=only_directly)
         self._report_finished_calls()
 
-        # ZeroMQ's descriptors are edge-triggered, and any use of a socket may consume an edge. So
-        # the loop might not tell us about messages that arrived while we were using the socket.
+        # A ZeroMQ socket signals the event loop only once when messages arrive, and any send or
+        # receive may swallow that signal. So check the sockets that we have just used ourselves.
         used_links = [link for link in session.members if link.has_sent or not only_directly]
         if any(link.is_readable for link in used_links):
             self._pump_all_soon()
@@ -291,7 +291,7 @@ class LoopSession:
             is_caller_waiting = not call.done.done()  # `call.done` is the caller's future
             if is_answered:
                 call.finish(None)
-            elif now >= deadline - MIN_RETRY_TIME_S:
+            elif now >= deadline - MIN_RETRY_TIME_S:  # There is no time to ask again.
                 call.finish(error or _TOO_LATE)
             elif is_caller_waiting:
                 self._begin(call.operation, [call], now)

@@ -39,12 +39,17 @@ class MergedRead(ClusterOp):
 
     def __init__(self, reads: Sequence[GetOp]) -> None:
         self.reads = reads
-        readers: defaultdict[tuple[bytes, int], list[int]] = defaultdict(list)
-        for number, read in enumerate(reads):
-            readers[read.keys[0], read.claim].append(number)
-        self.keys = [key for key, _ in readers]
-        self._claims = [claim for _, claim in readers]
-        self._readers = list(readers.values())  # for each key, the indices of its reads
+
+        # Request each key only once, unless its reads have different claims. A claim asks the node
+        # to let this caller compute the value if it is missing.
+        read_indices: defaultdict[tuple[bytes, int], list[int]] = defaultdict(list)
+        for read_index, read in enumerate(reads):
+            read_indices[read.keys[0], read.claim].append(read_index)
+
+        # These three lists have one item for each requested key.
+        self.keys = [key for key, _ in read_indices]
+        self._claims = [claim for _, claim in read_indices]
+        self._read_indices_by_key = list(read_indices.values())
 
         self.until = min([read.until for read in reads])
         self.patience = reads[0].patience
@@ -68,18 +73,21 @@ class MergedRead(ClusterOp):
         assert isinstance(fields, Values)
         values = split_values(fields, reply.body, len(subset), has_meta=self.meta)
 
-        for position, index in enumerate(subset):
-            if fields.sizes[position] == LEFT_OUT:
+        for position_in_reply, key_index in enumerate(subset):
+            if fields.sizes[position_in_reply] == LEFT_OUT:
                 continue
-            for number in self._readers[index]:
-                read = self.reads[number]
+            for read_index in self._read_indices_by_key[key_index]:
+                read = self.reads[read_index]
                 read.note_answer_of(self)
-                store_value(read, 0, values[position], fields, position)
-                self.answered[number] = True
+                # Each read has a single key, at index 0.
+                store_value(read, 0, values[position_in_reply], fields, position_in_reply)
+                self.answered[read_index] = True
                 self.calls += 1
 
-        for index, version in zip(subset, fields.claimed, strict=False):
-            self.reads[self._readers[index][0]].claimed = version
+        # Only one caller may compute a missing value, so a granted claim goes to the first read.
+        for key_index, claim_version in zip(subset, fields.claimed, strict=False):
+            first_read_index = self._read_indices_by_key[key_index][0]
+            self.reads[first_read_index].claimed = claim_version
         return ()
 
 
@@ -94,7 +102,10 @@ def group_reads[C: PendingCall](calls: Iterable[C], router: Router) -> list[list
     for call in calls:
         operation = cast(GetOp, call.operation)
         owner = router.owner_of(operation.keys[0])
-        groups = groups_by_kind[owner, operation.patience, operation.meta, operation.inline_bytes]
+        kind = owner, operation.patience, operation.meta, operation.inline_bytes
+        groups = groups_by_kind[kind]
+
+        # Add the read to the newest group of its kind, or begin another group.
         if groups and _may_join(operation, groups[-1]):
             groups[-1].append(call)
         else:

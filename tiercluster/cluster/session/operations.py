@@ -152,13 +152,14 @@ def _read_get(operation: GetOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
 
     # Hot path: a plain hit or miss of a single key needs none of the general handling.
     if len(operation.keys) == len(fields.flags) == 1 and not operation.meta:
-        if fields.sizes == (len(reply.body),):
+        if fields.sizes == (len(reply.body),):  # A hit: the whole body is the value.
             operation.datas[0] = reply.body
             operation.flags[0] = fields.flags[0]
             return ()
         if fields.sizes == (MISS,) and not reply.body:
             return ()
 
+    # A node may leave some keys out of its reply, and marks them with a special size.
     is_complete = LEFT_OUT not in fields.sizes
     _store_values(operation, subset, fields, reply.body, is_complete=is_complete)
     if is_complete:
@@ -239,7 +240,8 @@ def _build_store(operation: StoreOp, subset: KeyIndices) -> tuple[Fields, bytes]
     sizes = tuple(map(len, values))
     body = values[0] if len(values) == 1 else b"".join(values)
 
-    # The message has one list for each field of the attachments.
+    # An attachment is an extra entry that is written along with a key. The message has separate
+    # lists of the attachments' keys, values and TTLs, so transpose the rows into those columns.
     attachment_columns: Iterable[Any] = ()
     if operation.attachments:
         attachment_columns = zip(*select_items(operation.attachments, subset), strict=True)

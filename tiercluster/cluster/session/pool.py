@@ -64,6 +64,7 @@ class Pool:
 
     def call(self, operation: Operation, timeout: float) -> None:
         """Carry out the operation within ``timeout`` seconds, and raise its error if it fails."""
+        # An operation that has returned before its replies came (`in_flight`) keeps its session.
         session = self._acquire() if operation.in_flight is None else self._reclaim(operation)
         if isinstance(session, SharedSession):
             session.call(operation, timeout)
@@ -75,7 +76,7 @@ class Pool:
             self.discard(session)
             raise
 
-        if operation.in_flight is None:  # Otherwise the session stays with the operation.
+        if operation.in_flight is None:
             self.release(session)
         if error is not None:
             raise error
@@ -259,7 +260,7 @@ class _ProcessSockets:
         self._pid = os.getpid()
         self._contexts: dict[str, Context] = {}  # at most one; a dict, as `setdefault` is atomic
         self._outages = Outages()
-        self._sessions_by_shadow: dict[Context, weakref.ref[Session]] = {}
+        self._sessions_by_handle: dict[Context, weakref.ref[Session]] = {}
 
     def create_session(
         self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None, speeds: Speeds
@@ -270,10 +271,10 @@ class _ProcessSockets:
             context = self._adopt_context(new_context(has_many=True))
 
         # Each session has its own handle to the context, through which its sockets can be closed.
-        shadow = share(context)
-        session = Session(shadow, seeds, keys, router, outages=self._outages, speeds=speeds)
-        weakref.finalize(session, self.close, shadow).atexit = False
-        self._sessions_by_shadow[shadow] = weakref.ref(session)
+        handle = share(context)
+        session = Session(handle, seeds, keys, router, outages=self._outages, speeds=speeds)
+        weakref.finalize(session, self.close, handle).atexit = False
+        self._sessions_by_handle[handle] = weakref.ref(session)
         return session
 
     def _adopt_context(self, candidate: Context) -> Context:
@@ -288,21 +289,21 @@ class _ProcessSockets:
 
     def sessions(self) -> list[Session]:
         """Return the sessions that have been neither closed nor garbage-collected."""
-        sessions = [session_ref() for session_ref in list(self._sessions_by_shadow.values())]
+        sessions = [session_ref() for session_ref in list(self._sessions_by_handle.values())]
         return [session for session in sessions if session is not None]
 
     @property
     def count(self) -> int:
-        return len(self._sessions_by_shadow)
+        return len(self._sessions_by_handle)
 
-    def close(self, shadow: Context) -> None:
-        """Close the sockets made through ``shadow``, one session's handle to the ZeroMQ context.
+    def close(self, handle: Context) -> None:
+        """Close the sockets made through ``handle``, one session's handle to the ZeroMQ context.
 
         This does nothing in the child of a fork.
         """
         if os.getpid() == self._pid:
-            close_all(shadow)
-            self._sessions_by_shadow.pop(shadow, None)
+            close_all(handle)
+            self._sessions_by_handle.pop(handle, None)
 
     def end(self, *, everything: bool = False) -> None:
         """Terminate the ZeroMQ context, unless a session still uses it.
@@ -312,12 +313,13 @@ class _ProcessSockets:
         if os.getpid() != self._pid:
             return
 
-        for shadow, session_ref in list(self._sessions_by_shadow.items()):
-            # A session that was garbage-collected is still listed if its finalizer was interrupted.
-            if everything or session_ref() is None:
-                self.close(shadow)
+        for handle, session_ref in list(self._sessions_by_handle.items()):
+            # A collected session's finalizer normally closes it, but may have been interrupted.
+            was_garbage_collected = session_ref() is None
+            if everything or was_garbage_collected:
+                self.close(handle)
 
-        if not self._sessions_by_shadow:
+        if not self._sessions_by_handle:
             context = self._contexts.pop("ours", None)
             if context is not None:
                 context.term()

@@ -96,17 +96,19 @@ class Output:
         pieces = self._pieces
 
         # Find the piece in which those bytes end.
-        last_index = 0
-        bytes_from_last = size_bytes
-        while len(pieces[last_index]) < bytes_from_last:
-            bytes_from_last -= len(pieces[last_index])
-            last_index += 1
+        split_index = 0
+        split_offset = size_bytes
+        while len(pieces[split_index]) < split_offset:
+            split_offset -= len(pieces[split_index])
+            split_index += 1
 
-        # Split that piece without copying it, and keep only its remainder and the later pieces.
-        last_piece = memoryview(pieces[last_index])
-        taken = [*pieces[:last_index], last_piece[:bytes_from_last]]
-        remainder = [last_piece[bytes_from_last:]] if len(last_piece) > bytes_from_last else []
-        pieces[: last_index + 1] = remainder  # replaces the pieces that were taken
+        # Take the pieces before it, and its beginning. A view avoids copying the bytes.
+        split_piece = memoryview(pieces[split_index])
+        taken = [*pieces[:split_index], split_piece[:split_offset]]
+
+        # Keep the end of that piece, if any, and all later pieces.
+        remainder = [split_piece[split_offset:]] if len(split_piece) > split_offset else []
+        pieces[: split_index + 1] = remainder
 
         self.size_bytes -= size_bytes
         self.is_full = self.size_bytes > MAX_OUTPUT_BYTES

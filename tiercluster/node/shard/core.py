@@ -158,7 +158,7 @@ class ShardCore:
 
         # What the control worker was last told, so that a change can be recognized.
         self._reported_serving: ServingState | None = None
-        self._reported_essentials: object = None
+        self._last_actionable_fields: object = None
 
     def _build_components(self, process_id: str, now: float) -> None:
         """Build the components that deal with leases and clients, around those of the engine."""
@@ -291,13 +291,13 @@ class ShardCore:
         work_due_at = engine.work_due_at
         has_background_work = now >= work_due_at
         self._had_background_work = has_background_work
-        if is_tick_due and turn.is_long:
-            self.next_turn_at = now  # Make up for the tick that was skipped.
-        elif has_background_work and self._jobs.is_ready(now):
+        was_tick_skipped = is_tick_due and turn.is_long
+        if was_tick_skipped or (has_background_work and self._jobs.is_ready(now)):
             self.next_turn_at = now
         elif has_background_work or self._sender.is_busy or self._replies.deferred:
+            # A job, a replicated write or a request is waiting, so keep checking its timers.
             self.next_turn_at = self._last_tick_at + TICK_S
-        else:
+        else:  # The shard is idle.
             self.next_turn_at = min(self._heartbeat_schedule.due, work_due_at)
 
     def _tick(self, now: float) -> None:
@@ -424,11 +424,13 @@ class ShardCore:
 
         self._requests.serve(origin, request, now, is_within_connection_limit)
 
-        # A GET, or a write without replicas, usually leaves no work: its only effect is its answer.
+        # Skip the work at the end of the turn if possible. A GET, or a write without replicas,
+        # usually has no effect besides its answer.
         is_simple = kind is _GET or (kind in _SIMPLE_WRITES and not self._sender.has_replicas)
         outbox = self._outbox
         has_only_answered = is_simple and len(outbox) == 1 and type(outbox[0]) is ToClient
-        # But a GET may have claimed missing keys for its client to compute, which is replicated.
+        # But a GET may reserve (claim) missing keys for its client to compute. A claim is stored
+        # like a write, and must be sent to the replicas.
         may_have_claims_to_send = origin.claims and self._sender.is_busy
         if not has_only_answered or may_have_claims_to_send or self.engine.tiering.was_full:
             self.has_work = True
@@ -554,8 +556,8 @@ class ShardCore:
             case ClusterInfo() as peer_info:
                 self._heartbeats.cluster_info.receive(peer_info, node)
             case Confirmed() as confirmation:
-                # A replica confirms every write, and a tick for each would slow all writes during a
-                # repair. So background work continues at once only while a replica is behind.
+                # Wake the background jobs only if a replica is behind. Confirmations arrive for
+                # every write, and running the jobs after each would slow all writes down.
                 if self._sender.is_any_replica_behind:
                     self._has_input_for_jobs = True
                 self._sender.confirmed(node, confirmation, now)
@@ -754,13 +756,14 @@ class ShardCore:
         report = self._build_turn_report(now)
 
         # Flag the report as news if anything has changed on which the control worker must act.
-        essentials = _essentials_of(report)
-        report = replace(report, is_news=essentials != self._reported_essentials)
-        self._reported_essentials = essentials
+        actionable_fields = _actionable_fields_of(report)
+        report = replace(report, is_news=actionable_fields != self._last_actionable_fields)
+        self._last_actionable_fields = actionable_fields
 
         self._update_pings(report)
 
-        # For the control worker, add whether a stopping node had all its entries, and any losses.
+        # Add two facts that only the control worker needs: whether this node, if it is stopping,
+        # had all its entries, and how many entries it has lost for each cause.
         if engine.store.is_frozen_for_shutdown:
             report = replace(report, complete_version=engine.shutdown.snapshot.complete_version)
         losses_by_cause = engine.store.missing.lost
@@ -801,7 +804,7 @@ class ShardCore:
         )
 
 
-def _essentials_of(report: ShardTurn) -> object:
+def _actionable_fields_of(report: ShardTurn) -> object:
     """Return the fields of a report that the control worker must hear about when they change.
 
     The result is only ever compared with that of the previous report.

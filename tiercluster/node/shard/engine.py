@@ -562,8 +562,9 @@ class ShardEngine:
             self._slow_disk.record(answer.timing, now)
             return
 
-        # Most answers, such as that to a write, free room for moving more entries to the disk. A
-        # read does not, unless it rescues entries that are about to be evicted (a second chance).
+        # After most answers, such as that to a write, more entries can move to the disk. A finished
+        # read frees no room, and usually needs no follow-up. The exception is a read by which
+        # `SecondChance` rescues entries from the disk before they are evicted.
         is_ordinary_read = isinstance(answer, ColdBlocks) and not self._second_chance.is_reading
         self.cold_queue.receive(answer, now)
 

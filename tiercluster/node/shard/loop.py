@@ -129,7 +129,7 @@ class ShardLoop:
         self._are_disk_reads_paused = False
         self._serve_bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
         self._is_client_port_behind = False  # the last turn had no time to read all requests
-        self._is_tick_pending = False  # the last turn was long, and the core's timers are due
+        self._has_postponed_timers = False  # the last turn was long, and the core's timers are due
         self._next_chores_at = 0.0
 
     def start(
@@ -169,21 +169,22 @@ class ShardLoop:
         backlog = self._backlog
         started_at = self._clock()
 
-        # Bulk requests are served at once only early in a turn, and only if the loop is keeping up.
-        # Without `_is_client_port_behind` no backlog would form:
+        # Decide for how long bulk (very large) requests are served as they are read. After that,
+        # they go to the backlog, so that small requests can overtake them. A loop that is behind
+        # postpones them all. Otherwise:
         # 1. Twenty connections each send a bulk request. Then a ping arrives.
-        # 2. A turn serves the first request, as it has time. After that it has none to read more.
-        # 3. So does every later turn, and the ping waits for all twenty.
-        if backlog.bulk_requests or self._is_client_port_behind or self._is_tick_pending:
-            self._serve_bulk_until = 0.0
-        else:
-            self._serve_bulk_until = started_at + TURN_S
+        # 2. Each turn serves one bulk request, and has no time left to read further.
+        # 3. The ping waits for all twenty.
+        is_behind = (
+            backlog.bulk_requests or self._is_client_port_behind or self._has_postponed_timers
+        )
+        self._serve_bulk_until = 0.0 if is_behind else started_at + TURN_S
 
         if self._unread_answers.size_bytes or self._are_disk_reads_paused:
             self._recount_unread_answers(started_at)
 
-        # The chores have their own timer. On a saturated shard, the core's timer falls due in the
-        # middle of a turn and is reset at its end, so it is never due here.
+        # The chores are the network layer's housekeeping. They cannot use the core's timer, which
+        # under full load always falls due and is reset before the next turn begins.
         are_chores_due = started_at >= self._next_chores_at
         if has_messages or are_chores_due or started_at >= core.next_turn_at:
             self._handle_worker_messages(started_at)
@@ -203,15 +204,17 @@ class ShardLoop:
             self._next_chores_at = started_at + CHORES_S
             self._shell.do_chores(started_at)
         self._shell.serve_tcp(started_at)
-        if (backlog.bulk_requests or backlog.held_reads) and not self._is_tick_pending:
+        if (backlog.bulk_requests or backlog.held_reads) and not self._has_postponed_timers:
             backlog.serve_some()
 
-        # A long turn leaves the core's timers to the next turn, but that never happens twice.
+        # After a long turn, new requests may be waiting. So postpone the core's timers to the next
+        # turn, but never twice in a row.
         now = self._clock()
-        is_long = now - started_at > TURN_S and not self._is_tick_pending
+        should_postpone_timers = now - started_at > TURN_S and not self._has_postponed_timers
         if core.has_work or now >= core.next_turn_at:
-            self._step(TurnEnded(has_messages or bool(peers), is_long), now)
-        self._is_tick_pending = is_long and now >= core.next_turn_at
+            has_received_answers = has_messages or bool(peers)
+            self._step(TurnEnded(has_received_answers, should_postpone_timers), now)
+        self._has_postponed_timers = should_postpone_timers and now >= core.next_turn_at
 
         if self._reservations.waiting:
             self._reservations.tick(now)
@@ -320,7 +323,7 @@ class ShardLoop:
         # Before a client sends a large write, it may ask this node to reserve memory for it.
         large_write = request.slow
         if large_write:
-            if large_write.asked_bytes:
+            if large_write.asked_bytes:  # This request only asks, and has no body.
                 self._reservations.ask(identity, request, now)
                 return
             self._reservations.note_write(identity, request, now)

@@ -148,7 +148,8 @@ class Requests:
         if request.kind in WRITES:
             is_duplicate = self.retries.answers.knows(request.client, request.rid)
             if request.retry and not is_duplicate:
-                # The first attempt may have been waiting for so long that its id has expired.
+                # The record of the first attempt may have expired while that attempt is still
+                # waiting for a disk or a replica. So look among the unanswered requests, too.
                 is_duplicate = self._replies.is_write_deferred(request.client, request.rid)
             if is_duplicate:
                 self._answer_duplicate(origin, request, now)
@@ -329,8 +330,9 @@ class Requests:
         """
         earlier_answer = self.retries.earlier_answer(request, slots, now)
         if earlier_answer is None:
-            # No earlier attempt is known, so apply the write. If the key then has to be fetched
-            # from a replica, that copy may already include it. The flag asks for another check.
+            # No earlier attempt is known, so apply the write. One risk remains: this node may have
+            # to fetch the entry from a replica, whose copy may already include the earlier attempt.
+            # With `is_in_doubt`, the lookup then refuses if the slot has only just moved here.
             origin.is_in_doubt = request.kind not in REPEATABLE_WRITES
             self._apply(origin, request, slots, now)
             return
@@ -552,7 +554,8 @@ class Requests:
             versions=result.versions,
         )
 
-        # A key that has moved may have a new owner that never received the value.
+        # Check each key separately for a change of owner. A new owner may never have received the
+        # value, so a retry must not simply count such a key as stored.
         has_kept_owner = [not self._has_moved(replace(origin, keys=(key,))) for key in origin.keys]
         self.retries.remember_unacknowledged_set(stored, has_kept_owner, now)
 
@@ -673,8 +676,9 @@ class RequestGate:
         if request.kind not in WHOLE_NODE_KINDS:
             return self._check_slots(slots, request.map_version)
 
-        # A scan or a prefix delete goes to every node, so the client's list of nodes must be
-        # current. It covers all our slots, so we must have finished taking them over (a handoff).
+        # The request is a scan or a prefix delete, which the client sends to each node for all of
+        # that node's slots. So the client must know the current owners, and this node must have
+        # finished taking over its new slots (the handoff).
         if request.map_version < self._ownership.ring_version:
             return _STALE_MAP
         return ADMITTED if self._ownership.is_handoff_complete else _HANDOFF

@@ -377,8 +377,8 @@ class Retries:
         if is_set(request):
             return True
 
-        # Dropped records are tracked by application, and separately for writes that came to us as a
-        # replica.
+        # The first attempt may have reached this node from the client, or from the earlier owner by
+        # replication. Dropped records are tracked separately for those two sources.
         return any(
             answers.may_have_forgotten(deadline, source) for source in (application, REPLICATED)
         )
@@ -461,7 +461,8 @@ class Retries:
         if attempts is None:
             return None
 
-        # By key hash: the versions that the key was given, and when (in which epoch) we saw each.
+        # For each key's hash, this has the versions that earlier attempts gave the key. Each
+        # version maps to the epoch in which this node saw it.
         writes_by_key_hash = _group_by_key_hash(attempts)
         first_sent_at = request.began_ms / 1000
         versions = []
@@ -471,7 +472,7 @@ class Retries:
             if version is None:
                 return None
 
-            # A request may name a key more than once, but each version counts only once.
+            # If the request sets the same key twice, each of those writes needs its own version.
             epoch_by_version.pop(version, None)
             versions.append(version)
 
@@ -520,7 +521,8 @@ class Retries:
             # because that could overwrite a later write.
             return NOT_STORED if self._knows_all_sets_since(first_sent_at, slot) else None
 
-        # An attempt still counts if this node has missed no write of the slot since it saw it.
+        # Trust the record of an attempt only if it is no older than the last time that this node
+        # may have missed writes to the slot.
         min_epoch = self._replica_state.last_event_epochs[slot]
         valid_versions = [
             version for version, epoch in epoch_by_version.items() if epoch >= min_epoch
@@ -585,7 +587,8 @@ def without_stored_keys(request: Request, earlier_versions: Sequence[int]) -> Re
     assert isinstance(fields, Store)
     must_store = [version == NOT_STORED for version in earlier_versions]
 
-    # A request may have a single TTL for all its keys, which must be kept.
+    # A request has either one TTL for each key, or a single TTL for all. If filtering leaves no
+    # TTL, it has dropped the shared one or no key remains, and the original list stays.
     remaining_ttls = tuple(compress(fields.ttls, must_store))
     if not remaining_ttls:
         remaining_ttls = fields.ttls

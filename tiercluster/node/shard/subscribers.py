@@ -98,7 +98,8 @@ class Subscribers:
         if subscribe.digest and subscribe.digest == self._view.map.digest:
             return MapUpdate(self._view.version, b"")
 
-        # If more changes remain, send the newest. The node cannot apply it yet, and so asks again.
+        # The node has missed more changes than one reply brings. Send the newest change: the node
+        # will see that it lacks the versions in between, and subscribe again to get more of them.
         if len(missed_changes) > REPLAYED_CHANGES:
             return missed_changes[-1]
 
@@ -119,12 +120,14 @@ class Subscribers:
         if not 0 < version < self._view.version:
             return []
 
+        # Begin with the change that was made from the node's version.
         missed_changes = list(
             dropwhile(lambda change: change.base != version, self._recent_changes)
         )
 
-        # A forced recovery restarts the map's history. A node from before it may be unable to apply
-        # any of our changes. If they do not fit in one answer, it would ask for them forever.
+        # After a forced recovery, an older node's map may differ from ours even at the same
+        # version, so that none of our changes applies to it. A short replay ends with the whole
+        # map anyway. A long replay does not, and the node would ask for it again forever.
         may_have_other_history = version < self._view.map.recovery_version
         if may_have_other_history and len(missed_changes) > REPLAYED_CHANGES:
             return []

@@ -190,10 +190,13 @@ class NamespaceEntries:
         self._account = account
         self._clock = clock
 
-        # We recognize the namespace's keys by their prefixes or, in an index that has only hashes,
-        # by ranges of hashes. Some internal keys are stored under prefixes that all users share.
+        # In memory, the namespace's keys are recognized by their prefixes. The indexes of the other
+        # tiers have only hashes of keys, and each prefix corresponds to a range of those.
         own_prefixes = Space(account.name).all_prefixes()
         self._hash_ranges = [store.hashes.hash_range_of(prefix) for prefix in own_prefixes]
+
+        # Some internal keys, such as the leases of uploads, begin with a prefix that all namespaces
+        # share. The namespace's name follows that prefix.
         scope = scope_prefix(account.name).encode()
         shared_prefixes = [prefix + scope for prefix in SHARED_PREFIXES]
         self._key_prefixes = (*own_prefixes, *shared_prefixes)
@@ -205,7 +208,8 @@ class NamespaceEntries:
         # The entries may use the part of the quota that large values leave, less a small margin.
         large_value_bytes = store.parts.bytes_by_namespace[account.name]
         max_entry_bytes = account.max_entry_bytes(large_value_bytes)
-        self._is_full = account.entry_bytes + account.written_bytes > max_entry_bytes
+        estimated_entry_bytes = account.entry_bytes + account.written_bytes  # last count + writes
+        self._is_full = estimated_entry_bytes > max_entry_bytes
         self._room_bytes = max(max_entry_bytes, 0) * (1 - 1 / SLACK_DIVISOR)
 
         # The state of the listing.
@@ -254,8 +258,8 @@ class NamespaceEntries:
         rows = []
         is_still_in_index = leaf in index.leaves.get(slot, ())
         if is_still_in_index:
-            # Take only the user's own keys. The entries that track tags would all count as
-            # valuable, whether their tags are in use or not.
+            # Leave out internal keys. Otherwise every internal entry that records a tag would seem
+            # valuable, even if no value uses that tag any more.
             rows = index.unexpired(leaf, [self._user_hashes], self._clock())
 
         scores: list[int] = []

@@ -318,7 +318,8 @@ class _Count:
         self._totals: dict[int, _Totals] = {}  # by the hash of the namespace
         self._unnamed_totals = _Totals()  # of the namespaces that are too small to be listed
 
-        # Track the largest values in a heap, if they were requested. Otherwise no size is enough.
+        # A value joins the heap of the largest values if it exceeds `_size_to_beat`. If nobody has
+        # asked for those, the infinite threshold keeps the heap empty.
         self._largest_so_far: list[_SizedValue] = []
         self._size_to_beat = -1.0 if requested is Requested.LARGEST_VALUES else inf
         self.largest_values: tuple[tuple[bytes, int], ...] = ()
@@ -482,7 +483,8 @@ class _Count:
             totals.add(entries=0, size_bytes=owned_bytes, largest_bytes=value_bytes)
             self._keep_if_among_largest(_SizedValue(value_bytes, value.key))
 
-        yield 3 * ENTRY_COST_US + KEY_COST_US * len(stored_parts)
+        fixed_work_us = 3 * ENTRY_COST_US  # A large value takes as long as three small entries.
+        yield fixed_work_us + KEY_COST_US * len(stored_parts)
 
     # --- packed entries ---------------------------------------------------------------------------
 
@@ -529,8 +531,9 @@ class _Count:
             first_namespace = key_hashes[start] >> IN_NAMESPACE_BITS
             last_namespace = key_hashes[end - 1] >> IN_NAMESPACE_BITS
             if extra_ranges and first_namespace != last_namespace:
-                next_namespace_start = (first_namespace + 1) << IN_NAMESPACE_BITS
-                end = bisect_left(key_hashes, next_namespace_start, start, end)
+                # End the range at the first entry that is not in the first namespace.
+                lowest_hash_of_next_namespace = (first_namespace + 1) << IN_NAMESPACE_BITS
+                end = bisect_left(key_hashes, lowest_hash_of_next_namespace, start, end)
                 extra_ranges -= 1
 
             ranges.append((start, end))
@@ -544,33 +547,36 @@ class _Count:
         To save time, only one entry of the range is checked. If that sample is live, all entries of
         the range are counted, and are credited to the sample's namespace.
         """
+        # Pick the sample at random. A key's hash serves as the random number.
         key_hashes = leaf.key_hashes
         entry_count = end - start
-        sample = start + key_hashes[start] % entry_count  # The hash serves as a random number.
-        address = self._address_if_counted(index, slot, leaf, sample)
+        sample_position = start + key_hashes[start] % entry_count
+        address = self._address_if_counted(index, slot, leaf, sample_position)
         if address is None:
             return
 
-        # A key hash's high bits identify its namespace.
+        # A key hash's high bits identify its namespace, and the hashes are sorted.
         first_namespace = key_hashes[start] >> IN_NAMESPACE_BITS
         last_namespace = key_hashes[end - 1] >> IN_NAMESPACE_BITS
-        totals = self._totals_for_hash(key_hashes[sample] >> IN_NAMESPACE_BITS)
+        sample_namespace = key_hashes[sample_position] >> IN_NAMESPACE_BITS
+        totals = self._totals_for_hash(sample_namespace)
 
-        # If the whole range is in that namespace, use the sizes of all its entries. The sample
-        # alone would miss the few entries that take most room.
+        # The index has each entry's size class, which is a rounded size. Use those of the whole
+        # range if it is all in one namespace, since a sample would miss the rare large entries.
         if first_namespace == last_namespace:
             size_classes = leaf.sizes[start:end]
         else:
-            size_classes = leaf.sizes[sample : sample + 1]
+            size_classes = leaf.sizes[sample_position : sample_position + 1]
 
-        # Hot path: `map` converts each size class (a rounded size) to bytes without a Python loop.
-        summed_bytes = sum(map(BYTES_BY_SIZE_CLASS.__getitem__, size_classes))
-        estimated_bytes = summed_bytes * entry_count / len(size_classes)
-        totals.add(entry_count, estimated_bytes, BYTES_BY_SIZE_CLASS[max(size_classes)])
+        # Hot path: `map` converts the size classes to bytes without a Python loop.
+        measured_bytes = sum(map(BYTES_BY_SIZE_CLASS.__getitem__, size_classes))
+        estimated_bytes = measured_bytes * entry_count / len(size_classes)
+        largest_bytes = BYTES_BY_SIZE_CLASS[max(size_classes)]
+        totals.add(entry_count, estimated_bytes, largest_bytes)
 
         # The index lacks the namespace's name, so an entry must be read later to learn it.
         if totals.name is None:
-            _offer_name_source(totals, leaf.sizes[sample], slot, address)
+            _offer_name_source(totals, leaf.sizes[sample_position], slot, address)
 
     def _search_for_largest(self, index: PackedIndex, slot: int, leaf: Leaf) -> int:
         """Search one section (a leaf) of an index for values that are among the largest so far.
@@ -615,8 +621,10 @@ class _Count:
         address = index.address(leaf.locations[position])
         is_persistent = index is not self._packed.index
         if is_persistent:
-            # The index of persistent entries has database row numbers in place of addresses.
-            row_id = slot << ROW_BITS | address
+            # This index stores the number of a database row where the other stores an address.
+            # Rows are numbered within each slot, so a row's id combines the two numbers.
+            row_number = address
+            row_id = slot << ROW_BITS | row_number
             if self._store.ledger_index.has_hot_copy(row_id):
                 return None  # It is counted with the entries in memory.
             address = address_of_row(row_id)

@@ -326,11 +326,10 @@ class Quotas(Job):
 
     def _run_round(self, account: Account) -> Steps:
         """Measure a namespace and evict its excess, yielding the microseconds of each step."""
-        # Writes go on between the steps, so note how things stand at the start. An unchanged store
-        # need not be measured again, and only the writes up to now are sure to be measured.
+        # Clients keep writing between the steps, so take a snapshot first.
         began_at = self._now
-        store_state = self._store_state
-        written_bytes = account.written_bytes
+        store_state = self._store_state  # While this stays the same, no new round is needed.
+        written_bytes = account.written_bytes  # Later writes may be missed by this measurement.
 
         # Choose the valuable entries that are to be evicted last.
         entries = NamespaceEntries(self._store, account, clock=lambda: self._now)
@@ -345,7 +344,8 @@ class Quotas(Job):
         is_over_quota = self._free_bytes(account) < 0
         if is_over_quota:
             yield from self._evict_excess(account, areas)
-            self._last_rounds[account] = _LastRound(began_at, store_state=None)  # Measure again.
+            # Without a saved state, the namespace counts as changed and is measured again.
+            self._last_rounds[account] = _LastRound(began_at, store_state=None)
         else:
             account.note_over(since=inf)  # Infinity means that it is not over its quota.
             self._last_rounds[account] = _LastRound(began_at, store_state)
