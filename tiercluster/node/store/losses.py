@@ -185,7 +185,7 @@ class Losses(Job):
 
         self._report_slots_of_absent_nodes(slots - slots_on_own_disk)
 
-    def _report_slots_of_absent_nodes(self, slots: set[int]) -> None:
+    def _report_slots_of_absent_nodes(self, slots: frozenset[int]) -> None:
         """Report the absent nodes that would store these slots. A slot without any is lost."""
         holders_per_slot = list(_absent_holders(self.view.map, slots))
         absent_members = {node for holders in holders_per_slot for node in holders}
