@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 
 from tiercluster.calls import scans
@@ -19,7 +19,7 @@ from .records import (
     Record,
 )
 from .reports import CachedResult, compressed_size
-from .stored import StoredRecord, cost_in, filter_stored, peek_stored_results
+from .stored import StoredRecord, StoredResult, cost_in, filter_stored, peek_stored_results
 from .versions import current_versions
 
 
@@ -33,6 +33,24 @@ def list_results(
         current_version: The version of the function's code, if the caller knows it.
         on_keys: Called with the number of keys in each step, to show progress.
     """
+    all_records, stored_records = yield from _read_catalog(catalog, on_keys)
+
+    # Most results of a batched function have no record, and must be found by their keys.
+    is_batched = any(record.is_row for record in all_records)
+    if is_batched:
+        stored_records += yield from _make_up_missing_records(
+            catalog, all_records, stored_records, on_keys
+        )
+
+    current = current_versions(all_records, current_version)
+    stored_records.sort(key=lambda stored: stored.record.stored_at, reverse=True)
+    return [_describe_for_user(stored, current) for stored in stored_records]
+
+
+def _read_catalog(
+    catalog: Catalog, on_keys: OnKeys
+) -> Procedure[tuple[list[Record], list[StoredRecord]]]:
+    """Return all records of a function, and those among them whose results still exist."""
     catalog_keys = yield from scans.all_keys(catalog.catalog_api, catalog.keys.prefix)
     records_prefix = catalog.catalog_api.space.starting_with(catalog.keys.records_prefix)
     record_keys = [key for key in catalog_keys if key.startswith(records_prefix)]
@@ -41,23 +59,13 @@ def list_results(
     # record for each code version that has such results.
     all_records = yield from read_synthetic_records(catalog_keys)
 
-    # Add the real records. A record outlives its result, so check which results still exist.
     stored_records: list[StoredRecord] = []
     for batch in in_batches(record_keys):
         records = yield from read_records(batch)
         all_records += records
         stored_records += yield from filter_stored(catalog.api, records)
         on_keys(len(batch))
-
-    # Most results of a batched function have no record, and must be found by their keys.
-    if any(record.is_row for record in all_records):
-        stored_records += yield from _describe_unlisted_rows(
-            catalog, all_records, stored_records, on_keys
-        )
-
-    current = current_versions(all_records, current_version)
-    stored_records.sort(key=lambda stored: stored.record.stored_at, reverse=True)
-    return [_describe_for_user(stored, current) for stored in stored_records]
+    return all_records, stored_records
 
 
 def _describe_for_user(stored: StoredRecord, current_code_versions: Container[str]) -> CachedResult:
@@ -74,15 +82,13 @@ def _describe_for_user(stored: StoredRecord, current_code_versions: Container[st
     )
 
 
-def _describe_unlisted_rows(
+def _make_up_missing_records(
     catalog: Catalog,
     all_records: Sequence[Record],
     stored_records: Sequence[StoredRecord],
     on_keys: OnKeys,
 ) -> Procedure[list[StoredRecord]]:
-    """Make up records for the results (rows) of a batched function that have none.
-
-    Each is a copy of the newest record of the same code version, with the row's own key and size.
+    """Make up records for those results of a batched function that have none.
 
     Args:
         catalog: The function's catalog.
@@ -94,26 +100,37 @@ def _describe_unlisted_rows(
     newest_by_version = {record.version: record for record in oldest_first}
     unrecorded_keys = yield from _find_keys_without_record(catalog, stored_records)
 
-    made_up_records = []
+    made_up_records: list[StoredRecord] = []
     for batch in in_batches(unrecorded_keys):
-        rows = yield from peek_stored_results(catalog.api, batch)
-        for row in rows:
-            version = code_version_in(row.encoded_key) or NO_VERSION
-            newest = newest_by_version.get(version)
-            if newest is None or row.is_invalidated:
-                continue
-
-            # Where the row's own size or cost is unknown, that of the newest record stands in.
-            record = replace(
-                newest,
-                key=row.encoded_key.removeprefix(catalog.api.space.prefix),
-                arguments="",
-                size_bytes=row.size_bytes or newest.size_bytes,
-                cost_s=cost_in(row.header) or newest.cost_s,
-            )
-            made_up_records.append(StoredRecord(record, row.saved_bytes))
+        results = yield from peek_stored_results(catalog.api, batch)
+        made_up_records += _copy_records_for(results, newest_by_version, catalog.api.space.prefix)
         on_keys(len(batch))
     return made_up_records
+
+
+def _copy_records_for(
+    results: Sequence[StoredResult], newest_by_version: Mapping[str, Record], key_prefix: bytes
+) -> list[StoredRecord]:
+    """Give each valid result a copy of the newest record of the same code version.
+
+    The copy has the result's own key, and also its own size and cost if those are known.
+    """
+    records = []
+    for result in results:
+        version = code_version_in(result.encoded_key) or NO_VERSION
+        newest = newest_by_version.get(version)
+        if newest is None or result.is_invalidated:
+            continue
+
+        record = replace(
+            newest,
+            key=result.encoded_key.removeprefix(key_prefix),
+            arguments="",
+            size_bytes=result.size_bytes or newest.size_bytes,
+            cost_s=cost_in(result.header) or newest.cost_s,
+        )
+        records.append(StoredRecord(record, result.saved_bytes))
+    return records
 
 
 def _find_keys_without_record(

@@ -69,18 +69,18 @@ def filter_stored(api: Api, records: Sequence[Record]) -> Procedure[list[StoredR
     if not records:
         return []
 
-    # Read only the header and the size of each result.
     result_keys = [api.space.encode_key(record.key) for record in records]
     peek, has_result = yield from peek_results(api, result_keys)
-    entries = zip(records, peek.heads, peek.sizes, strict=True)
-    existing = list(compress(entries, has_result))
 
     # ``record.tokens`` has the format of a header, with the result's tags as they were stored.
-    invalidated = yield from find_invalidated(api, (record.tokens for record, _, _ in existing))
+    recorded_headers = [record.tokens for record in compress(records, has_result)]
+    invalidated = yield from find_invalidated(api, recorded_headers)
+
+    entries = zip(records, peek.heads, peek.sizes, has_result, strict=True)
     return [
         StoredRecord(record, value_sizes(header, entry_bytes).saved_bytes)
-        for record, header, entry_bytes in existing
-        if record.tokens not in invalidated
+        for record, header, entry_bytes, exists in entries
+        if exists and record.tokens not in invalidated
     ]
 
 
@@ -114,24 +114,30 @@ def find_invalidated(api: Api, headers: Iterable[bytes]) -> Procedure[set[bytes]
     A header lists the value's tags, each with the random token that the tag had when the value was
     stored. Invalidating a tag changes its token.
     """
-    invalid_headers = set()
+    headers_by_tokens, damaged_headers = _group_by_tag_tokens(headers)
+    all_tags = {tag for stored_tokens in headers_by_tokens for tag, _ in stored_tokens}
+    current_tokens = yield from _read_tag_tokens(api, list(all_tags))
+
+    outdated_headers: set[bytes] = set()
+    for stored_tokens, their_headers in headers_by_tokens.items():
+        if any(token != current_tokens[tag] for tag, token in stored_tokens):
+            outdated_headers.update(their_headers)
+    return damaged_headers | outdated_headers
+
+
+def _group_by_tag_tokens(headers: Iterable[bytes]) -> tuple[dict[Tokens, list[bytes]], set[bytes]]:
+    """Return the headers grouped by the tags and tokens that they list, and the damaged headers."""
     headers_by_tokens = defaultdict[Tokens, list[bytes]](list)
+    damaged_headers = set()
     nonempty_headers = set(headers) - {b""}  # A value without a header has no tags.
     for header in nonempty_headers:
         try:
             stored_tokens = unseal(header).metadata.tokens
         except SerializationError:
-            invalid_headers.add(header)
+            damaged_headers.add(header)
         else:
             headers_by_tokens[stored_tokens].append(header)
-
-    all_tags = {tag for stored_tokens in headers_by_tokens for tag, _ in stored_tokens}
-    current_tokens = yield from _read_tag_tokens(api, list(all_tags))
-
-    for stored_tokens, their_headers in headers_by_tokens.items():
-        if any(token != current_tokens[tag] for tag, token in stored_tokens):
-            invalid_headers.update(their_headers)
-    return invalid_headers
+    return headers_by_tokens, damaged_headers
 
 
 def _read_tag_tokens(api: Api, tags: Sequence[bytes]) -> Procedure[dict[bytes, bytes | None]]:

@@ -46,9 +46,12 @@ def current_versions(records: Iterable[Record], known_current: str | None = None
     # added ``key=``, and all results with a version are outdated.
     if versions and versions[-1] == NO_VERSION:
         return frozenset([NO_VERSION])
+    return _last_of_each_python_release(versions)
 
-    # The versions are in order of age, so the last one for each release wins.
-    newest_by_python = {
+
+def _last_of_each_python_release(versions: Iterable[str]) -> frozenset[str]:
+    """Return the last of these code versions for each release of Python."""
+    last_by_python = {
         python_release_of(version): version for version in versions if version != NO_VERSION
     }
-    return frozenset(newest_by_python.values())
+    return frozenset(last_by_python.values())

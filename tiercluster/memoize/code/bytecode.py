@@ -111,18 +111,25 @@ def analyze(code: CodeType) -> CodeAnalysis:
     """Return the hash of a code object, and the variables, imports and strings that it uses."""
     instructions = _without_class_metadata(list(instructions_of(code)))
     analysis = _analyze_own_instructions(code, instructions)
+    for nested_code in _nested_code_in(instructions):
+        analysis = _include_nested_code(analysis, nested_code)
 
-    # Inner functions, lambdas and comprehensions are constants of the enclosing code.
-    for instruction in instructions:
-        if type(instruction.argument) is CodeType:
-            analysis = _include_nested_code(analysis, instruction.argument)
+    unmodified_inputs = _unmodified_inputs(code, instructions, analysis)
+    return analysis._replace(uses=_drop_unreliable_lookups(analysis.uses, unmodified_inputs))
 
-    # We can predict which item ``rates[year]`` reads only if the code never assigns ``year``.
+
+def _nested_code_in(instructions: Sequence[Instruction]) -> list[CodeType]:
+    """Return the code of the inner functions, lambdas and classes that these instructions load."""
+    return [op.argument for op in instructions if type(op.argument) is CodeType]
+
+
+def _unmodified_inputs(
+    code: CodeType, instructions: Sequence[Instruction], analysis: CodeAnalysis
+) -> set[str]:
+    """Return the parameters and closure variables that the code never assigns or deletes."""
     inputs = {*parameters_of(code), *code.co_freevars}
     assigned_here = arguments_of(instructions, STORES + _DELETES)
-    unmodified_inputs = inputs - assigned_here - analysis.assigned_closure_variables
-    uses = _drop_unreliable_lookups(analysis.uses, unmodified_inputs)
-    return analysis._replace(uses=uses)
+    return inputs - assigned_here - analysis.assigned_closure_variables
 
 
 def _drop_unreliable_lookups(
@@ -152,13 +159,8 @@ def _analyze_own_instructions(code: CodeType, instructions: Sequence[Instruction
     strings = frozenset(find_strings(code, instructions))
     attributes_read, attributes_incremented = _find_attribute_accesses(instructions)
     globals_read = {use.name for use in uses if use.is_global}
-
-    # Some syntax uses a built-in without naming it. Treat such code as if it had the name.
     names_read = attributes_read | globals_read
-    if _has_bare_except(instructions):  # ``except:`` means ``except BaseException:``
-        names_read.add("BaseException")
-    if _formats_implicitly(instructions, names_read, strings):  # ``f"{x}"`` means ``format(x)``
-        names_read.add("format")
+    names_read |= _implied_builtins(instructions, names_read, strings)
 
     return CodeAnalysis(
         digest=hash_code(code, instructions, hash_nested=_digest_of_nested_code),
@@ -173,6 +175,18 @@ def _analyze_own_instructions(code: CodeType, instructions: Sequence[Instruction
         events=events,
         size=len(instructions),
     )
+
+
+def _implied_builtins(
+    instructions: Sequence[Instruction], names_read: Collection[str], strings: Collection[str]
+) -> set[str]:
+    """Return the built-ins that the code's syntax uses without naming them."""
+    implied = set()
+    if _has_bare_except(instructions):  # ``except:`` means ``except BaseException:``
+        implied.add("BaseException")
+    if _formats_implicitly(instructions, names_read, strings):  # ``f"{x}"`` means ``format(x)``
+        implied.add("format")
+    return implied
 
 
 def _digest_of_nested_code(code: CodeType) -> bytes:
@@ -224,53 +238,61 @@ def _has_bare_except(instructions: Sequence[Instruction]) -> bool:
 
 def _include_nested_code(outer: CodeAnalysis, nested_code: CodeType) -> CodeAnalysis:
     """Extend an analysis with that of an inner function, lambda, class or comprehension."""
-    inner = analyze(nested_code)
-
-    # In ``lambda year: rates[year]``, we cannot predict ``year``, so any item may be read. Keep
-    # only the lookups whose keys come from the enclosing function.
-    inner_uses = tuple(use.with_known_keys(nested_code.co_freevars) for use in inner.uses)
-
-    # In the template for ``f"{year}.csv"``, the character PARAMETER marks ``year`` as a parameter.
-    # A parameter of the inner function is not one of the outer function, so remove the mark.
-    inner_strings = {text.replace(PARAMETER, "") for text in inner.strings}
+    inner = _analyze_for_enclosing_code(nested_code)
     closure_variables = outer.assigned_closure_variables | inner.assigned_closure_variables
-
     return outer._replace(
-        uses=outer.uses + inner_uses,
+        uses=outer.uses + inner.uses,
         imports=outer.imports + inner.imports,
         assigned=outer.assigned | inner.assigned,
         assigned_closure_variables=closure_variables,
         incremented=outer.incremented | inner.incremented,
         names_read=outer.names_read | inner.names_read,
-        strings=outer.strings | inner_strings,
+        strings=outer.strings | inner.strings,
         possible_attribute_names=outer.possible_attribute_names | inner.possible_attribute_names,
         size=outer.size + inner.size,
     )
 
 
+def _analyze_for_enclosing_code(nested_code: CodeType) -> CodeAnalysis:
+    """Analyze an inner function, but treat the values of its own parameters as unknown.
+
+    A call of the outer function does not tell what ``year`` is in ``lambda year: rates[year]``. So
+    any item of ``rates`` may be read, and the ``year`` in ``f"{year}.csv"`` may be any text.
+    """
+    analysis = analyze(nested_code)
+    uses = tuple(use.with_known_keys(nested_code.co_freevars) for use in analysis.uses)
+    unmarked_strings = {text.replace(PARAMETER, "") for text in analysis.strings}
+    return analysis._replace(uses=uses, strings=frozenset(unmarked_strings))
+
+
 def _find_events(
     instructions: Sequence[Instruction], closure_variables: Collection[str]
 ) -> Iterator[Event]:
-    """Yield the variable uses and imports in order, each with whether the code always runs it.
-
-    An instruction always runs unless an earlier ``return``, or an earlier jump such as that of an
-    ``if``, can skip it. Exceptions are ignored.
-    """
-    furthest_jump_target = 0
-    may_have_returned = False
+    """Yield the variable uses and imports in order, each with whether the code always runs it."""
+    skippable_indexes = _indexes_that_may_be_skipped(instructions)
     for index, instruction in enumerate(instructions):
-        always_runs = not may_have_returned and instruction.offset >= furthest_jump_target
-
-        if instruction.name in LOADS:
-            if not _only_builds_closure(instruction, closure_variables):
-                yield Event(trace_use(instructions, index), always_runs)
+        always_runs = index not in skippable_indexes
+        if instruction.name in LOADS and not _only_builds_closure(instruction, closure_variables):
+            yield Event(trace_use(instructions, index), always_runs)
         elif instruction.name == "IMPORT_NAME":
             for imported in _parse_import(instructions, index):
                 yield Event(imported, always_runs)
-        elif instruction.name == "RETURN_VALUE":
+
+
+def _indexes_that_may_be_skipped(instructions: Sequence[Instruction]) -> set[int]:
+    """Return the instructions that an earlier ``return`` or jump can skip, ignoring exceptions."""
+    skippable = set()
+    furthest_jump_target = 0
+    may_have_returned = False
+    for index, instruction in enumerate(instructions):
+        if may_have_returned or instruction.offset < furthest_jump_target:
+            skippable.add(index)
+
+        if instruction.name == "RETURN_VALUE":
             may_have_returned = True
         elif instruction.is_jump:
             furthest_jump_target = max(furthest_jump_target, instruction.argument)
+    return skippable
 
 
 def _only_builds_closure(load: Instruction, closure_variables: Collection[str]) -> bool:
@@ -283,31 +305,35 @@ def _only_builds_closure(load: Instruction, closure_variables: Collection[str]) 
 
 
 def _parse_import(instructions: Sequence[Instruction], index: int) -> Iterator[Import]:
-    """Yield an `Import` for each variable that the import statement at ``index`` assigns.
+    """Yield an `Import` for each variable that is assigned by the IMPORT_NAME at ``index``.
 
-    For example, ``from ..shop import a, b as c`` compiles to:
-
-        load 2 (the number of dots), load ("a", "b"), IMPORT_NAME shop,
-        IMPORT_FROM a, store a, IMPORT_FROM b, store c
-
-    ``index`` is the position of the IMPORT_NAME.
+    ``from ..shop import a`` begins with: load 2 (the dots), load ("a",), IMPORT_NAME shop.
     """
-    load_dots = instructions[index - 2]
-    load_names = instructions[index - 1]
-    level = load_dots.argument
-    is_from = bool(load_names.argument)  # a plain ``import`` loads None instead of the names
+    level = instructions[index - 2].argument
+    imported_names = instructions[index - 1].argument  # None for a plain ``import``
     module = instructions[index].argument
 
-    # The attributes read since the last store. ``import a.b.c as x`` reads two: ``b`` and ``c``.
+    is_from = bool(imported_names)
+    for variable, attribute_path in _assignments_of_import(instructions[index + 1 :]):
+        yield Import(module, level, is_from, attribute_path, variable)
+
+
+def _assignments_of_import(
+    after_import: Sequence[Instruction],
+) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """Yield each variable that an import assigns, with the attributes that lead to its value.
+
+    For ``import a.b.c as x``, that is "x" with ("b", "c").
+    """
     attribute_path: tuple[str, ...] = ()
-    for instruction in instructions[index + 1 :]:
+    for instruction in after_import:
         if instruction.name == "IMPORT_FROM":
             attribute_path += (instruction.argument,)
         elif instruction.name in STORES:
-            yield Import(module, level, is_from, attribute_path, variable=instruction.argument)
+            yield instruction.argument, attribute_path
             attribute_path = ()
         elif instruction.name not in ("SWAP", "POP_TOP"):  # these two only tidy up the stack
-            break  # the next statement begins
+            return  # the next statement begins
 
 
 @lru_cache(MAX_CODES)
@@ -323,15 +349,19 @@ def statements_of(code: CodeType) -> Sequence[Statement]:
         if instruction.name in LOADS:
             uses.append(trace_use(instructions, index))
         elif instruction.name in STATEMENT_ENDS:
-            is_assignment = instruction.name in STORES
-            variable = instruction.argument if is_assignment else None
+            variable = instruction.argument if instruction.name in STORES else None
             statements.append(Statement(tuple(uses), variable))
-
-            # ``a, b = f(x)`` becomes two statements, which have the same uses.
-            has_next_target = is_assignment and instructions[index + 1].name in STORES
-            if not has_next_target:
+            if not _is_followed_by_another_target(instructions, index):
                 uses.clear()
     return statements
+
+
+def _is_followed_by_another_target(instructions: Sequence[Instruction], index: int) -> bool:
+    """Return whether an instruction assigns a variable like the ``a`` in ``a, b = f(x)``.
+
+    Each variable of such an assignment gets its own `Statement`, and all have the same uses.
+    """
+    return instructions[index].name in STORES and instructions[index + 1].name in STORES
 
 
 def _without_class_metadata(instructions: list[Instruction]) -> list[Instruction]:

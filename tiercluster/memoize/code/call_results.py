@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from types import CodeType
 
@@ -25,17 +25,23 @@ def changes_result_of(code: CodeType, function_name: str) -> bool:
     For the function "load", both ``load().append(x)`` and ``rows = load(); rows.append(x)`` do.
     """
     instructions = list(instructions_of(code))
+    for call_index in _find_calls_of(function_name, instructions):
+        uses = _uses_of_result(code, instructions, call_index)
+        if any(_is_change(use) for use in uses):
+            return True
+    return False
+
+
+def _find_calls_of(function_name: str, instructions: Sequence[Instruction]) -> Iterator[int]:
+    """Yield the index of each instruction that calls a function or method of this name."""
     for index, instruction in enumerate(instructions):
         loads_name = instruction.name in (*GLOBAL_LOADS, "LOAD_ATTR")
         if not loads_name or instruction.argument != function_name:
             continue
 
         call_index = _find_call(instructions, index)
-        if call_index is None:
-            continue  # the function is only passed on, and not called
-        if any(_is_change(use) for use in _uses_of_result(code, instructions, call_index)):
-            return True
-    return False
+        if call_index is not None:  # otherwise the function is only passed on
+            yield call_index
 
 
 def _uses_of_result(

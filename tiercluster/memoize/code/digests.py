@@ -41,19 +41,25 @@ def hash_code(
     instructions = [instruction for instruction in instructions if instruction.name != "GET_ITER"]
     offsets = [instruction.offset for instruction in instructions]
 
-    body = []
-    for instruction in instructions:
-        if instruction.is_jump:
-            # Hash the target's index, since its byte offset also counts ignored instructions.
-            target_index = bisect_left(offsets, instruction.argument)
-            body.append((instruction.name, target_index))
-        else:
-            body.append((instruction.name, _normalize_constant(instruction.argument, hash_nested)))
-
     parameter_counts = (code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount)
+    flags = code.co_flags & _HASHED_FLAGS
     names = (code.co_name, code.co_varnames, code.co_freevars)
+    body = [(op.name, _argument_to_hash(op, offsets, hash_nested)) for op in instructions]
     handlers = _exception_handlers(code, offsets)
-    return digest_of((parameter_counts, code.co_flags & _HASHED_FLAGS, names, body, handlers))
+    return digest_of((parameter_counts, flags, names, body, handlers))
+
+
+def _argument_to_hash(
+    instruction: Instruction, offsets: Sequence[int], hash_nested: Callable[[CodeType], bytes]
+) -> Any:
+    """Return an instruction's argument in a form that does not depend on the source's layout.
+
+    The target of a jump is a byte offset, which also counts ignored instructions. So it is replaced
+    by its index in ``offsets``, the list of the offsets of all hashed instructions.
+    """
+    if instruction.is_jump:
+        return bisect_left(offsets, instruction.argument)
+    return _normalize_constant(instruction.argument, hash_nested)
 
 
 def _exception_handlers(code: CodeType, offsets: Sequence[int]) -> dict[int, tuple[int, bool]]:

@@ -33,10 +33,32 @@ class _Statement(NamedTuple):
         return self.instructions[-1]
 
     @property
+    def is_condition(self) -> bool:
+        return _is_branch(self.last)
+
+    @property
+    def controls_loop(self) -> bool:
+        return any(op.name in _LOOP_INSTRUCTIONS for op in self.instructions)
+
+    @property
+    def is_return(self) -> bool:
+        return self.last.name.startswith("RETURN")
+
+    @property
     def is_return_of_none(self) -> bool:
-        return self.last.name.startswith("RETURN") and all(
-            instruction.argument is None for instruction in self.instructions
-        )
+        return self.is_return and all(op.argument is None for op in self.instructions)
+
+    @property
+    def discards_result(self) -> bool:
+        """Whether it is an expression whose result is not used, such as ``print(value)``."""
+        return self.last.name == "POP_TOP"
+
+    @property
+    def assigns_local(self) -> bool:
+        return self.last.name == "STORE_FAST"
+
+    def assigns_global(self, name: str) -> bool:
+        return self.last.matches("STORE_GLOBAL", name)
 
 
 @lru_cache(MAX_CODES)
@@ -45,21 +67,27 @@ def bookkeeping_globals(code: CodeType) -> frozenset[str]:
 
     An example is ``calls`` in ``calls += 1; print(calls)``. Such a global cannot affect a result.
     """
+    # We cannot follow a value into a nested function, so rule out the globals that those read.
+    candidates = _globals_changed_and_read(code) - _names_read_by_nested_code(code)
+    return frozenset(name for name in candidates if _is_bookkeeping(name, code))
+
+
+def _globals_changed_and_read(code: CodeType) -> set[str]:
     analysis = analyze(code)
     global_uses = [use for use in analysis.uses if use.is_global]
     changed_in_place = {use.name for use in global_uses if use.access is Access.WRITE}
     read = {use.name for use in global_uses if use.access is not Access.WRITE}
-    changed_and_read = (changed_in_place | analysis.assigned) & read
+    return (changed_in_place | analysis.assigned) & read
 
-    # We cannot follow a value into a nested function, so rule out the globals that those read.
-    for constant in code.co_consts:
-        if type(constant) is CodeType:
-            changed_and_read -= analyze(constant).names_read
 
-    def is_bookkeeping(name: str) -> bool:
-        return only_pauses_or_prints(code, lambda use: use.name == name, assignable_global=name)
+def _names_read_by_nested_code(code: CodeType) -> set[str]:
+    nested_codes = [constant for constant in code.co_consts if type(constant) is CodeType]
+    return {name for nested in nested_codes for name in analyze(nested).names_read}
 
-    return frozenset(filter(is_bookkeeping, changed_and_read))
+
+def _is_bookkeeping(name: str, code: CodeType) -> bool:
+    """Return whether code reads a global only to print it, to sleep, or to update that global."""
+    return only_pauses_or_prints(code, lambda use: use.name == name, assignable_global=name)
 
 
 def only_pauses_or_prints(
@@ -81,18 +109,13 @@ def only_pauses_or_prints(
         may_return: Whether the code may also return the value.
     """
     statements = list(_split_into_statements(code))
-
-    # Every statement that depends on the value must keep it out of the result.
     for index in _find_dependent_statements(statements, is_traced_read):
         statement = statements[index]
-        controls_loop = any(op.name in _LOOP_INSTRUCTIONS for op in statement.instructions)
-        if controls_loop:
+        if statement.controls_loop:
             return False  # the number of iterations may affect the result
-
-        # The last instruction shows which kind of statement this is.
-        is_allowed_return = may_return and statement.last.name.startswith("RETURN")
-        is_allowed_assignment = statement.last.matches("STORE_GLOBAL", assignable_global)
-        if is_allowed_return or is_allowed_assignment:
+        if may_return and statement.is_return:
+            continue
+        if statement.assigns_global(assignable_global):
             continue
         if not _is_harmless(statement, later_statements=statements[index + 1 :]):
             return False
@@ -117,36 +140,50 @@ def _is_branch(instruction: Instruction) -> bool:
 def _find_dependent_statements(
     statements: Sequence[_Statement], is_traced_read: Callable[[Use], bool]
 ) -> set[int]:
-    """Return the indexes of the statements that depend on a value, by a taint analysis.
-
-    A statement is *tainted* if it reads the value, which ``is_traced_read`` tells. The taint
-    spreads to the local variable that the statement assigns, and so to all statements that read
-    that variable. It also spreads from the condition of an ``if`` to both branches.
-    """
-    tainted = set[int]()
-    tainted_locals = set[str]()
-
-    def is_tainted(use: Use) -> bool:
-        if not use.is_global and use.name in tainted_locals:
-            return True  # such as ``delay`` after ``delay = random.random()``
-        return use.access is not Access.WRITE and is_traced_read(use)
+    """Return the indexes of the statements that depend on a value, directly or indirectly."""
+    taint = _Taint(statements, is_traced_read)
 
     # In a loop, a statement can taint an earlier one. So repeat until nothing more is found.
     while True:
-        count_before = len(tainted)
-        for index, statement in enumerate(statements):
-            depends_on_value = index in tainted or any(map(is_tainted, statement.uses))
-            if not depends_on_value:
-                continue
+        count_before = len(taint.statement_indexes)
+        taint.spread()
+        if len(taint.statement_indexes) == count_before:
+            return taint.statement_indexes
 
-            tainted.add(index)
-            if statement.last.name == "STORE_FAST":  # it assigns a local variable
-                tainted_locals.add(statement.last.argument)
-            elif _is_branch(statement.last):
-                tainted.update(_indexes_in_branches(statements, index))
 
-        if len(tainted) == count_before:
-            return tainted
+class _Taint:
+    """The statements and local variables that are known to depend on a value.
+
+    ``is_traced_read`` tells whether a use of a variable yields that value.
+    """
+
+    def __init__(
+        self, statements: Sequence[_Statement], is_traced_read: Callable[[Use], bool]
+    ) -> None:
+        self._statements = statements
+        self._is_traced_read = is_traced_read
+        self._local_variables: set[str] = set()
+        self.statement_indexes: set[int] = set()
+
+    def spread(self) -> None:
+        """Go through the statements once, and taint each one that depends on the value."""
+        for index, statement in enumerate(self._statements):
+            if index in self.statement_indexes or any(map(self._is_tainted, statement.uses)):
+                self._taint_statement(index)
+
+    def _is_tainted(self, use: Use) -> bool:
+        if not use.is_global and use.name in self._local_variables:
+            return True  # such as ``delay`` after ``delay = random.random()``
+        return use.access is not Access.WRITE and self._is_traced_read(use)
+
+    def _taint_statement(self, index: int) -> None:
+        """Taint a statement, and the variable that it assigns or the branches that it controls."""
+        statement = self._statements[index]
+        self.statement_indexes.add(index)
+        if statement.assigns_local:
+            self._local_variables.add(statement.last.argument)
+        elif statement.is_condition:
+            self.statement_indexes.update(_indexes_in_branches(self._statements, index))
 
 
 def _indexes_in_branches(statements: Sequence[_Statement], condition_index: int) -> Iterator[int]:
@@ -167,24 +204,31 @@ def _is_harmless(statement: _Statement, later_statements: Sequence[_Statement]) 
     """Return whether a statement keeps the values that it uses out of the function's result.
 
     Printing, logging and sleeping are harmless. So are an ``if`` and an assignment to a local
-    variable, because the caller also checks every statement that depends on those. The last
-    instruction shows which kind of statement this is.
+    variable, because the caller also checks every statement that depends on those.
     """
-    last = statement.last
-    if _is_branch(last):
-        jump_target: int = last.argument
-        return jump_target > last.offset  # an ``if`` jumps forward, and a ``while`` backward
-
-    if last.name == "STORE_FAST":  # ``a = value``
-        # A plain assignment leaves nothing on the stack. The one in ``f(a := value)`` leaves a copy
-        # of the value there, which ``f`` may then use in any way.
-        left_on_stack = sum(instruction.stack_effect or 0 for instruction in statement.instructions)
-        return left_on_stack == 0
-
-    if last.name == "POP_TOP":  # a call whose result is discarded, such as ``print(value)``
+    if statement.is_condition:
+        return _is_condition_of_if(statement)
+    if statement.assigns_local:
+        return _is_plain_assignment(statement)
+    if statement.discards_result:
         return bool(statement.uses) and _is_message_or_pause(statement)
-
     return _is_final_return_of_none(statement, later_statements)
+
+
+def _is_condition_of_if(condition: _Statement) -> bool:
+    """Return whether a condition jumps forward, as in an ``if``. A ``while`` jumps backward."""
+    jump = condition.last
+    target_offset: int = jump.argument
+    return target_offset > jump.offset
+
+
+def _is_plain_assignment(assignment: _Statement) -> bool:
+    """Return whether an assignment is like ``a = value``, and not like ``f(a := value)``.
+
+    The second leaves a copy of the value on the stack, which ``f`` may then use in any way.
+    """
+    left_on_stack = sum(op.stack_effect or 0 for op in assignment.instructions)
+    return left_on_stack == 0
 
 
 def _is_final_return_of_none(statement: _Statement, later_statements: Sequence[_Statement]) -> bool:

@@ -16,7 +16,7 @@ from types import CodeType
 from typing import Any, Final, NamedTuple
 
 from .bytecode import analyze
-from .instructions import MAX_CODES, Instruction, instructions_of, operand_spans
+from .instructions import MAX_CODES, Instruction, Span, instructions_of, operand_spans
 
 ANY_DEPTH: Final = 1000
 
@@ -62,6 +62,10 @@ class _PathUse(NamedTuple):
     levels_up: int
     target: Variable | None
 
+    def depth_reached_from(self, source_depth: int) -> int:
+        """Return the new path's depth. A folder above ours gets 0, since its name matters too."""
+        return max(source_depth - self.levels_up, 0)
+
 
 class _Call(NamedTuple):
     """A call that is given a path: the function's name, and the calling instruction's index."""
@@ -69,6 +73,14 @@ class _Call(NamedTuple):
     function: str
     call_index: int
     has_one_argument: bool
+
+    def count_segments_read(self) -> int:
+        """Return how many segments at the end of the path the function may read as text."""
+        if self.function in _SEARCHES:
+            return _SEGMENTS_IN_SEARCH  # re.search(pattern, path)
+        if self.has_one_argument and self.function in _READ_LAST_SEGMENT:
+            return 1  # basename(path)
+        return 0
 
 
 class _Conversion(NamedTuple):
@@ -99,17 +111,13 @@ def reads_folder_name(codes: Sequence[CodeType], depths: Mapping[Variable, int])
     while variables_to_follow:
         variable = variables_to_follow.pop()
         for use in _uses_of_path_in(variable, codes):
-            # Any folder above ours also gets the depth 0, since reading its name matters too.
-            depth = max(lowest_depths[variable] - use.levels_up, 0)
+            depth = use.depth_reached_from(lowest_depths[variable])
+            reads_last_segment = use.target is None
+            if reads_last_segment and depth == 0:
+                return True
 
-            if use.target is None:  # the code reads the path's last segment, as with ``.name``
-                if depth == 0:
-                    return True
-                continue
-
-            # The code stores the path in another variable, so follow that variable too. If it has
-            # been followed before, do so again only if this path is closer to the folder.
-            if depth < lowest_depths.get(use.target, ANY_DEPTH):
+            # Follow a variable again only if it now gets a path that is closer to the folder.
+            if use.target is not None and depth < lowest_depths.get(use.target, ANY_DEPTH):
                 lowest_depths[use.target] = depth
                 variables_to_follow.append(use.target)
     return False
@@ -175,21 +183,30 @@ class _PathTracer:
 
         The path may be the variable's value, the result of calling it, or one of its items.
         """
-        match self._instructions_after(load_index):
-            case [("CALL", 0), *_]:  # ``variable()`` may return a path, as ``Path.cwd()`` does
-                call_index = load_index + 1
-                yield from self._trace_path(variable, call_index)
+        if self._is_called_without_arguments(load_index):  # it may return a path, like `Path.cwd`
+            call_index = load_index + 1
+            yield from self._trace_path(variable, call_index)
+            return
 
-            case [("GET_ITER", _), ("FOR_ITER", _), *_] | [_, ("BINARY_OP", "[]"), *_]:
-                # ``for x in variable`` or ``variable[key]``. The variable may hold a list of paths,
-                # so follow the item.
-                container = variable._replace(is_container=True)
-                item_index = load_index + 2  # the FOR_ITER or BINARY_OP that pushes the item
-                yield from self._trace_path(container, item_index)
-                yield from self._trace_path(variable, load_index)  # or it may be a path itself
+        item_index = self._find_item_access(load_index)
+        if item_index is not None:  # it may hold a list of paths
+            yield from self._trace_path(variable._replace(is_container=True), item_index)
+        yield from self._trace_path(variable, load_index)
 
-            case _:
-                yield from self._trace_path(variable, load_index)
+    def _is_called_without_arguments(self, index: int) -> bool:
+        match self._instructions_after(index):
+            case [("CALL", 0), *_]:
+                return True
+        return False
+
+    def _find_item_access(self, index: int) -> int | None:
+        """Return the index of the instruction that takes an item from a value, if there is one."""
+        match self._instructions_after(index):
+            case [("GET_ITER", _), ("FOR_ITER", _), *_]:  # for item in value
+                return index + 2
+            case [_, ("BINARY_OP", "[]"), *_]:  # value[key]
+                return index + 2
+        return None
 
     def _trace_path(self, source: Variable, index: int) -> Iterator[_PathUse]:
         """Yield what becomes of the path in ``source``, which the instruction at ``index`` loads.
@@ -198,37 +215,44 @@ class _PathTracer:
         name, as with ``.name``, or store the path in another variable. Otherwise nothing is
         yielded.
         """
-        # Skip steps such as ``Path(source)`` and ``.parent``, and count how far up they go.
-        levels_up = 0
-        while (conversion := self._find_conversion(index)) is not None:
-            index = conversion.end_index
-            levels_up += conversion.levels_up
+        end_index, levels_up = self._follow_conversions(index)
 
-        segments_read = self._count_segments_read(index)
+        segments_read = self._count_segments_read(end_index)
         if segments_read:
             # ``path.parts[-2]`` reads the same name as ``path.parent.name``, one level further up.
             levels_up += segments_read - 1
             yield _PathUse(source, levels_up, target=None)
             return
 
-        receiving_variable = self._find_receiving_variable(index)
+        receiving_variable = self._find_receiving_variable(end_index)
         if receiving_variable is not None:
             yield _PathUse(source, levels_up, target=receiving_variable)
 
+    def _follow_conversions(self, index: int) -> _Conversion:
+        """Combine a chain of conversions, such as ``Path(x).parent.parent``, into a single one."""
+        levels_up = 0
+        while (conversion := self._find_conversion(index)) is not None:
+            index = conversion.end_index
+            levels_up += conversion.levels_up
+        return _Conversion(end_index=index, levels_up=levels_up)
+
     def _find_conversion(self, index: int) -> _Conversion | None:
-        """Recognize an expression that turns a path into another path, such as ``path.parent``.
+        """Recognize an expression that turns the path loaded at ``index`` into another path."""
+        return self._find_converting_call(index) or self._find_converting_suffix(index)
 
-        The instruction at ``index`` loads the path. The result has the index of the expression's
-        last instruction, and the number of folders that it goes up. Return None if the code does
-        something else with the path.
-        """
+    def _find_converting_call(self, index: int) -> _Conversion | None:
+        """Recognize a call such as ``abspath(path)`` or ``dirname(path)``."""
         call = self._calls_by_argument_index.get(index)
-        if call is not None and call.has_one_argument:
-            if call.function in _KEEP_SAME_PATH:  # such as ``abspath(path)``
-                return _Conversion(call.call_index, levels_up=0)
-            if call.function == "dirname":
-                return _Conversion(call.call_index, levels_up=1)
+        if call is None or not call.has_one_argument:
+            return None
+        if call.function in _KEEP_SAME_PATH:
+            return _Conversion(call.call_index, levels_up=0)
+        if call.function == "dirname":
+            return _Conversion(call.call_index, levels_up=1)
+        return None
 
+    def _find_converting_suffix(self, index: int) -> _Conversion | None:
+        """Recognize a conversion that is written after the path, such as ``path.parent``."""
         # In each case, the expression ends with the last instruction that the pattern lists.
         match self._instructions_after(index):
             case [("LOAD_ATTR", "parent"), *_]:
@@ -251,12 +275,8 @@ class _PathTracer:
         is `ANY_DEPTH` if the code may read any segment, and 0 if it reads none.
         """
         call = self._calls_by_argument_index.get(index)
-        if call is not None:  # the path is passed to a function
-            if call.function in _SEARCHES:
-                return _SEGMENTS_IN_SEARCH  # re.search(pattern, path)
-            if call.has_one_argument and call.function in _READ_LAST_SEGMENT:
-                return 1  # basename(path)
-            return 0
+        if call is not None:
+            return call.count_segments_read()
 
         match self._instructions_after(index):
             case [("LOAD_ATTR", "parts"), ("LOAD_CONST", int(number)), *_] if number < 0:
@@ -311,20 +331,28 @@ class _PathTracer:
         its arguments are "load a" and "load c".
         """
         for index, instruction in enumerate(self._instructions):
-            if instruction.name not in ("CALL", "CALL_KW") or not instruction.argument:
-                continue  # it is not a call, or the call has no arguments
+            argument_count = _count_arguments(instruction)
+            if argument_count == 0:
+                continue
 
-            argument_count = instruction.argument
-            if instruction.name == "CALL_KW":
-                argument_count += 1  # the names of the keywords are passed as a further argument
-
-            # The function is loaded right before its first argument.
             arguments = list(operand_spans(self._instructions, index, argument_count))
-            first_argument = arguments[-1]  # `operand_spans` lists them from last to first
-            load_of_function = self._instructions[first_argument.start - 1]
-
-            function_name = str(load_of_function.argument)
+            function_name = self._name_of_function_before(arguments)
             call = _Call(function_name, call_index=index, has_one_argument=argument_count == 1)
             for argument in arguments:
                 last_instruction_index = argument.end - 1
                 yield last_instruction_index, call
+
+    def _name_of_function_before(self, arguments: Sequence[Span]) -> str:
+        """Return the name of the called function, which is loaded right before its arguments."""
+        start_of_arguments = min(argument.start for argument in arguments)
+        return str(self._instructions[start_of_arguments - 1].argument)
+
+
+def _count_arguments(instruction: Instruction) -> int:
+    """Return how many arguments an instruction passes to a function; 0 if it is not a call."""
+    if instruction.name not in ("CALL", "CALL_KW") or not instruction.argument:
+        return 0
+    count: int = instruction.argument
+    if instruction.name == "CALL_KW":
+        count += 1  # the names of the keywords are passed as a further argument
+    return count

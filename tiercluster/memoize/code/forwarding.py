@@ -26,20 +26,33 @@ def shifts_arguments(
     if is_args_reassigned:
         return True
 
-    for index, instruction in enumerate(instructions):
-        loads_args = instruction.name in LOADS and instruction.argument == args_name
-        if not loads_args:
-            continue
+    for index in _indexes_of_loads(args_name, instructions):
         if _is_shifting_load(instructions, index, leading_parameter_count, wrapped_names):
             return True
 
-    # The wrapper may leave the call to an inner function that has ``args`` in its closure.
-    inner_functions = [op.argument for op in instructions if type(op.argument) is CodeType]
+    # The wrapper may leave the call to an inner function.
     return any(
         shifts_arguments(inner, args_name, leading_parameter_count, wrapped_names)
-        for inner in inner_functions
-        if args_name in inner.co_freevars
+        for inner in _inner_functions_using(args_name, instructions)
     )
+
+
+def _indexes_of_loads(variable: str, instructions: Sequence[Instruction]) -> list[int]:
+    return [
+        index
+        for index, instruction in enumerate(instructions)
+        if instruction.name in LOADS and instruction.argument == variable
+    ]
+
+
+def _inner_functions_using(variable: str, instructions: Sequence[Instruction]) -> list[CodeType]:
+    inner_functions = [op.argument for op in instructions if type(op.argument) is CodeType]
+    return [inner for inner in inner_functions if variable in inner.co_freevars]
+
+
+def _loads_any_of(names: Collection[str], instruction: Instruction) -> bool:
+    """Return whether an instruction refers to one of these names, and not to an equal string."""
+    return instruction.name != "LOAD_CONST" and instruction.argument in names
 
 
 def _is_shifting_load(
@@ -70,9 +83,7 @@ def _is_shifting_load(
 
     # ``retry(function, *args)`` moves nothing, since ``retry`` will call ``function(*args)``.
     last_leading_argument = instructions[index - 2]  # the "load b" above
-    is_variable = last_leading_argument.name != "LOAD_CONST"
-    passes_wrapped_function = is_variable and last_leading_argument.argument in wrapped_names
-    if passes_wrapped_function:
+    if _loads_any_of(wrapped_names, last_leading_argument):
         return False
 
     leading_argument_count: int = build_list.argument

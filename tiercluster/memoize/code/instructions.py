@@ -101,9 +101,6 @@ def _normalize_instruction(
     elif raw.opcode in _JUMP_OPCODES:
         # The effect on the stack is unknown, since it depends on whether the jump is taken.
         yield Instruction(name, raw.argval, stack_effect=None, offset=raw.offset)
-    elif name == "BINARY_OP":
-        # The argument is the operator's symbol, such as "+". For ``x[key]``, it is `SUBSCRIPT`.
-        yield Instruction(name, raw.argrepr, effect, raw.offset)
     else:
         yield Instruction(name, _resolve_argument(code, raw), effect, raw.offset)
 
@@ -117,7 +114,12 @@ def loads_literal(raw: dis.Instruction) -> bool:
 
 
 def _resolve_argument(code: CodeType, raw: dis.Instruction) -> Any:
-    """Return an instruction's constant or name instead of its index, which a docstring shifts."""
+    """Return the operator, constant or name that an instruction refers to by a number.
+
+    The number itself is not stable: adding a docstring shifts the indexes of all constants.
+    """
+    if raw.opname == "BINARY_OP":
+        return raw.argrepr  # the operator's symbol, such as "+", or `SUBSCRIPT` for ``x[key]``
     if raw.opcode in dis.hasconst:
         return code.co_consts[raw.arg or 0]
     if raw.opcode in _NAME_OPCODES:

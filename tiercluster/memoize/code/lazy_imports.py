@@ -56,13 +56,18 @@ def pending_import_of(namespace: Mapping[str, Any], name: str) -> PendingImport 
         target = _follow(namespace[name], followed=())
         return target if type(target) is PendingImport else None
 
-    # After ``lazy import shop.rates``, the package ``shop`` has no placeholder for ``rates``. It
-    # has no such global at all until the first use, and only `sys.lazy_modules` shows the import.
-    may_be_submodule = name not in namespace and "__path__" in namespace
-    if not may_be_submodule:
-        return None
+    is_package = "__path__" in namespace
+    if is_package and name not in namespace:
+        return _pending_submodule(f"{namespace.get('__name__')}.{name}")
+    return None
 
-    submodule = f"{namespace.get('__name__')}.{name}"
+
+def _pending_submodule(submodule: str) -> PendingImport | None:
+    """Return the pending import of a submodule, as after ``lazy import shop.rates``, if any.
+
+    The package ``shop`` then has no placeholder for ``rates``. It has no such global at all until
+    the first use, and only `sys.lazy_modules` shows the import.
+    """
     for lazy_module in list(getattr(sys, "lazy_modules", ())):
         is_submodule_or_inside_it = f"{lazy_module}.".startswith(f"{submodule}.")
         if is_submodule_or_inside_it:

@@ -87,9 +87,14 @@ def library_version(package: str, distributions: str = "") -> Version:
         version = _read_installed_version(package, distributions, cache_token=module)
         loaded = module_globals.get("__version__")
         return version._replace(loaded=str(loaded)) if isinstance(loaded, str) else version
+    return _version_before_import(package, distributions)
 
-    # A package that is not imported yet may still be upgraded. So read its version again whenever
-    # its directory has changed.
+
+def _version_before_import(package: str, distributions: str) -> Version:
+    """Return the version of a package that is not imported yet, and so may still be upgraded.
+
+    The version is read again whenever the package's directory has changed.
+    """
     try:
         change_times = tuple(os_path.getctime(location) for location in locations_of(package))
         return _read_installed_version(package, distributions, cache_token=change_times)
@@ -149,7 +154,11 @@ def locations_of(package: str) -> tuple[str, ...]:
         return tuple(location for location in locations if location)
     if package in sys.modules:  # an entry that is not a module, or that blocks the import
         return ()
+    return _locations_before_import(package)
 
+
+def _locations_before_import(package: str) -> tuple[str, ...]:
+    """Return the directories or the file from which Python would import a top-level package."""
     spec = find_spec(package)
     if spec is None:
         return ()
@@ -175,14 +184,18 @@ def _read_installed_version(package: str, distributions: str, cache_token: objec
     site_packages = os_path.dirname(locations[0])
     metadata_paths = _metadata_paths_in(site_packages)
     names = distributions.split()
-    are_still_installed = bool(names) and all(name in metadata_paths for name in names)
-    if not are_still_installed:
+    if not _are_installed(names, metadata_paths):
         names = _find_distributions(package, metadata_paths)
 
     version = "+".join(_version_in_metadata(metadata_paths[name]) for name in names)
     if not version:  # the package was copied here without an installer
         version = _version_in_source(locations[0])
     return Version(installed=version, distributions=" ".join(names))
+
+
+def _are_installed(distributions: list[str], metadata_paths: Mapping[str, str]) -> bool:
+    """Return whether at least one distribution is named, and all of them are installed."""
+    return bool(distributions) and all(name in metadata_paths for name in distributions)
 
 
 def _find_distributions(package: str, metadata_paths: Mapping[str, str]) -> list[str]:
@@ -223,13 +236,17 @@ def _metadata_paths_in(directory: str) -> dict[str, str]:
     except OSError:
         return {}
 
-    paths = {}
-    for entry in entries:
-        if entry.endswith((".dist-info", ".egg-info")):  # such as "scikit_learn-1.5.0.dist-info"
-            name_and_version = entry.rpartition(".")[0]
-            name = name_and_version.partition("-")[0]
-            paths[_normalize_name(name)] = os_path.join(directory, entry)
-    return paths
+    return {
+        _distribution_named_in(entry): os_path.join(directory, entry)
+        for entry in entries
+        if entry.endswith((".dist-info", ".egg-info"))
+    }
+
+
+def _distribution_named_in(file_name: str) -> str:
+    """Return "scikit_learn" for "scikit_learn-1.5.0.dist-info"."""
+    name_and_version = file_name.rpartition(".")[0]
+    return _normalize_name(name_and_version.partition("-")[0])
 
 
 def _normalize_name(name: str) -> str:

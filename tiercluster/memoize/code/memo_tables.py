@@ -52,19 +52,24 @@ def _uses_only_as_memo(name: str, code: CodeType) -> bool:
         return True
 
     instructions = list(instructions_of(code))
-    uses = [
-        _classify_use(instructions, index)
-        for index, instruction in enumerate(instructions)
-        if _loads_variable(instruction, name)
-    ]
+    uses = _find_uses(name, instructions)
     if not uses:
         return True
 
     other_than_reads = [use for use in uses if use.action is not _Action.READ]
-    if [use.action for use in other_than_reads] != [_Action.TEST, _Action.STORE]:
-        return False
-    test, store = other_than_reads
-    return _skips_only_the_store(instructions, name, test.position, store.position)
+    match other_than_reads:
+        case [_DictUse(_Action.TEST, test_index), _DictUse(_Action.STORE, store_index)]:
+            return _skips_only_the_store(instructions, name, test_index, store_index)
+    return False
+
+
+def _find_uses(name: str, instructions: Sequence[Instruction]) -> list[_DictUse]:
+    """Return what the code does each time that it loads the dict ``name``."""
+    return [
+        _classify_use(instructions, index)
+        for index, instruction in enumerate(instructions)
+        if _loads_variable(instruction, name)
+    ]
 
 
 def _nested_code(code: CodeType) -> list[CodeType]:
@@ -77,22 +82,30 @@ def _loads_variable(instruction: Instruction, name: str) -> bool:
 
 def _classify_use(instructions: Sequence[Instruction], load_index: int) -> _DictUse:
     """Return what the code does with the dict that it loads at ``load_index``."""
-    index = load_index + 1
-    if instructions[index].name == "CONTAINS_OP":
-        return _DictUse(_Action.TEST, index)  # ``key in memo``
+    next_index = load_index + 1
+    if instructions[next_index].name == "CONTAINS_OP":
+        return _DictUse(_Action.TEST, next_index)  # ``key in memo``
 
-    # Skip the instructions that compute the key. They must leave one value on the stack.
+    after_key = _skip_key(instructions, next_index)
+    if after_key is None:
+        return _DictUse(_Action.OTHER, next_index)
+    if instructions[after_key].matches("BINARY_OP", SUBSCRIPT):
+        return _DictUse(_Action.READ, after_key)  # ``memo[key]``
+    if instructions[after_key].name == "STORE_SUBSCR":
+        return _DictUse(_Action.STORE, after_key)  # ``memo[key] = value``
+    return _DictUse(_Action.OTHER, after_key)
+
+
+def _skip_key(instructions: Sequence[Instruction], index: int) -> int | None:
+    """Return the index after a simple key, such as ``(a, b.c)``; None if none begins at ``index``.
+
+    The instructions of a key leave exactly one value on the stack.
+    """
     values_added = 0
     while instructions[index].name in _KEY_PARTS:
         values_added += instructions[index].stack_effect or 0
         index += 1
-    has_key = values_added == 1
-
-    if has_key and instructions[index].matches("BINARY_OP", SUBSCRIPT):
-        return _DictUse(_Action.READ, index)  # ``memo[key]``
-    if has_key and instructions[index].name == "STORE_SUBSCR":
-        return _DictUse(_Action.STORE, index)  # ``memo[key] = value``
-    return _DictUse(_Action.OTHER, index)
+    return index if values_added == 1 else None
 
 
 def _skips_only_the_store(

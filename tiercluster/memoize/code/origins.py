@@ -208,16 +208,16 @@ def is_user_package(name: str) -> bool:
         return _is_user_module(globals_in(module) or {"__name__": name})
 
     spec = find_spec(name)
-    if spec is None:
-        return False
+    return spec is not None and _is_user_module(_globals_if_imported(name, spec))
 
-    # These are the globals that the module would have if it were imported.
-    namespace = {
+
+def _globals_if_imported(name: str, spec: ModuleSpec) -> dict[str, Any]:
+    """Return the globals that would hold a module's name and location if it were imported."""
+    return {
         "__name__": name,
         "__file__": spec.origin if spec.has_location else None,
         "__path__": spec.submodule_search_locations or (),
     }
-    return _is_user_module(namespace)
 
 
 def _is_user_module(namespace: Mapping[str, Any]) -> bool:
@@ -242,18 +242,20 @@ def _location_of(namespace: Mapping[str, Any]) -> Any:
 @lru_cache(MAX_MODULES)
 def _is_library_location(package: str, path: str) -> bool:
     """Return whether a file of this top-level package is compiled, or was put there by pip."""
-    if is_installed(path) or path.endswith((".so", ".pyd")):
-        return True
+    is_compiled = path.endswith((".so", ".pyd"))
+    return is_installed(path) or is_compiled or _is_vendored(package, path)
 
-    # ``pip install --target vendor`` puts libraries outside site-packages. So for a file such as
-    # vendor/requests/api.py, check whether pip has left a record of "requests" in "vendor".
+
+def _is_vendored(package: str, path: str) -> bool:
+    """Return whether ``pip install --target`` has put a package's file outside site-packages.
+
+    For vendor/requests/api.py, we check whether pip has left a record of "requests" in "vendor".
+    """
     segments = path.removesuffix(".py").split("/")
-    for index, segment in enumerate(segments):
-        if segment == package:
-            parent_directory = "/".join(segments[:index])
-            if package in _packages_installed_in(parent_directory):
-                return True
-    return False
+    possible_targets = [
+        "/".join(segments[:index]) for index, segment in enumerate(segments) if segment == package
+    ]
+    return any(package in _packages_installed_in(directory) for directory in possible_targets)
 
 
 @lru_cache(MAX_MODULES)
@@ -331,17 +333,23 @@ def home_of(function: Any) -> Home:
     if not script_globals:
         return Home()
 
-    # After ``python -m shop.train``, the name "shop.train" identifies the script. That does not
-    # apply to ``python train.py``, which has no spec, or to "shop.__main__".
-    spec = script_globals.get("__spec__")
-    module = spec.name if isinstance(spec, ModuleSpec) else SCRIPT
-    last_part_of_name = module.rpartition(".")[2]
-    has_own_name = last_part_of_name not in SCRIPTS
+    module = _own_module_name(script_globals)
     file = script_globals.get("__file__")
-    if has_own_name and file:
+    if module is not None and file:
         return Home(checkout=_find_project_root(module, file), module=module)
-
     return _home_of_script(script_globals)
+
+
+def _own_module_name(script_globals: Mapping[str, Any]) -> str | None:
+    """Return "shop.train" after ``python -m shop.train``, or None if no name identifies the script.
+
+    There is no such name after ``python train.py``, or for "shop.__main__".
+    """
+    spec = script_globals.get("__spec__")
+    if not isinstance(spec, ModuleSpec):
+        return None
+    last_part_of_name = spec.name.rpartition(".")[2]
+    return None if last_part_of_name in SCRIPTS else spec.name
 
 
 def name_after_module(function: Any, home: Home) -> None:
@@ -380,20 +388,27 @@ def _find_project_root(module: str, file: str) -> str:
     For "shop.db" in /app/src/shop/db.py, that is "/app/". The result is empty if it would be the
     root of the file system.
     """
-    # Go up one directory for each part of the module's name, to reach the entry in `sys.path`.
-    root = os_path.abspath(file).removesuffix("/__init__.py")
-    for _ in module.split("."):
+    root = _import_directory_of(module, file)
+    if _is_source_subdirectory(root, file):
         root = os_path.dirname(root)
-
-    # The packages may be in a subdirectory of the project, usually ``src``.
-    parent = os_path.dirname(root)
-    if not is_project(root, file):
-        is_source_subdirectory = root.endswith("/src") or is_project(parent, file)
-        if is_source_subdirectory:
-            root = parent
 
     is_file_system_root = root.endswith("/")
     return "" if is_file_system_root else root + "/"
+
+
+def _import_directory_of(module: str, file: str) -> str:
+    """Return a module's entry in `sys.path`: "/app/src" for "shop.db" in /app/src/shop/db.py."""
+    directory = os_path.abspath(file).removesuffix("/__init__.py")
+    for _ in module.split("."):
+        directory = os_path.dirname(directory)
+    return directory
+
+
+def _is_source_subdirectory(directory: str, code_path: str) -> bool:
+    """Return whether a directory is not a project itself, but a project's ``src`` or the like."""
+    if is_project(directory, code_path):
+        return False
+    return directory.endswith("/src") or is_project(os_path.dirname(directory), code_path)
 
 
 def portable_path(path: str, checkout: str) -> str:
@@ -490,7 +505,8 @@ def _script_class_identity(cls: type, may_be_replaced: bool) -> list[str | None]
     else:
         full_name = _importable_name(cls, may_be_replaced)
         scope = current_scope.get()  # that of the cached function that is being called, if any
-        file_name = _script_file_name(scope.script if scope else None)
+        script_globals = scope.script if scope else None
+        file_name = _script_file_name(script_globals)
 
     # After ``python -m shop.train``, the full name has "shop.train", which identifies the script.
     has_own_module_name = module_of(cls) != SCRIPT

@@ -92,18 +92,20 @@ def find_roles(
 @lru_cache(MAX_CODES)
 def replacements_in(code: CodeType) -> tuple[tuple[str, str], ...]:
     """Return the literal arguments of each call such as ``path.replace("images", "masks")``."""
-    replacements: list[tuple[str, str]] = []
-    for nested in _nested_codes(code):
-        replacements += replacements_in(nested)
+    in_nested_code = [pair for nested in _nested_codes(code) for pair in replacements_in(nested)]
+    return (*in_nested_code, *_own_replacements(code))
+
+
+def _own_replacements(code: CodeType) -> Iterator[tuple[str, str]]:
+    """Yield the literal arguments of each call of ``replace``, except in nested functions."""
     if "replace" not in code.co_names:
-        return tuple(replacements)
+        return
 
     operations = [_operation_of(instruction) for instruction in instructions_of(code)]
     for index in range(len(operations)):
         match operations[index : index + 3]:
             case [("LOAD_ATTR", "replace"), ("LOAD_CONST", str(old)), ("LOAD_CONST", str(new))]:
-                replacements.append((old, new))
-    return tuple(replacements)
+                yield old, new
 
 
 def _nested_codes(code: CodeType) -> list[CodeType]:
@@ -143,26 +145,14 @@ class _UseClassifier:
                 ``DATA / name``.
         """
         self._instructions = instructions
-
-        # The instructions that would load such a parameter, as a local or as a closure variable.
-        self._file_name_parameter_loads = [
-            (opname, name)
-            for opname in ("LOAD_FAST", "LOAD_DEREF")
-            for name in file_name_parameters
-        ]
-
-        # The literals that are only keys, like the "a" in ``{"a": x}``.
+        self._file_name_parameters = file_name_parameters
         self._dict_key_indexes = set(_indexes_of_literal_keys(instructions))
-
-        # The first and last instruction of each file name, such as ``f"{day}.csv"``.
         self._file_name_end_by_start = dict(_spans_of_literal_names(instructions))
 
         # The instructions that compute the arguments of ``Path(...)`` and ``os.path.join(...)``.
         joins = list(_arguments_of_joins(instructions))
         self._join_argument_indexes = {index for arguments in joins for index in arguments}
-
-        # Only the arguments that contain no further call: ``ROOT`` in ``Path(ROOT, fetch(url))``.
-        self._direct_join_indexes = set(_indexes_of_plain_arguments(instructions, joins))
+        self._plain_join_argument_indexes = set(_indexes_of_plain_arguments(instructions, joins))
 
     def classify(self) -> Iterator[_Use]:
         """Yield each string, variable and attribute in the code, with its role in a path.
@@ -179,12 +169,12 @@ class _UseClassifier:
         used_as_whole_path = {load.source for load in loads if self._may_be_whole_path(load.end)}
 
         for load in loads:
-            if not self._may_end_up_as_whole_path(load, used_as_whole_path):
-                yield _Use(load.source, Role.PARTIAL)
-            elif self._is_joined(load):
-                yield _Use(load.source, Role.JOINED)
-            else:
-                yield _Use(load.source, Role.WHOLE)
+            yield _Use(load.source, self._role_of(load, used_as_whole_path))
+
+    def _role_of(self, load: _Load, used_as_whole_path: set[Source]) -> Role:
+        if not self._may_end_up_as_whole_path(load, used_as_whole_path):
+            return Role.PARTIAL
+        return Role.JOINED if self._is_joined(load) else Role.WHOLE
 
     def _find_loads(self) -> Iterator[_Load]:
         """Yield each string, variable and attribute, with the instructions that load it."""
@@ -195,7 +185,7 @@ class _UseClassifier:
     def _is_joined(self, load: _Load) -> bool:
         """Return whether a value is used like ``x`` in ``ROOT / x`` or ``Path(x)``."""
         is_after_slash = _operation_of(self._instructions[load.start + 1]) == _DIVIDE
-        return is_after_slash or load.start in self._direct_join_indexes
+        return is_after_slash or load.start in self._plain_join_argument_indexes
 
     def _may_end_up_as_whole_path(self, load: _Load, used_as_whole_path: set[Source]) -> bool:
         """Return whether a value may be used as a complete path, directly or through a variable.
@@ -247,41 +237,42 @@ class _UseClassifier:
         return _operation_of(previous) == ("LOAD_ATTR", "get") and current.name == "LOAD_CONST"
 
     def _is_followed_by_parameter(self, index: int) -> bool:
-        """Return whether a folder is joined with a parameter that holds a file's name.
+        """Return whether the folder at ``index`` is joined with a parameter that names a file.
 
-        In ``def load(name): read(DATA / name)``, the code reads only one file in ``DATA``. The
-        instruction at ``index`` loads the folder, and we match the instructions after it.
+        In ``def load(name): read(DATA / name)``, the code reads only one file in ``DATA``.
         """
+        match self._find_appended_segment(index):
+            case ("LOAD_FAST" | "LOAD_DEREF", name):
+                return name in self._file_name_parameters
+        return False
+
+    def _find_appended_segment(self, index: int) -> tuple[str, Any] | None:
+        """Return the operation that loads what is appended to the folder at ``index``, if any."""
         following = self._instructions[index + 1 : index + 6]  # the longest pattern below has five
         is_inside_join_call = index in self._join_argument_indexes
 
-        # ``segment`` is the instruction that loads whatever is appended to the folder.
         match [_operation_of(instruction) for instruction in following]:
-            case [segment, ("BINARY_OP", "/"), *_]:  # ``folder / name``
-                return segment in self._file_name_parameter_loads
-
+            case [segment, ("BINARY_OP", "/"), *_]:
+                return segment  # folder / name
             case [_, ("LOAD_CONST", "/"), segment, _, ("BUILD_STRING", _)]:
-                # ``f"{folder}/{name}"``, in which an instruction after each field formats it.
-                return segment in self._file_name_parameter_loads
-
-            case [segment, *rest] if is_inside_join_call:  # ``join(folder, name, ...)``
-                is_parameter = segment in self._file_name_parameter_loads
-                return is_parameter and _is_passed_unchanged(following_operations=rest)
-        return False
+                return segment  # f"{folder}/{name}", where each ``_`` formats a field
+            case [segment, *rest] if is_inside_join_call and _is_passed_unchanged(rest):
+                return segment  # join(folder, name, ...)
+        return None
 
     def _is_followed_by_name(self, index: int) -> bool:
-        """Return whether a literal file name is appended to a folder, as in ``folder / "a.csv"``.
-
-        The instruction at ``index`` loads the folder. Usually the next instructions load the file
-        name, and the one after those combines the two.
-        """
-        if self._instructions[index + 1].name.startswith("FORMAT"):  # ``f"{folder}/a.csv"``
+        """Return whether the folder at ``index`` is used like ``x`` in ``x / "a.csv"``."""
+        is_field_of_f_string = self._instructions[index + 1].name.startswith("FORMAT")
+        if is_field_of_f_string:
             return self._is_folder_in_f_string(index)
 
         file_name_end = self._file_name_end_by_start.get(index + 1)
         if file_name_end is None:
             return False  # the next value is not a literal file name
+        return self._are_combined_into_path(folder_index=index, file_name_end=file_name_end)
 
+    def _are_combined_into_path(self, folder_index: int, file_name_end: int) -> bool:
+        """Return whether code joins a folder with the file name that it loads right after it."""
         file_name = self._instructions[file_name_end].argument
         combining_instruction = self._instructions[file_name_end + 1]
         match _operation_of(combining_instruction):
@@ -290,7 +281,7 @@ class _UseClassifier:
             case "BINARY_OP", operator:  # ``folder / "a.csv"``
                 return bool(operator == "/")
             case _:  # ``os.path.join(folder, "a.csv")``
-                return index in self._join_argument_indexes
+                return folder_index in self._join_argument_indexes
 
     def _is_folder_in_f_string(self, index: int) -> bool:
         """Return whether the value at ``index`` is used like ``x`` in ``f"{x}/a.csv"``."""
@@ -348,24 +339,31 @@ def _indexes_of_literal_keys(instructions: Sequence[Instruction]) -> Iterator[in
 
     The "data" in ``{"data": x}`` or in ``"data" in x`` is a key, and does not name a folder.
     """
-    for index, instruction in enumerate(instructions):
-        if instruction.name == "CONTAINS_OP":
-            operand_count = 2  # the key and the container
-        elif instruction.name == "BUILD_MAP":
-            operand_count = 2 * instruction.argument  # a key and a value for each item
-        else:
-            continue
-
-        # The operands are listed from last to first: value, key, value, key for a dict, and
-        # container, key for ``in``. Either way, every second one is a key.
-        operands = list(operand_spans(instructions, index, operand_count))
-        key_operands = operands[1::2]
-        for start, end in key_operands:
-            key = instructions[start]
-            is_single_instruction = end - start == 1
-            is_literal = is_single_instruction and _loads_word(key)
-            if is_literal and "/" not in key.argument:  # a key with a slash may be a path
+    for index in range(len(instructions)):
+        for start, end in _key_operands(instructions, index):
+            if _is_literal_without_slash(instructions[start:end]):  # with a slash, it may be a path
                 yield start
+
+
+def _key_operands(instructions: Sequence[Instruction], index: int) -> list[Span]:
+    """Return the code of each key if the instruction at ``index`` is an ``in`` or builds a dict."""
+    instruction = instructions[index]
+    if instruction.name == "CONTAINS_OP":
+        _container, key = operand_spans(instructions, index, count=2)
+        return [key]
+    if instruction.name == "BUILD_MAP":
+        # The operands are listed from last to first: value, key, value, key and so on.
+        operands = list(operand_spans(instructions, index, count=2 * instruction.argument))
+        return operands[1::2]
+    return []
+
+
+def _is_literal_without_slash(expression: Sequence[Instruction]) -> bool:
+    """Return whether these instructions only load a string such as "data", but not "data/a"."""
+    if len(expression) != 1:
+        return False
+    (load,) = expression
+    return _loads_word(load) and "/" not in load.argument
 
 
 def _loads_word(instruction: Instruction) -> bool:

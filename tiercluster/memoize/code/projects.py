@@ -138,7 +138,11 @@ def _is_trusted(project_file: Path, code_path: str) -> bool:
         code_status = os.lstat(os_path.realpath(code_path))
     except OSError, ValueError:
         return False
+    return _owner_may_edit_code(file_status, code_status)
 
+
+def _owner_may_edit_code(file_status: os.stat_result, code_status: os.stat_result) -> bool:
+    """Return whether the user or the group that owns some file may also edit a file of code."""
     has_same_owner = file_status.st_uid == code_status.st_uid
     has_same_group = file_status.st_gid == code_status.st_gid
     group_may_edit_code = bool(code_status.st_mode & stat.S_IWGRP)
@@ -161,29 +165,35 @@ def _name_in_pyproject(folder: Path) -> str | None:
 
 
 def _repository_names(checkout: Path) -> Iterator[str]:
-    """Yield possible names for a Git repository, starting with one that all its clones share.
+    """Yield possible names for a Git repository, starting with one that all its clones share."""
+    git_directory, origin_url = _follow_local_clones(checkout)
+    if origin_url:
+        yield _repository_name_in(origin_url)
+    yield from _names_without_origin(git_directory)
 
-    That first name comes from the remote's URL: "git@host:acme/shop.git" gives "shop".
+
+def _follow_local_clones(checkout: Path) -> tuple[Path, str | None]:
+    """Return the Git directory and remote URL (if any) of the original checkout on this disk.
+
+    A checkout's remote may be another local checkout, which may be a local clone in turn.
     """
-    # The remote may be another checkout on this disk. Then ask that checkout for its remote.
     for _ in range(MAX_CLONES):
         git_directory = _git_directory_of(checkout)
         origin_url = _origin_url(git_directory)
         if not origin_url:
-            break
+            return git_directory, None
 
-        origin_as_path = checkout / origin_url
-        is_clone_of_local_checkout = os_path.exists(origin_as_path / ".git")
-        if is_clone_of_local_checkout:
-            checkout = origin_as_path
-            continue
+        is_origin_local = os_path.exists(checkout / origin_url / ".git")
+        if not is_origin_local:
+            return git_directory, origin_url
+        checkout = checkout / origin_url
+    return git_directory, None
 
-        # The last segment of the URL is the same for SSH, HTTPS and forks.
-        last_segment = re.split("[/:]", slashed(origin_url))[-1]
-        yield last_segment.removesuffix(".git").lower()
-        break
 
-    yield from _names_without_origin(git_directory)
+def _repository_name_in(url: str) -> str:
+    """Return "shop" for "git@host:acme/shop.git". That is the same for SSH, HTTPS and forks."""
+    last_segment = re.split("[/:]", slashed(url))[-1]
+    return last_segment.removesuffix(".git").lower()
 
 
 def _origin_url(git_directory: Path) -> str | None:

@@ -90,19 +90,32 @@ def _t_string_templates(
     instructions: Sequence[Instruction], index: int, parameters: Collection[str]
 ) -> Iterator[str]:
     """Yield the template of the t-string that the BUILD_TEMPLATE at ``index`` creates."""
-    fields_tuple_index = index - 1
     for text in _t_string_texts(instructions, index):
-        first_piece, *other_pieces = text.pieces
-        field_count = len(other_pieces)
+        field_count = len(text.pieces) - 1
         if text.is_certain:
-            spans = operand_spans(instructions, fields_tuple_index, count=field_count)
-            fields = [_t_string_field(instructions[start:end], parameters) for start, end in spans]
-            fields.reverse()  # `operand_spans` yields the last field first
+            fields = _t_string_fields(instructions, index, field_count, parameters)
         else:
             fields = ["{}"] * field_count  # we cannot tell where the code for each field begins
+        yield _interleave(text.pieces, fields)
 
-        pairs = zip(fields, other_pieces, strict=True)
-        yield first_piece + "".join(field + piece for field, piece in pairs)
+
+def _t_string_fields(
+    instructions: Sequence[Instruction], index: int, count: int, parameters: Collection[str]
+) -> list[str]:
+    """Return the template text for each field of the BUILD_TEMPLATE at ``index``, in order."""
+    fields_tuple_index = index - 1
+    last_to_first = list(operand_spans(instructions, fields_tuple_index, count))
+    return [
+        _t_string_field(instructions[start:end], parameters)
+        for start, end in reversed(last_to_first)
+    ]
+
+
+def _interleave(pieces: Sequence[str], fields: Sequence[str]) -> str:
+    """Put a field between every two pieces: ["part_", ".csv"] and ["{}"] give "part_{}.csv"."""
+    first_piece, *other_pieces = pieces
+    pairs = zip(fields, other_pieces, strict=True)
+    return first_piece + "".join(field + piece for field, piece in pairs)
 
 
 def _t_string_texts(instructions: Sequence[Instruction], index: int) -> Iterator[_TStringText]:
@@ -111,10 +124,7 @@ def _t_string_texts(instructions: Sequence[Instruction], index: int) -> Iterator
     Normally there is one result, such as ["part_", ".csv"]. If we cannot tell which tuple holds the
     pieces, we yield each tuple that has the right number of strings.
     """
-    fields_tuple = instructions[index - 1]
-    field_count = fields_tuple.argument if fields_tuple.name == "BUILD_TUPLE" else 0
-    piece_count = field_count + 1  # one piece before each field, and one at the end
-
+    piece_count = _count_literal_pieces(instructions, index)
     for position, is_certain in _find_possible_pieces(instructions, index):
         start, pieces = _literal_strings_ending_at(instructions, position)
         if len(pieces) != piece_count:
@@ -123,6 +133,13 @@ def _t_string_texts(instructions: Sequence[Instruction], index: int) -> Iterator
         yield _TStringText(pieces, indexes=range(start, position + 1), is_certain=is_certain)
         if is_certain:
             return
+
+
+def _count_literal_pieces(instructions: Sequence[Instruction], index: int) -> int:
+    """Return the number of literal pieces in the t-string of the BUILD_TEMPLATE at ``index``."""
+    fields_tuple = instructions[index - 1]
+    field_count: int = fields_tuple.argument if fields_tuple.name == "BUILD_TUPLE" else 0
+    return field_count + 1  # one piece before each field, and one at the end
 
 
 def _find_possible_pieces(
@@ -138,11 +155,10 @@ def _find_possible_pieces(
     is_count_reliable = True
     for position in reversed(range(index)):
         instruction = instructions[position]
-        if instruction.name in ("LOAD_CONST", "BUILD_TUPLE"):
-            if not is_count_reliable:
-                yield _PossiblePieces(position, is_certain=False)
-            elif values_above == 1:
-                yield _PossiblePieces(position, is_certain=True)
+        may_create_tuple = instruction.name in ("LOAD_CONST", "BUILD_TUPLE")
+        may_be_below_fields = values_above == 1 or not is_count_reliable
+        if may_create_tuple and may_be_below_fields:
+            yield _PossiblePieces(position, is_certain=is_count_reliable)
 
         if instruction.is_jump:
             is_count_reliable = False

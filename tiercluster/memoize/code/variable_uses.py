@@ -127,11 +127,7 @@ def trace_use(instructions: Sequence[Instruction], load_index: int) -> Use:
     """
     load = instructions[load_index]
     tracer = _ValueTracer(instructions, load_index)
-    last_index = len(instructions) - 1  # not simulated, since each step looks one instruction ahead
-    for index in range(load_index + 1, last_index):
-        is_still_on_stack = tracer.step(index)
-        if not is_still_on_stack:
-            break
+    tracer.run()
 
     next_two_instructions = instructions[load_index + 1 : load_index + 3]
     return Use(
@@ -161,7 +157,15 @@ class _ValueTracer:
         self.access = Access.READ
         self.assigned_part = ""
 
-    def step(self, index: int) -> bool:
+    def run(self) -> None:
+        """Simulate the instructions after the load, until one of them consumes the value."""
+        last_index = len(self._instructions) - 1  # left out, since each step looks one ahead
+        for index in range(self._load_index + 1, last_index):
+            is_still_on_stack = self._step(index)
+            if not is_still_on_stack:
+                return
+
+    def _step(self, index: int) -> bool:
         """Simulate one instruction, and return whether the traced value is still on the stack.
 
         If the instruction consumes the value, ``access`` is set to say what it does with the value.
@@ -246,19 +250,17 @@ class _ValueTracer:
         The result is "name" for ``value.name = 1``, `SUBSCRIPT` for ``value[key] = 1``, and "" for
         ``value += 1``.
         """
-        # The count is 0 if the value is on top of the stack, and 1 if a key or operand is above it.
-        # ``+=`` on an attribute or item starts by copying its target, to read it and then store it.
-        match self._values_above_on_stack, current.name:
-            case 0, "STORE_ATTR":  # value.name = ...
-                return str(current.argument)
-            case 0, "COPY" if begins_augmented_assignment(current, following):  # value.name += ...
-                return str(following.argument)
-            case 1, "STORE_SUBSCR":  # value[key] = ...
-                return SUBSCRIPT
-            case 1, "COPY" if current.argument == 2 and following.matches("COPY", 2):
-                return SUBSCRIPT  # value[key] += ..., which copies both the value and the key
-            case 1, "BINARY_OP" if self._stores_same_variable(following):  # value += ...
-                return ""
+        is_on_top_of_stack = self._values_above_on_stack == 0
+        if is_on_top_of_stack:
+            return _find_assigned_attribute(current, following)
+
+        is_below_key_or_operand = self._values_above_on_stack == 1
+        if not is_below_key_or_operand:
+            return None
+        if _assigns_item(current, following):
+            return SUBSCRIPT
+        if current.name == "BINARY_OP" and self._stores_same_variable(following):  # value += ...
+            return ""
         return None
 
     def _stores_same_variable(self, instruction: Instruction) -> bool:
@@ -283,6 +285,22 @@ class _ValueTracer:
         # If no other value remains above it, the instruction's result has replaced the value.
         self._values_above_on_stack += instruction.stack_effect
         return self._values_above_on_stack >= 1
+
+
+def _find_assigned_attribute(current: Instruction, following: Instruction) -> str | None:
+    """Return "name" if these instructions are those of ``x.name = ...`` or ``x.name += ...``."""
+    if current.name == "STORE_ATTR":
+        return str(current.argument)
+    if begins_augmented_assignment(current, following):
+        return str(following.argument)
+    return None
+
+
+def _assigns_item(current: Instruction, following: Instruction) -> bool:
+    """Return whether these instructions are those of ``x[key] = ...`` or ``x[key] += ...``."""
+    # ``+=`` starts by copying both ``x`` and the key, to read the item and then store it.
+    is_augmented = current.matches("COPY", 2) and following.matches("COPY", 2)
+    return current.name == "STORE_SUBSCR" or is_augmented
 
 
 def _context_methods(instructions: Sequence[Instruction]) -> tuple[str, ...]:

@@ -46,18 +46,24 @@ def checks_before_writing(code: CodeType, writer: CodeType) -> bool:
     ``if self.model is None: self.load()``, and ``writer`` the method ``load`` that assigns
     ``self.model``. One function may also do both, and is then passed twice.
     """
-    is_writer_a_helper = code is not writer
-    if is_writer_a_helper and writer.co_name not in analyze(code).names_read:
+    helper_name = None if writer is code else writer.co_name
+    if helper_name is not None and helper_name not in analyze(code).names_read:
         return False  # the code never calls the writer
 
-    # Go through the code in order, and look for a read of a name that the writer assigns. A read
-    # after the assignment is not a check, so drop each name from the set once it has been written.
-    not_yet_written: set[str | None] = {write.name for write in writes_in(writer)}
+    written_names = {write.name for write in writes_in(writer)}
+    return _reads_before_writing(code, written_names, helper_name)
+
+
+def _reads_before_writing(code: CodeType, names: AbstractSet[str], helper_name: str | None) -> bool:
+    """Return whether code reads one of these variables or attributes before it is written.
+
+    A call of the function ``helper_name`` counts as writing all of them.
+    """
+    not_yet_written = set[str | None](names)
     for statement in statements_of(code):
         for use in statement.uses:
-            calls_writer = is_writer_a_helper and use.last_name == writer.co_name
-            if calls_writer:
-                return False  # no check came before this call
+            if helper_name is not None and use.last_name == helper_name:
+                return False
 
             not_yet_written.discard(_written_name(use))  # as for ``self.model = ...``
             if _may_read_any_of(use, not_yet_written):

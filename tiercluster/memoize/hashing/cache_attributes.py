@@ -91,9 +91,9 @@ def _guess_role(cls: type, name: str) -> AttributeRole:
     """
     class_member = inspect.getattr_static(cls, name, None)
     if _is_cached_property(class_member):
-        # If a method also assigns the attribute, it holds more than the property's result.
-        is_overwritten = bool(_write_kinds(cls, name) & _POSSIBLE_MUTATIONS)
-        return AttributeRole.STATE if is_overwritten else AttributeRole.CACHED_PROPERTY
+        if _may_be_mutated(cls, name):  # it then holds more than the property's result
+            return AttributeRole.STATE
+        return AttributeRole.CACHED_PROPERTY
 
     if _is_irrelevant(cls, name):
         return AttributeRole.IRRELEVANT
@@ -117,20 +117,32 @@ def _guess_role_of_private(cls: type, name: str) -> AttributeRole:
     - A memo is a dict of earlier results.
     - Metadata is what a library adds to a finished object, such as the time of its last use.
     """
-    # Both caches and ordinary state get reset to None, so such writes tell nothing.
-    writes = _write_kinds(cls, name) - {_WriteKind.RESET}
-
-    is_only_loaded_lazily = writes == {_WriteKind.LAZY_LOAD}
-    if is_only_loaded_lazily or _is_behind_cython_property(cls, name):
+    if _is_only_loaded_lazily(cls, name) or _is_behind_cython_property(cls, name):
         return AttributeRole.LAZY_VALUE
-
-    may_be_mutated = bool(writes & _POSSIBLE_MUTATIONS)
-    if writes and not may_be_mutated:  # each write only stores something that was missing
+    if _only_stores_what_is_missing(cls, name):
         return AttributeRole.MEMO
-
     if not is_user_code(cls) and _is_added_after_construction(cls, name):
         return AttributeRole.METADATA
     return AttributeRole.STATE
+
+
+def _may_be_mutated(cls: type, name: str) -> bool:
+    """Return whether a method may change an attribute other than by filling or resetting it."""
+    return bool(_write_kinds(cls, name) & _POSSIBLE_MUTATIONS)
+
+
+def _is_only_loaded_lazily(cls: type, name: str) -> bool:
+    return _writes_other_than_resets(cls, name) == {_WriteKind.LAZY_LOAD}
+
+
+def _only_stores_what_is_missing(cls: type, name: str) -> bool:
+    """Return whether a class writes to an attribute, but only to store what it has not found."""
+    return bool(_writes_other_than_resets(cls, name)) and not _may_be_mutated(cls, name)
+
+
+def _writes_other_than_resets(cls: type, name: str) -> frozenset[_WriteKind]:
+    """Return the kinds of writes that tell a cache from state. Both may get reset to None."""
+    return _write_kinds(cls, name) - {_WriteKind.RESET}
 
 
 def refine_role(cls: type, name: str, guess: AttributeRole, value: Any) -> AttributeRole:
@@ -227,23 +239,27 @@ def _is_behind_cython_property(cls: type, name: str) -> bool:
 
 def _is_irrelevant(cls: type, name: str) -> bool:
     """Return whether an attribute never affects results, and so need not be hashed at all."""
-    # A library's own statistics matter only if the user has a subclass whose methods read them.
-    if is_bookkeeping(cls, name):
-        is_used_by_user = any(
-            name in analyze(method).possible_attribute_names for method in _user_methods(cls)
-        )
-        return not is_used_by_user
+    if is_bookkeeping(cls, name):  # a library's own statistics
+        return not _is_read_by_user_methods(cls, name)
 
-    # A ``__hash__`` method may cache its result, which differs among processes.
-    if _is_assigned_in(cls, "__hash__", name):
-        return True
+    is_cached_hash = _is_assigned_in(cls, "__hash__", name)  # it differs among processes
+    return is_cached_hash or _is_saved_for_exit(cls, name)
 
-    # A library's ``__enter__`` often saves a previous setting for ``__exit__`` to restore. Such an
-    # attribute starts out empty. If the constructor gives it a value, it is real state.
-    if not is_user_code(cls) and _is_assigned_in(cls, "__enter__", name):
-        constructors = [code for code in _methods_using(cls, name) if code.co_name == "__init__"]
-        return all(_assigns_only_empty(constructor, name) for constructor in constructors)
-    return False
+
+def _is_read_by_user_methods(cls: type, name: str) -> bool:
+    """Return whether any method that the user has written for a class may read an attribute."""
+    return any(name in analyze(method).possible_attribute_names for method in _user_methods(cls))
+
+
+def _is_saved_for_exit(cls: type, name: str) -> bool:
+    """Return whether a library's ``__enter__`` saves a setting here, for ``__exit__`` to restore.
+
+    Such an attribute starts out empty. If the constructor gives it a value, it is real state.
+    """
+    if is_user_code(cls) or not _is_assigned_in(cls, "__enter__", name):
+        return False
+    constructors = [code for code in _methods_using(cls, name) if code.co_name == "__init__"]
+    return all(_assigns_only_empty(constructor, name) for constructor in constructors)
 
 
 def _is_assigned_in(cls: type, method_name: str, attribute: str) -> bool:
@@ -288,7 +304,7 @@ def _is_loaded_by_each_reader(cls: type, name: str) -> bool:
     if not loaders:
         return False
 
-    other_writes = _write_kinds(cls, name) - _LOADS - {_WriteKind.RESET}
+    other_writes = _writes_other_than_resets(cls, name) - _LOADS
     if other_writes:
         return False  # some method changes the attribute in another way, so it is real state
 
@@ -305,12 +321,7 @@ def _public_readers_check_first(
         loaders: The methods that load a value into the attribute.
         readers: The methods that only read the attribute.
     """
-    # A checker has code such as ``if self.model is None: self.load()``.
-    checkers = [
-        method
-        for method in methods
-        if any(checks_before_writing(method, loader) for loader in loaders)
-    ]
+    checkers = [method for method in methods if _checks_before_loading(method, loaders)]
     if not checkers:
         return False
 
@@ -323,6 +334,11 @@ def _public_readers_check_first(
     return all(_PRIVATE_NAME.match(reader.co_name) for reader in unchecked_readers)
 
 
+def _checks_before_loading(method: CodeType, loaders: Sequence[CodeType]) -> bool:
+    """Return whether a method has code such as ``if self.model is None: self.load()``."""
+    return any(checks_before_writing(method, loader) for loader in loaders)
+
+
 def _find_loaders_and_readers(
     methods: Sequence[CodeType], name: str
 ) -> tuple[list[CodeType], list[CodeType]]:
@@ -330,8 +346,7 @@ def _find_loaders_and_readers(
     loaders = []
     readers = []
     for method in methods:
-        takes_self = method.co_argcount > 0
-        if not takes_self or name not in method.co_names:
+        if not _may_use_attribute_of_self(method, name):
             continue
 
         writes = set(_classify_writes(method, name, is_user_class=True))
@@ -379,25 +394,35 @@ def _user_methods(cls: type) -> list[CodeType]:
 def _methods_using(cls: type, attribute: str) -> list[CodeType]:
     """Return the code of the methods, including inherited ones, that mention an attribute."""
     methods = [code for base in cls.__mro__ for code in _methods_defined_in(base)]
-    return [code for code in methods if attribute in code.co_names and code.co_argcount]
+    return [code for code in methods if _may_use_attribute_of_self(code, attribute)]
+
+
+def _may_use_attribute_of_self(method: CodeType, attribute: str) -> bool:
+    takes_self = method.co_argcount > 0
+    return takes_self and attribute in method.co_names
 
 
 def _code_objects_in(member: Any, max_depth: int) -> Iterator[CodeType]:
     """Yield the code of a class member, looking through properties and decorators."""
-    cls: type = type(member)
-    if cls is FunctionType:
+    if type(member) is FunctionType:
         yield member.__code__
-    if max_depth == 0:
-        return
+    if max_depth > 0:
+        for inner in _callables_wrapped_by(member):
+            yield from _code_objects_in(inner, max_depth - 1)
 
+
+def _callables_wrapped_by(member: Any) -> list[Any]:
+    """Return the functions inside a property or a decorated method. Missing ones are None."""
+    cls: type = type(member)
     if issubclass(cls, property):
-        yield from _code_objects_in(member.fget, max_depth - 1)
-        yield from _code_objects_in(member.fset, max_depth - 1)
-    elif hasattr(cls, "__get__") and has_instance_dict(cls):  # a descriptor with a ``__dict__``
+        return [member.fget, member.fset]
+
+    is_descriptor = hasattr(cls, "__get__")
+    if is_descriptor and has_instance_dict(cls):
         # `functools.wraps` sets ``__wrapped__``, and `functools.cached_property` sets ``func``.
         attrs = object.__getattribute__(member, "__dict__")
-        yield from _code_objects_in(attrs.get("__wrapped__"), max_depth - 1)
-        yield from _code_objects_in(attrs.get("func"), max_depth - 1)
+        return [attrs.get("__wrapped__"), attrs.get("func")]
+    return []
 
 
 # --- how a method writes to an attribute ----------------------------------------------------------
@@ -423,13 +448,17 @@ def _classify_writes(method: CodeType, name: str, is_user_class: bool) -> Iterat
     for index, (use, always_runs) in enumerate(_uses_in_order(method)):
         path = use.full_attribute_path  # ("_model", "limit") for ``self._model.limit``
         if use.name == self_name and path[:1] == (name,):
-            yield from _classify_use(method, index, use, always_runs, is_user_class)
+            kind = _classify_use(
+                method, index, use, always_runs=always_runs, is_user_class=is_user_class
+            )
+            if kind is not None:
+                yield kind
 
 
 def _classify_use(
-    method: CodeType, index: int, use: Use, always_runs: bool, is_user_class: bool
-) -> Iterator[_WriteKind]:
-    """Yield the kind of write that one use of an attribute makes, or nothing for a read.
+    method: CodeType, index: int, use: Use, *, always_runs: bool, is_user_class: bool
+) -> _WriteKind | None:
+    """Return the kind of write that one use of an attribute makes, or None if it changes nothing.
 
     Args:
         method: The method that contains the use.
@@ -438,23 +467,26 @@ def _classify_use(
         always_runs: Whether every call of the method gets to this use.
         is_user_class: Whether the user has written the class.
     """
-    path = use.full_attribute_path  # ("_model", "fit") for ``self._model.fit``
-
     if use.access is not Access.WRITE:
-        calls_mutating_method = len(path) > 1 and _MUTATING_METHOD.fullmatch(path[-1])
-        if calls_mutating_method:  # ``self._model.fit(x)``
-            yield _WriteKind.MUTATE
-        return
+        return _WriteKind.MUTATE if _calls_mutating_method(use) else None
 
-    if len(path) == 1:  # ``self._model = ...``
+    name, *parts = use.full_attribute_path
+    if not parts:  # ``self._model = ...``
         is_after_check = _follows_check(method, always_runs=always_runs)
-        yield _classify_assignment(
-            method, path[0], is_after_check=is_after_check, is_user_class=is_user_class
+        return _classify_assignment(
+            method, name, is_after_check=is_after_check, is_user_class=is_user_class
         )
-    elif path[1] == SUBSCRIPT:  # ``self._squares[key] = ...``
-        yield _classify_item_assignment(method, index, always_runs=always_runs)
-    elif is_user_class and _assigns_part_from_arguments(method, path):
-        yield _WriteKind.MUTATE  # ``self._model.limit = limit``
+    if parts[0] == SUBSCRIPT:  # ``self._squares[key] = ...``
+        return _classify_item_assignment(method, index, always_runs=always_runs)
+    if is_user_class and _assigns_part_from_arguments(method, use.full_attribute_path):
+        return _WriteKind.MUTATE  # ``self._model.limit = limit``
+    return None
+
+
+def _calls_mutating_method(use: Use) -> bool:
+    """Return whether the use of an attribute is like ``self._model.fit(x)``."""
+    path = use.full_attribute_path  # ("_model", "fit")
+    return len(path) > 1 and bool(_MUTATING_METHOD.fullmatch(path[-1]))
 
 
 def _uses_in_order(method: CodeType) -> list[tuple[Use, bool]]:

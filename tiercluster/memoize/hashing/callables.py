@@ -122,11 +122,15 @@ def wrapper_state(wrapper: Any) -> State:
         with suppress(Exception):  # its pickling methods may raise anything
             return state_of(wrapper)
 
-    # Collect the properties of its base class, if that is written in C, and its own attributes.
+    return State(_public_attributes(wrapper))
+
+
+def _public_attributes(wrapper: Any) -> dict[str, Any]:
+    """Return an object's public attributes, including the properties of a base written in C."""
     attrs = {
         name: peek_attribute(wrapper, name)
-        for name, member in vars(native_base(cls)).items()
+        for name, member in vars(native_base(type(wrapper))).items()
         if type(member) is GetSetDescriptorType
     }
     attrs |= peek_attribute(wrapper, "__dict__", default={})
-    return State({name: value for name, value in attrs.items() if not name.startswith("_")})
+    return {name: value for name, value in attrs.items() if not name.startswith("_")}

@@ -115,10 +115,15 @@ def is_mutated(before: Fingerprint, after: Fingerprint, assigned: Collection[str
     """
     if before.digest_without_caches != after.digest_without_caches:
         return True
-
     if _has_partly_read_stream(before, after):
         return True
+    return _has_overwritten_cache(before, after, assigned)
 
+
+def _has_overwritten_cache(
+    before: Fingerprint, after: Fingerprint, assigned: Collection[str]
+) -> bool:
+    """Return whether a function has replaced a cached value, or has assigned a cached property."""
     for entry_id, entry in _new_or_changed_entries(before, after).items():
         # A real cache only gains entries. Only metadata, such as a timestamp, may be overwritten.
         old_entry = before.cache_entries.get(entry_id)
@@ -215,13 +220,16 @@ def is_random_generator(cls: type) -> bool:
     return not _RANDOM_GENERATORS.isdisjoint(class_and_base_names(cls))
 
 
+def _is_torch_model(cls: type) -> bool:
+    return "torch.Module" in class_and_base_names(cls)
+
+
 def advice_for_change(before: Fingerprint, after: Fingerprint) -> str:
     """Return advice for the warning that a cached function has changed one of its inputs.
 
     ``before`` and ``after`` are the hashes of the changed object. The usual advice is to declare
     the object constant, so that its changes are ignored.
     """
-
     # Ignoring the changes of a random generator would make each call return the same numbers.
     if any(map(is_random_generator, before.classes)):
         return _PASS_SEED
@@ -230,8 +238,7 @@ def advice_for_change(before: Fingerprint, after: Fingerprint) -> str:
     if 0 < len(counters) <= MAX_COUNTERS:
         return f"If the change only counts or times calls, pass untracked={counters}"
 
-    class_names = {name for cls in before.classes for name in class_and_base_names(cls)}
-    if "torch.Module" in class_names:
+    if any(map(_is_torch_model, before.classes)):
         return f"Call the model's eval() and to() before you call the function. {USE_CONSTANT}"
     return USE_CONSTANT
 

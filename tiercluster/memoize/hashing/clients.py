@@ -194,9 +194,9 @@ class Settings:
         description: list[Any] = [cls.__name__]
         for name, role in _roles_of_possible_settings(cls, tuple(attrs)).items():
             value = attrs[name]
-            # Upgrading the library must not change the key. So skip the library's version. Also
-            # skip options that are None, since that is the usual default of a newly added option.
-            if value is None or value is self._library_version:
+            # Upgrading the library must not change the key, and new options often default to None.
+            may_change_with_upgrade = value is None or value is self._library_version
+            if may_change_with_upgrade:
                 continue
 
             if not self._is_setting(cls, name, role, value):
@@ -230,23 +230,19 @@ class Settings:
         looks_like_cache = role is not AttributeRole.STATE
         is_public = not name.startswith("_")
 
-        # 1. An ordinary public attribute is always a setting.
         if is_public and not looks_like_cache:
             return True
 
-        # 2. A string or number, such as ``_api_version``, is a setting unless it is a cache.
-        if value_class in PRIMITIVES:
-            if is_public and role is AttributeRole.MEMO:
-                return True  # an option such as ``use_cache``, which only has a cache-like name
-            return not looks_like_cache
+        if value_class in PRIMITIVES:  # such as ``_api_version``
+            is_option_for_caching = is_public and role is AttributeRole.MEMO  # ``use_cache``
+            return is_option_for_caching or not looks_like_cache
 
-        # 3. A container, or a helper object from the client's library, needs a closer look.
         is_container = issubclass(value_class, list | set | dict)
         if is_container or _is_part_of_client(value, self._client_class):
             return not looks_like_cache and self._is_private_setting(owner, name, value)
 
-        # 4. Any other object, such as the user's hook, may affect results. But an HTTP library's
-        #    own enum only says whether the connection is open or closed.
+        # Any other object, such as the user's hook, may affect results. But an HTTP library's own
+        # enum only says whether the connection is open or closed.
         is_connection_status = issubclass(value_class, Enum) and _is_from_http_library(value_class)
         return not is_connection_status
 
