@@ -170,16 +170,20 @@ class Relocator:
         """
         relative_path = os_path.relpath(path, self._project)
 
-        # Code that builds ``../../shared/data.csv`` from the project must have the string "shared".
-        names_on_way_down = [segment for segment in relative_path.split("/") if segment != pardir]
-        first_name = names_on_way_down[0] if names_on_way_down else ""
-        is_first_name_in_code = first_name in self._all_segments
-
         # Require a colleague to have the file there only if our path has no other explanation.
         is_built_from_home = rooted.root is Root.HOME and self.uses_home
         has_other_explanation = is_hard_coded or is_built_from_home
-        is_required = is_first_name_in_code and not has_other_explanation
+        is_required = self._code_names_start_of(relative_path) and not has_other_explanation
         return Location(Root.PROJECT, relative_path, is_required)
+
+    def _code_names_start_of(self, relative_path: str) -> bool:
+        """Return whether the call's strings have the first name in a path, not counting "..".
+
+        Code that builds ``../../shared/data.csv`` from the project must have the string "shared".
+        """
+        names = [segment for segment in relative_path.split("/") if segment != pardir]
+        first_name = names[0] if names else ""
+        return first_name in self._all_segments
 
     def _relative_to_root(self, path: str) -> Location:
         """Express an absolute path relative to the project or the user's home, if it is inside."""
@@ -228,14 +232,9 @@ class Relocator:
         portable_paths = self._paths_in_project | self._paths_in_home
         texts = {*self._strings.all_strings, *self._strings.paths} - portable_paths
 
-        prefixes = []
-        for text in texts:
-            if os_path.isabs(text):
-                fixed_part = re.split(r"[{*]", text)[0]  # up to the first format field or wildcard
-                # A string such as "/sales.csv" is more likely the end of a longer path.
-                if fixed_part.count("/") > 1:
-                    prefixes.append(fixed_part)
-        return tuple(prefixes)
+        prefixes = [_before_first_placeholder(text) for text in texts if os_path.isabs(text)]
+        # A string such as "/sales.csv" is more likely the end of a longer path.
+        return tuple(prefix for prefix in prefixes if prefix.count("/") > 1)
 
     @cached_property
     def _first_segments(self) -> set[str]:
@@ -247,3 +246,8 @@ class Relocator:
     @cached_property
     def _all_segments(self) -> set[str]:
         return {segment for text in self._strings.all_strings for segment in text.split("/")}
+
+
+def _before_first_placeholder(text: str) -> str:
+    """Return a text up to its first format field or wildcard: "/data/" for "/data/*.csv"."""
+    return re.split(r"[{*]", text)[0]

@@ -52,19 +52,27 @@ def contains_path(prefixes: frozenset[str], value: Any, buffers: Sequence[Piece]
         value: The result, whose strings are searched.
         buffers: Its serialized form, of which only samples are searched.
     """
-    if not prefixes:
+    if not prefixes or _is_numeric_array(value):
         return False
-    value_type: type = type(value)
-    if value_type is class_named("numpy:ndarray") and value.dtype.kind in _NUMBER_KINDS:
-        return False
+    return _has_path_in_strings(value, prefixes) or _has_path_in_bytes(buffers, prefixes)
 
+
+def _is_numeric_array(value: Any) -> bool:
+    value_type: type = type(value)
+    return value_type is class_named("numpy:ndarray") and value.dtype.kind in _NUMBER_KINDS
+
+
+def _has_path_in_strings(value: Any, prefixes: frozenset[str]) -> bool:
     for text in strings_in(value):
         for prefix in prefixes:
             # The text may also be the directory itself, without the final slash.
             if prefix in text or text == prefix[:-1]:
                 return True
+    return False
 
-    # The path may also be inside an object that `strings_in` cannot open, such as a table.
+
+def _has_path_in_bytes(buffers: Sequence[Piece], prefixes: frozenset[str]) -> bool:
+    """Search a serialized result, to cover objects that `strings_in` cannot open, like tables."""
     pattern = _encoded_pattern(prefixes)
     return any(pattern.search(sample) for sample in _samples_of(buffers))
 

@@ -16,7 +16,7 @@ Source: M. Matsumoto and T. Nishimura: Mersenne Twister. ACM TOMACS 8(1), 1998, 
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -35,6 +35,8 @@ _WORD = 0xFFFFFFFF
 # The multipliers in the two passes of ``init_by_array``.
 _FIRST_PASS_FACTOR = 1664525
 _SECOND_PASS_FACTOR = 1566083941
+# Both passes end by changing the first few words again, so those cannot be recovered.
+_FIRST_RECOVERABLE_INDEX = 3
 
 State = tuple[Any, ...]  # as from `random.getstate`
 
@@ -60,14 +62,7 @@ class SeedDetector:
         An unseeded state is remembered, so that later states can be recognized as following from
         it.
         """
-        # On the first call, examine the state that was saved at import time. That is too slow to do
-        # during the import.
-        first_state = self._unchecked_first_state
-        if first_state is not None:
-            if _is_new_and_unseeded(first_state):
-                self._unseeded_state = first_state
-            self._unchecked_first_state = None
-
+        self._check_first_state_once()
         if self._continues_unseeded_sequence(state):  # The program has only drawn numbers since.
             return False
 
@@ -79,32 +74,54 @@ class SeedDetector:
         self._unseeded_state = None
         return True
 
+    def _check_first_state_once(self) -> None:
+        """Remember the first state if it is unseeded. This is too slow to do during an import."""
+        first_state = self._unchecked_first_state
+        if first_state is None:
+            return
+
+        if _is_new_and_unseeded(first_state):
+            self._unseeded_state = first_state
+        self._unchecked_first_state = None
+
     def _continues_unseeded_sequence(self, state: State) -> bool:
         """Return whether the program has only drawn numbers since the last known unseeded state.
 
         If so, replaying the generator from that old state must eventually produce the same bytes
-        that ``state`` gives next. This searches for those bytes, a chunk at a time.
+        that ``state`` gives next.
         """
         start = self._unseeded_state
         if start is None:
             return False
 
         next_bytes = _generator_in(state).randbytes(SAMPLE_BYTES)
-        replay = _generator_in(start)
-        state_before_previous_chunk = start
-        previous_chunk = b""
-        for _ in range(MAX_CHUNKS):
-            state_before_chunk = replay.getstate()
-            chunk = replay.randbytes(CHUNK_BYTES)
-            overlap = previous_chunk[-SAMPLE_BYTES:]  # The bytes may span two chunks.
-            if next_bytes in overlap + chunk:
-                # Move the known unseeded state forward, so that the next replay is short. Keep it a
-                # chunk behind, since another thread may still ask about a slightly older state.
-                self._unseeded_state = state_before_previous_chunk
-                return True
-            state_before_previous_chunk = state_before_chunk
-            previous_chunk = chunk
-        return False
+        recent_state = _replay_until(next_bytes, start)
+        if recent_state is None:
+            return False
+
+        self._unseeded_state = recent_state  # so that the next replay is short
+        return True
+
+
+def _replay_until(wanted_bytes: bytes, start: State) -> State | None:
+    """Run a generator from ``start`` until it produces the wanted bytes. None if it does not.
+
+    Return its state from a chunk before those bytes. A later state would not do, since another
+    thread may still ask about a slightly older one.
+    """
+    replay = _generator_in(start)
+    state_before_previous_chunk = start
+    previous_chunk = b""
+    for _ in range(MAX_CHUNKS):
+        state_before_chunk = replay.getstate()
+        chunk = replay.randbytes(CHUNK_BYTES)
+        overlap = previous_chunk[-SAMPLE_BYTES:]  # The bytes may span two chunks.
+        if wanted_bytes in overlap + chunk:
+            return state_before_previous_chunk
+
+        state_before_previous_chunk = state_before_chunk
+        previous_chunk = chunk
+    return None
 
 
 def _generator_in(state: State) -> random.Random:
@@ -128,25 +145,30 @@ def _has_repeating_key(words: Sequence[int]) -> bool:
     those into the state in two passes. This function undoes both passes to recover the key. A
     program's seed gives few distinct words, whereas the operating system's words all differ.
     """
-    # Both passes end by changing the first few words again, so those are skipped.
-    indexes = range(3, WORDS)
-
-    # Undo the second pass, which mixes each word with the one before it.
-    after_first_pass = {}
-    for index in indexes:
-        mixed_in = _scramble(words[index - 1], _SECOND_PASS_FACTOR)
-        after_first_pass[index] = ((words[index] + index) ^ mixed_in) & _WORD
-
-    # Undo the first pass, which adds a word of the key to each word of a constant state.
-    constant_words = _words_before_key()
-    distinct_key_words = set()
-    for index in indexes[1:]:  # Each step needs the word before it, which the first one lacks.
-        mixed_in = _scramble(after_first_pass[index - 1], _FIRST_PASS_FACTOR)
-        without_key = constant_words[index] ^ mixed_in
-        distinct_key_words.add((after_first_pass[index] - without_key) & _WORD)
+    key_words = _undo_first_pass(_undo_second_pass(words))
 
     # A seed gives a handful of distinct words, and the operating system gives about 620.
-    return len(distinct_key_words) < WORDS // 2
+    return len(set(key_words)) < WORDS // 2
+
+
+def _undo_second_pass(words: Sequence[int]) -> dict[int, int]:
+    """Return the words, by index, as they were before seeding mixed each with the one before it."""
+    after_first_pass = {}
+    for index in range(_FIRST_RECOVERABLE_INDEX, WORDS):
+        mixed_in = _scramble(words[index - 1], _SECOND_PASS_FACTOR)
+        after_first_pass[index] = ((words[index] + index) ^ mixed_in) & _WORD
+    return after_first_pass
+
+
+def _undo_first_pass(after_first_pass: Mapping[int, int]) -> list[int]:
+    """Return the words of the key, which seeding has added to those of a constant state."""
+    constant_words = _words_before_key()
+    key_words = []
+    for index in range(_FIRST_RECOVERABLE_INDEX + 1, WORDS):  # each step needs the previous word
+        mixed_in = _scramble(after_first_pass[index - 1], _FIRST_PASS_FACTOR)
+        without_key = constant_words[index] ^ mixed_in
+        key_words.append((after_first_pass[index] - without_key) & _WORD)
+    return key_words
 
 
 @cache

@@ -153,6 +153,15 @@ class Input:
         return f"{self.kind} {name}".rstrip()
 
 
+def _short_hashes_of(texts: set[str]) -> tuple[bytes, ...]:
+    return tuple(digest_of(text)[:STATE_BYTES] for text in sorted(texts))
+
+
+def _is_too_large_to_store(*, serialized: bytes, compressed: bytes) -> bool:
+    stored_size = len(compressed) + SIGNATURE_BYTES
+    return stored_size > MAX_TRACE_BYTES or len(serialized) > MAX_UNCOMPRESSED_BYTES
+
+
 def version_input(kind: Kind, package: str) -> Input:
     """Describe the current version of a library, so that a later hit can tell if it has changed.
 
@@ -166,14 +175,13 @@ def version_input(kind: Kind, package: str) -> Input:
     if kind is Kind.LIBRARY:
         # A reader that has not imported the library knows only the version that pip reports.
         accepted_versions.add(version.installed)
-    version_hashes = [digest_of(text)[:STATE_BYTES] for text in sorted(accepted_versions)]
 
     return Input(
         kind=kind,
         root=Root.NONE,
         name=os.fsencode(package),
         pattern=os.fsencode(version.distributions),  # pip's names, by which readers look it up
-        states=tuple(version_hashes),
+        states=_short_hashes_of(accepted_versions),
         version=str(version),
     )
 
@@ -259,8 +267,7 @@ class Trace:
 
         serialized = codec.dumps(codec.to_plain(self))
         compressed = zlib.compress(serialized)
-        stored_size = len(compressed) + SIGNATURE_BYTES
-        if stored_size > MAX_TRACE_BYTES or len(serialized) > MAX_UNCOMPRESSED_BYTES:
+        if _is_too_large_to_store(serialized=serialized, compressed=compressed):
             raise SerializationError(
                 f"the names of its {len(self.inputs):,} inputs are too long to be stored; list "
                 "their directory in untracked=, and in depends_on= list a file that changes "

@@ -14,6 +14,7 @@ from urllib.parse import unquote, urlsplit
 from urllib.request import (
     HTTPBasicAuthHandler,
     HTTPPasswordMgrWithPriorAuth,
+    OpenerDirector,
     Request,
     build_opener,
     urlopen,
@@ -41,10 +42,9 @@ def fetch_version(url: str) -> str:
     # A signed URL allows only GET, so try that, too. The body is never read.
     for method in ("HEAD", "GET"):
         try:
-            with _open(url, method) as response:
-                validator = _validator_in(response.headers)  # its ETag or Last-Modified
-                if validator is not None:
-                    return " ".join([validator, *_identify_resource(url, response.url)])
+            version = _request_version(url, method)
+            if version is not None:
+                return version
         except HTTPError as error:
             error.close()
             problem = f"HTTP status {error.code}"
@@ -54,6 +54,15 @@ def fetch_version(url: str) -> str:
     raise UnknownVersion(problem)
 
 
+def _request_version(url: str, method: str) -> str | None:
+    """Send one request for a URL's version. None if the answer has no ETag or Last-Modified."""
+    with _open(url, method) as response:
+        validator = _validator_in(response.headers)
+        if validator is None:
+            return None
+        return " ".join([validator, *_identify_resource(url, response.url)])
+
+
 def _open(url: str, method: str) -> Any:
     """Send an HTTP request, with basic authentication if the URL has a user and a password."""
     parts = urlsplit(url)
@@ -61,13 +70,18 @@ def _open(url: str, method: str) -> Any:
     if parts.username is None:
         return urlopen(request, timeout=TIMEOUT_S)
 
-    # Register the login for this server only, so that a redirect cannot send it to another.
     server = f"{parts.scheme}://{urlsplit(request.full_url).netloc}/"
-    user = unquote(parts.username)
-    password = unquote(parts.password or "")
+    opener = _opener_with_login(
+        server, user=unquote(parts.username), password=unquote(parts.password or "")
+    )
+    return opener.open(request, timeout=TIMEOUT_S)
+
+
+def _opener_with_login(server: str, *, user: str, password: str) -> OpenerDirector:
+    """Return an opener that sends a login to one server only, even if that server redirects."""
     logins = HTTPPasswordMgrWithPriorAuth()
     logins.add_password(None, server, user, password, is_authenticated=True)
-    return build_opener(HTTPBasicAuthHandler(logins)).open(request, timeout=TIMEOUT_S)
+    return build_opener(HTTPBasicAuthHandler(logins))
 
 
 def _without_login(url: str) -> str:

@@ -108,7 +108,14 @@ def variable_strings_in(name: str | None, value: Any) -> set[VariableString]:
     if type(value) is int:  # A number may be a part of a file's name.
         return {VariableString(None, text) for text in strings_in(value)}
 
-    # 1. Strings with a name: the variable itself, and the attributes of a plain data object.
+    named_strings = _named_strings_in(name, value)
+    named_texts = {(string.text, string.is_path) for string in named_strings}
+    nested_texts = set(_texts_in(value)) - named_texts
+    return named_strings | {VariableString(None, text, is_path) for text, is_path in nested_texts}
+
+
+def _named_strings_in(name: str | None, value: Any) -> set[VariableString]:
+    """Return the strings that have a name: a variable's own value, or a record's attributes."""
     values_by_name = {name: value}
     if has_instance_dict(type(value)) and _is_record_class(type(value)):
         values_by_name.update(islice(attributes(value).items(), MAX_SEARCHED))
@@ -118,11 +125,7 @@ def variable_strings_in(name: str | None, value: Any) -> set[VariableString]:
         text = text_of(item)
         if text:
             named_strings.add(VariableString(item_name or None, text, _is_standard_path(item)))
-
-    # 2. Strings without a name: all those that are nested more deeply.
-    named_texts = {(string.text, string.is_path) for string in named_strings}
-    nested_texts = set(_texts_in(value)) - named_texts
-    return named_strings | {VariableString(None, text, is_path) for text, is_path in nested_texts}
+    return named_strings
 
 
 def plain_strings_in(value: Any) -> list[str]:
@@ -139,7 +142,8 @@ def _walk_breadth_first(
     while True:
         for item in items:
             yield item
-            if type(item) not in _SCALARS and id(item) not in opened:
+            is_new_container = type(item) not in _SCALARS and id(item) not in opened
+            if is_new_container:
                 opened[id(item)] = item
                 containers.append(item)
 

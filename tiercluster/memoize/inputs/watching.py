@@ -231,9 +231,7 @@ class Watch:
         """Record that a file is opened for reading, with its current size and times."""
         path = os_path.realpath(name)
 
-        # If the function has produced all of the file's contents itself, they are not an input.
-        has_written_whole_file = path in self.written and path not in self.appended
-        if has_written_whole_file:
+        if self._has_written_whole_file(path):  # Its contents are then not an input.
             self.reread.add(path)
             return
 
@@ -253,6 +251,9 @@ class Watch:
                 is_database=is_database,
             )
 
+    def _has_written_whole_file(self, path: str) -> bool:
+        return path in self.written and path not in self.appended
+
     def record_readers(self, name: str, caller: Caller, codes: Iterable[CodeType]) -> None:
         """Record which functions were running when a file was read, since one may keep its data."""
         name = self.absolute(self._normalize(name))
@@ -271,19 +272,21 @@ class Watch:
     def record_write(self, name: str, caller: Caller, *, is_append: bool = False) -> None:
         """Record that a file is opened for writing, which makes it an output unless it was read."""
         path = os_path.realpath(name)
-        earlier_read = self.read.get(path)
-        has_read_old_contents = earlier_read is not None and earlier_read.status is not None
-        if has_read_old_contents:  # The file stays an input.
+        if self._has_read_old_contents(path):  # The file stays an input.
             self.rewritten.add(path)
             return
+        if path in self.written or not self._has_room_for_more(len(self.written)):
+            return
 
-        if path not in self.written and self._has_room_for_more(len(self.written)):
-            # Any earlier read has failed, because the file did not exist yet. So it is not an
-            # input.
-            self.read.pop(path, None)
-            self.written[path] = FileWrite(self._normalize(name), caller)
-            if is_append:
-                self.appended.add(path)
+        self.read.pop(path, None)  # Any earlier read has found no file, so it is not an input.
+        self.written[path] = FileWrite(self._normalize(name), caller)
+        if is_append:
+            self.appended.add(path)
+
+    def _has_read_old_contents(self, path: str) -> bool:
+        """Return whether the run has opened this path for reading, and found a file there."""
+        earlier_read = self.read.get(path)
+        return earlier_read is not None and earlier_read.status is not None
 
     def record_missing(self, name: str, caller: Caller) -> None:
         """Record that the run looked for a file or directory that does not exist."""
@@ -568,14 +571,19 @@ def _watches_of_spawning_greenlet() -> Sequence[Watch]:
     # Reading ``gr_context`` raises AttributeError once there are no more ancestors, and ValueError
     # for a greenlet that is running in another thread. Either ends the search.
     with suppress(AttributeError, ValueError):
-        greenlet = greenlet_module.getcurrent()
-        for _ in range(MAX_SPAWNERS):
-            greenlet = _spawner_of(greenlet)
-            context = greenlet.gr_context or {}
+        for ancestor in _ancestors_of(greenlet_module.getcurrent()):
+            context = ancestor.gr_context or {}
             watches = context.get(_context_watches)
             if watches:
                 return tuple(watches)
     return ()
+
+
+def _ancestors_of(greenlet: Any) -> Iterator[Any]:
+    """Yield the greenlet that spawned this one, the one that spawned that, and so on."""
+    for _ in range(MAX_SPAWNERS):
+        greenlet = _spawner_of(greenlet)
+        yield greenlet
 
 
 def _spawner_of(greenlet: Any) -> Any:

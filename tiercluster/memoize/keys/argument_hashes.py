@@ -195,18 +195,7 @@ class ArgumentHasher:
 
     def no_key_error(self, argument: Argument, reason: object) -> NoKey:
         """Return the error for an argument that cannot be hashed, with advice on how to fix it."""
-        cls = type(argument.value)
-        if isinstance(argument.value, Iterator):
-            remedy = "Pass a list instead of an iterator, or a path instead of an open file"
-        else:
-            # For a list or dict, the unhashable object is some item inside. We do not know that
-            # item's class, so the advice has a placeholder.
-            class_to_list = "CLASS" if module_of(cls) == "builtins" else cls.__name__
-            remedy = (
-                f"Pass hash_by={{{class_to_list}: FUNCTION}}, where FUNCTION returns what "
-                "identifies the object, or give its class a __cache_key__ method"
-            )
-
+        remedy = _advise_on_unhashable(argument.value)
         first_line = str(reason).partition("\n")[0]
         return NoKey(
             self._settings.name,
@@ -226,10 +215,12 @@ class ArgumentHasher:
 
         paths = []
         for name, value in self._settings.parameters.by_name(call.args, call.kwargs).items():
-            if not issubclass(type(value), str | PurePath):
+            may_be_path = issubclass(type(value), str | PurePath)
+            if not may_be_path:
                 continue
-            if str(value) in ("", "."):
-                continue  # excluding the current directory would hide nearly every file
+            is_current_directory = str(value) in ("", ".")
+            if is_current_directory:
+                continue  # excluding it would hide nearly every file
 
             has_hash_by_rule = issubclass(type(value), tuple(tracking.hash_by))
             if name in tracking.ignored or has_hash_by_rule:
@@ -252,16 +243,7 @@ class ArgumentHasher:
         if not arguments:
             return
 
-        # Reading a cached property is harmless, but assigning to it is a change.
-        code = getattr(innermost(self._settings.function), "__code__", None)
-        assigned_attributes = analyze(code).assigned if code else ()
-
-        advice_by_name = {}
-        for name, before, after in arguments:
-            if is_mutated(before, after, assigned_attributes):
-                advice_by_name[name] = advice_for_change(before, after)
-        if advice_by_name:
-            raise self._report_changed(advice_by_name)
+        self._raise_if_modified(arguments)
 
         # The run may have filled caches inside the arguments, such as a `cached_property`. Remember
         # that, so that the next call with the same objects gets the same key.
@@ -272,6 +254,19 @@ class ArgumentHasher:
         call.lazily_loaded_attributes = [
             load for argument in arguments for load in lazy_loads_in(argument.after)
         ]
+
+    def _raise_if_modified(self, arguments: Sequence[_RehashedArgument]) -> None:
+        """Warn and raise `ChangedArgument` if the function has modified any of its arguments."""
+        # Reading a cached property is harmless, but assigning to it is a change.
+        code = getattr(innermost(self._settings.function), "__code__", None)
+        assigned_attributes = analyze(code).assigned if code else ()
+
+        advice_by_name = {}
+        for name, before, after in arguments:
+            if is_mutated(before, after, assigned_attributes):
+                advice_by_name[name] = advice_for_change(before, after)
+        if advice_by_name:
+            raise self._report_changed(advice_by_name)
 
     def _rehash(self, call: Call, hashed: HashedArguments) -> Iterator[_RehashedArgument]:
         """Hash arguments again after a run, and yield each with its old and new hashes."""
@@ -313,6 +308,21 @@ class ArgumentHasher:
 
         quoted_names = [repr(name) for name in advice_by_name]
         return ChangedArgument(f"it modified its argument {listed(quoted_names)}")
+
+
+def _advise_on_unhashable(value: Any) -> str:
+    """Return advice on how to cache a function whose argument has this unhashable value."""
+    if isinstance(value, Iterator):
+        return "Pass a list instead of an iterator, or a path instead of an open file"
+
+    # For a list or dict, the unhashable object is some item inside. We do not know that item's
+    # class, so the advice has a placeholder.
+    cls = type(value)
+    class_to_list = "CLASS" if module_of(cls) == "builtins" else cls.__name__
+    return (
+        f"Pass hash_by={{{class_to_list}: FUNCTION}}, where FUNCTION returns what "
+        "identifies the object, or give its class a __cache_key__ method"
+    )
 
 
 def repeat_stream_reads(call: Call, numbers: Collection[int]) -> None:

@@ -64,12 +64,8 @@ def require_class(cached: Any, args: Sequence[Any]) -> None:
     """
     qualified_name = getattr(cached, "__qualname__", "")  # such as "Model.load"
     owner, _, name = qualified_name.rpartition(".")
-    if not owner:  # a top-level function
-        return
-
-    # Avoid `isinstance` here: it reads `__class__`, which would make a lazy proxy load its object.
-    begins_with_class = bool(args) and issubclass(type(args[0]), type)
-    if begins_with_class and any(base.__qualname__ == owner for base in args[0].__mro__):
+    is_top_level_function = not owner
+    if is_top_level_function or _begins_with_class(args, class_name=owner):
         return
 
     if _is_class_method(cached, owner, name):
@@ -81,21 +77,35 @@ def require_class(cached: Any, args: Sequence[Any]) -> None:
         )
 
 
+def _begins_with_class(args: Sequence[Any], class_name: str) -> bool:
+    """Return whether the first argument is the class with this qualified name, or a subclass."""
+    # Avoid `isinstance` here: it reads `__class__`, which would make a lazy proxy load its object.
+    if not args or not issubclass(type(args[0]), type):
+        return False
+    return any(base.__qualname__ == class_name for base in args[0].__mro__)
+
+
 def _is_class_method(cached: Any, owner: str, name: str) -> bool:
     """Return whether the cached function ``<owner>.<name>`` is wrapped in `classmethod`."""
     if owner.endswith("<locals>"):  # it is defined in a function, not in a class
         return False
 
-    # Look the function up in its class, without triggering descriptors such as `classmethod`.
-    member: Any = sys.modules.get(cached.__module__)
-    for attribute in (*owner.split("."), name):
-        member = inspect.getattr_static(member, attribute, None)
+    member = _find_raw_member(cached.__module__, f"{owner}.{name}")
     if member is not None:
         return isinstance(member, classmethod) and member.__func__ is cached
 
     # The class cannot be found by its name, so go by the name of the first parameter.
-    parameters = signature_of(cached, follow_wrapped=True).parameters
-    return next(iter(parameters), None) == "cls"
+    parameter_names = signature_of(cached, follow_wrapped=True).parameters
+    first_parameter = next(iter(parameter_names), None)
+    return first_parameter == "cls"
+
+
+def _find_raw_member(module_name: str, qualified_name: str) -> Any:
+    """Look up a name such as "Model.load" without running descriptors. None if it is missing."""
+    member: Any = sys.modules.get(module_name)
+    for attribute in qualified_name.split("."):
+        member = inspect.getattr_static(member, attribute, None)
+    return member
 
 
 class Parameters:
@@ -156,9 +166,11 @@ class Parameters:
         Raises:
             TypeError: The arguments do not fit the signature.
         """
-        # Binding is slow, and is not needed if each parameter is passed by position.
-        if not kwargs and self._are_all_positional and len(args) == len(self._parameters):
-            # Hot path: most cache hits come here, so this loop runs in C.
+        is_each_passed_by_position = (
+            not kwargs and self._are_all_positional and len(args) == len(self._parameters)
+        )
+        if is_each_passed_by_position:
+            # Hot path: most cache hits come here, so skip the slow binding, and loop in C.
             arguments = list(
                 map(Argument, self._positions_or_keywords, self._names, args, self._defaults)
             )
@@ -190,7 +202,9 @@ class Parameters:
                 # parameters of the function that it wraps.
                 wrapped = self._wrapped_signature
                 can_name_items = not self._are_args_shifted and fits(wrapped, args, kwargs)
-                arguments += self._expand_star_args(name, value, position, can_name_items)
+                arguments += self._expand_star_args(
+                    name, value, first_position=position, is_matched=can_name_items
+                )
         return arguments
 
     def _has_own_variadics(self) -> bool:
@@ -276,11 +290,7 @@ def _shifts_positional_arguments(wrapper: Any) -> bool:
     For example, a wrapper that calls ``f(session, *args)`` moves each argument one to the right.
     The caller's arguments then cannot be named after the parameters of ``f``.
     """
-    is_callable_object = type(wrapper) not in (FunctionType, MethodType)
-    if is_callable_object:
-        function = type(wrapper).__call__
-    else:
-        function = getattr(wrapper, "__func__", wrapper)  # the function behind a bound method
+    function = _function_behind(wrapper)
 
     if type(function) is not FunctionType:
         return False  # native code cannot be analyzed
@@ -293,11 +303,25 @@ def _shifts_positional_arguments(wrapper: Any) -> bool:
         return False
 
     parameters_before_star = code.co_argcount
-    if is_callable_object:
+    if _is_callable_object(wrapper):
         parameters_before_star -= 1  # the caller does not pass ``self``
 
-    # The wrapper keeps the wrapped function in a closure variable or an attribute, such as ``f``.
-    # Find those names, and then inspect the calls of them in the wrapper's bytecode.
-    variables = {**getattr(wrapper, "__dict__", {}), **closure_of(function)}
-    wrapped_names = [name for name, value in variables.items() if value is wrapper.__wrapped__]
+    wrapped_names = _names_of_wrapped_function(wrapper, function)
     return shifts_arguments(code, star_args_name, parameters_before_star, wrapped_names)
+
+
+def _is_callable_object(wrapper: Any) -> bool:
+    return type(wrapper) not in (FunctionType, MethodType)
+
+
+def _function_behind(wrapper: Any) -> Any:
+    """Return the function that runs when a function, bound method or other object is called."""
+    if _is_callable_object(wrapper):
+        return type(wrapper).__call__
+    return getattr(wrapper, "__func__", wrapper)
+
+
+def _names_of_wrapped_function(wrapper: Any, wrapper_function: FunctionType) -> list[str]:
+    """Return the attributes and closure variables in which a wrapper keeps what it wraps."""
+    variables = {**getattr(wrapper, "__dict__", {}), **closure_of(wrapper_function)}
+    return [name for name, value in variables.items() if value is wrapper.__wrapped__]

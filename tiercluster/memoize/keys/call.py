@@ -182,13 +182,19 @@ class Call:
         combined.arguments = [*self.arguments, *item_arguments]
         combined.hashed_arguments = [hashes for call in calls for hashes in call.hashed_arguments]
 
-        all_code = [code for call in calls for code in call.reachable_code]
-        combined.reachable_code = list(dict.fromkeys(all_code))  # without duplicates
-
+        combined.reachable_code = _distinct_code_of(calls)
         combined.paths = [path for call in calls for path in call.paths]
         combined.missing_paths = [path for call in calls for path in call.missing_paths]
-        # Go backwards, so that the earliest hash of each file wins.
-        combined.files = {
-            path: digest for call in reversed(calls) for path, digest in call.files.items()
-        }
+        combined.files = _earliest_file_hashes(calls)
         return combined
+
+
+def _distinct_code_of(calls: Sequence[Call]) -> list[Reach]:
+    """Return the analyses of the code that these calls use, in order and without duplicates."""
+    all_code = [code for call in calls for code in call.reachable_code]
+    return list(dict.fromkeys(all_code))
+
+
+def _earliest_file_hashes(calls: Sequence[Call]) -> dict[str, bytes]:
+    """Return the hash of each file, taken from the first of these calls that has hashed it."""
+    return {path: digest for call in reversed(calls) for path, digest in call.files.items()}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
+from types import CodeType
 from typing import Any
 
 from tiercluster.memoize.code.origins import directories_of, innermost, module_name
@@ -30,31 +31,24 @@ def collect_call_strings(
     analyses = call.reachable_code
     code_strings = {text for analysis in analyses for text in analysis.files.strings}
     directories = _package_directories(analyses, code_strings)
-
-    # A path such as "~/data/*.csv" does not exist, but the code that reads it will expand it.
-    patterns = {path for path in call.missing_paths if "*" in path or path.startswith("~")}
+    patterns = _unexpanded_paths(call)
     passed_values = (*extra_values, *(argument.value for argument in call.arguments))
 
     has_unknown_objects = any(map(_has_skipped_objects, analyses))
     variable_values = _read_variables(analyses)
     identities = _content_ids(call, variable_values)
-    runs_queries = any(analysis.names.query_runners for analysis in analyses)
 
     return CallStrings(
         # From the code:
         function_code=getattr(innermost(function), "__code__", None),
-        code_objects=[
-            user_function.__code__
-            for analysis in analyses
-            for user_function in analysis.definitions.functions
-        ],
+        code_objects=_code_objects_in(analyses),
         libraries={name for analysis in analyses for name in analysis.names.identifiers},
         packages=call.library_packages,
         has_unknown_objects=has_unknown_objects,
         identifiers={name for analysis in analyses for name in analysis.names.read},
         code_strings=code_strings | patterns,
         package_directories=directories,
-        find_queried_globals=partial(_find_queried_globals, analyses) if runs_queries else None,
+        find_queried_globals=_queried_globals_finder(analyses),
         # From the variables that the code reads:
         variable_values=list(variable_values.values()),
         identities=identities,
@@ -68,6 +62,17 @@ def collect_call_strings(
         argument_strings={text for value in passed_values for text in strings_in(value)},
         argument_paths=call.paths,
     )
+
+
+def _unexpanded_paths(call: Call) -> set[str]:
+    """Return the paths such as "~/data/*.csv", which exist only once the code has expanded them."""
+    return {path for path in call.missing_paths if "*" in path or path.startswith("~")}
+
+
+def _code_objects_in(analyses: Sequence[Reach]) -> list[CodeType]:
+    return [
+        function.__code__ for analysis in analyses for function in analysis.definitions.functions
+    ]
 
 
 def _package_directories(analyses: Sequence[Reach], code_strings: set[str]) -> set[str]:
@@ -101,6 +106,12 @@ def _content_ids(call: Call, variable_values: dict[Hashable, Any]) -> dict[int, 
         for argument, fingerprint in hashed_arguments:
             tokens[id(argument.value)] = fingerprint.digest
     return tokens
+
+
+def _queried_globals_finder(analyses: Sequence[Reach]) -> Callable[[str], Iterator[str]] | None:
+    """Return a function that finds the globals in a query. None if the code runs no queries."""
+    runs_queries = any(analysis.names.query_runners for analysis in analyses)
+    return partial(_find_queried_globals, analyses) if runs_queries else None
 
 
 def _find_queried_globals(analyses: Sequence[Reach], query: str) -> Iterator[str]:

@@ -89,11 +89,14 @@ class CodeHasher:
         settings.reload_parameters()
         self._indexed_variables = None
 
-        parts: list[object] = [code.digest, settings.option_digests]
+        return CodeVersion(code, self._version_for(code))
+
+    def _version_for(self, code: Reach) -> str:
+        """Combine the hashes of the function's code and the decorator's options into a version."""
+        parts: list[object] = [code.digest, self._settings.option_digests]
         if IS_WINDOWS:  # the same code gives other results there, as with `open` and `os.path`
             parts.append("Windows")
-        digest = digest_of(parts)
-        return CodeVersion(code, version_of(digest))
+        return version_of(digest_of(parts))
 
     def _no_key_error(self, error: UnhashableVariable) -> NoKey:
         reason = (
@@ -218,12 +221,13 @@ class CodeHasher:
                 return earlier
 
         analysis = self._hash_argument_code(
-            definition, introspected, code_with_package_hashes, work_spent
+            definition,
+            introspected=introspected,
+            known_packages=code_with_package_hashes,
+            earlier_work=work_spent,
         )
 
-        # Do not store a lambda or a nested function, whose closure could keep much data alive.
-        is_nested_or_lambda = "<" in getattr(definition, "__qualname__", "")  # as in "<locals>"
-        if not is_nested_or_lambda:
+        if not _is_nested_or_lambda(definition):  # whose closure could keep much data alive
             self._earlier_analyses.put(cache_key, analysis)
         return analysis
 
@@ -312,13 +316,15 @@ class CodeHasher:
         if changes.by_others:
             raise _changed_during_run(call, changes.by_others)
 
-        # All changes were harmless, such as lazy loading. Analyze the code again, to see what was
-        # loaded.
+        # All changes were harmless, such as lazy loading. Find out what was loaded.
+        call.reachable_code_after = self._analyze_again(call)
+
+    def _analyze_again(self, call: Call) -> list[Reach]:
+        """Analyze the function as it is now, and any items like ``RATES[country]`` it reads."""
         function_code = self.current_version().reach
-        if function_code.indexed_variables:  # it reads items such as ``RATES[country]``
-            call.reachable_code_after = self.hash_selected_parts(call, function_code).reachable_code
-        else:
-            call.reachable_code_after = [function_code]
+        if function_code.indexed_variables:
+            return self.hash_selected_parts(call, function_code).reachable_code
+        return [function_code]
 
     def find_code_outside_key(
         self, call: Call, definitions: Iterable[tuple[str, ...]]
@@ -340,15 +346,25 @@ class CodeHasher:
             defining_module = module_name(vars(module))
             if _is_definition_in_key(call, defining_module, qualname):
                 continue
+            if not self._is_untracked(defining_module, qualname):
+                yield _describe_code_outside_key(defining_module, qualname)
 
-            name = qualname.rpartition(".")[2]
-            full_name = f"{defining_module}.{qualname}"
-            if not self._settings.tracking.is_untracked(name, full_name):
-                yield HiddenInput(
-                    f"it finds {full_name} through a pickle or by name, so tiercluster cannot "
-                    "check that code for edits",
-                    f"Pass depends_on=[{qualname}]",
-                )
+    def _is_untracked(self, module: str, qualname: str) -> bool:
+        """Return whether ``untracked=`` lists a class or function, by its short or full name."""
+        short_name = qualname.rpartition(".")[2]
+        return self._settings.tracking.is_untracked(short_name, f"{module}.{qualname}")
+
+
+def _is_nested_or_lambda(definition: Any) -> bool:
+    return "<" in getattr(definition, "__qualname__", "")  # as in "<locals>" or "<lambda>"
+
+
+def _describe_code_outside_key(module: str, qualname: str) -> HiddenInput:
+    return HiddenInput(
+        f"it finds {module}.{qualname} through a pickle or by name, so tiercluster cannot "
+        "check that code for edits",
+        f"Pass depends_on=[{qualname}]",
+    )
 
 
 def _is_definition_in_key(call: Call, module: str, qualname: str) -> bool:

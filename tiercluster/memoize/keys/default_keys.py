@@ -206,12 +206,13 @@ class DefaultKeys:
             call: The call. The newly analyzed code is appended to its ``reachable_code``.
             passed_code: The user's classes and functions that the arguments hold.
         """
-        all_code = call.reachable_code  # the cached function's own code comes first
+        all_code = call.reachable_code
+        function_code = all_code[0]
         digests: dict[Symbol, bytes] = {}
 
         # An argument may select an item of a variable, as in ``rates[country]``.
-        if all_code[0].indexed_variables:
-            all_code, item_digests = self.code.hash_selected_parts(call, all_code[0])
+        if function_code.indexed_variables:
+            all_code, item_digests = self.code.hash_selected_parts(call, function_code)
             digests.update(item_digests)
 
         # An argument may be a function, or an instance of one of the user's classes.
@@ -342,21 +343,19 @@ class DefaultKeys:
     def slowest_input(self, call: Call) -> str:
         """Return the input of a call that takes longest to check, such as "the argument model"."""
         seconds_by_input = {CODE: 0.0, FILES: call.files_s}
+        seconds_by_input |= _time_variable_checks(call)
+        seconds_by_input |= self._time_argument_hashing(call)
+        return max(seconds_by_input, key=lambda name: seconds_by_input[name])
 
-        # A variable costs the time of the checks ("guards") that detect whether it has changed.
-        for code in call.reachable_code:
-            for variable, check_positions in code.guard_ranges.items():
-                checks = code.guards.subset(check_positions)
-                seconds_by_input[f"the {variable}"] = _cpu_time_of(checks.all_pass)
-
-        # An argument costs the time of hashing it.
+    def _time_argument_hashing(self, call: Call) -> dict[str, float]:
+        """Measure how many seconds it takes to hash each argument."""
+        seconds_by_argument = {}
         for argument in call.arguments:
             hasher = self.arguments.new_hasher()
             hash_argument = partial(self.arguments.fingerprint, argument, hasher)
             with suppress(NoKey):
-                seconds_by_input[f"the argument {argument.name}"] = _cpu_time_of(hash_argument)
-
-        return max(seconds_by_input, key=lambda name: seconds_by_input[name])
+                seconds_by_argument[f"the argument {argument.name}"] = _cpu_time_of(hash_argument)
+        return seconds_by_argument
 
     # --- the items of a batched function --------------------------------------------------------
 
@@ -609,14 +608,11 @@ class DefaultKeys:
         """
         remaining = list(dict.fromkeys(recorded_modules))  # without duplicates
         while True:
-            # Anyone who can write to the cache can forge ``recorded_modules``. So import only those
-            # that our own code names. Each import may reveal code that names further modules.
-            named_modules = call.modules_to_import
-            allowed = [module for module in remaining if module in named_modules]
-            if not allowed:
+            # Choose one module at a time, since each import may reveal code that names others.
+            next_module = _first_safe_to_import(call, remaining)
+            if next_module is None:
                 return call
 
-            next_module = allowed[0]
             remaining.remove(next_module)
             with suppress(Exception):  # the function will get the same error when it runs
                 load(next_module)
@@ -642,24 +638,13 @@ class DefaultKeys:
         new_call = self.call(call.args, call.kwargs, call.item_classes)
         new_call.modules = call.modules
 
-        # Only the functions that contain the import statements may have new hashes.
-        importing_functions = {
-            name for code in call.reachable_code for name in code.imports.importers
-        }
-        if not error.changed.issubset(importing_functions):
+        is_explained_by_imports = (
+            error.changed.issubset(_functions_with_imports(call))
+            and _has_same_inputs_except_code(call, new_call)
+            and _adds_only_constants(call, new_call, earlier_modules)
+        )
+        if not is_explained_by_imports:
             raise error
-
-        # The arguments and other inputs must be unchanged, except for the code that they hold.
-        for symbol, digest in new_call.inputs.items():
-            if symbol.kind is not SymbolKind.CODE and digest != call.inputs.get(symbol):
-                raise error
-
-        # A key must describe the variables as they were before the run. The new modules' variables
-        # are hashed only now, so they must all be constants, which the run cannot have changed.
-        old_namespace_ids = {id(globals_in(module)) for module in earlier_modules.values()}
-        for new_code in new_call.reachable_code:
-            if not new_code.adds_only_constants(call.reachable_code, old_namespace_ids):
-                raise error
         return new_call
 
     # --- the inputs that are recorded with a result ---------------------------------------------
@@ -691,6 +676,47 @@ class DefaultKeys:
         }
 
 
+def _functions_with_imports(call: Call) -> set[str]:
+    """Return the labels of the functions in a call's code that contain import statements."""
+    return {name for code in call.reachable_code for name in code.imports.importers}
+
+
+def _has_same_inputs_except_code(old_call: Call, new_call: Call) -> bool:
+    """Return whether the arguments and other inputs are unchanged, apart from the code in them."""
+    return all(
+        digest == old_call.inputs.get(symbol)
+        for symbol, digest in new_call.inputs.items()
+        if symbol.kind is not SymbolKind.CODE
+    )
+
+
+def _adds_only_constants(
+    old_call: Call, new_call: Call, earlier_modules: Mapping[str, object]
+) -> bool:
+    """Return whether the variables that newly imported modules add to a key are all constants.
+
+    A key must describe the variables as they were before the run. These are hashed only after it,
+    which is safe only if the run cannot have changed them.
+    """
+    old_namespace_ids = {id(globals_in(module)) for module in earlier_modules.values()}
+    return all(
+        new_code.adds_only_constants(old_call.reachable_code, old_namespace_ids)
+        for new_code in new_call.reachable_code
+    )
+
+
+def _first_safe_to_import(call: Call, modules: Sequence[str]) -> str | None:
+    """Return the first of these modules that the call's own code imports, if any.
+
+    The list comes from the cache, so anyone who can write to the cache can forge it.
+    """
+    named_in_code = call.modules_to_import
+    for module in modules:
+        if module in named_in_code:
+            return module
+    return None
+
+
 def _no_variables() -> dict[str, str]:
     return {}
 
@@ -698,6 +724,16 @@ def _no_variables() -> dict[str, str]:
 def _format_key(call: Call, inputs_digest: bytes) -> str:
     # The variant takes the place of the last of the 32 digits.
     return f"{call.group_prefix}:{call.version}:{inputs_digest.hex():.31}{call.variant}"
+
+
+def _time_variable_checks(call: Call) -> dict[str, float]:
+    """Measure how many seconds it takes to check that each variable of a call is unchanged."""
+    seconds_by_variable = {}
+    for code in call.reachable_code:
+        for variable, check_positions in code.guard_ranges.items():
+            checks = code.guards.subset(check_positions)
+            seconds_by_variable[f"the {variable}"] = _cpu_time_of(checks.all_pass)
+    return seconds_by_variable
 
 
 def _cpu_time_of(action: Callable[[], object]) -> float:

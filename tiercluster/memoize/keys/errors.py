@@ -82,16 +82,24 @@ def unhashable_variables_error(function: str, variables: Mapping[Symbol, HashedV
     for variable in variables.values():
         reason_by_class.update(variable.omissions)
 
-    advice = advise_hash_by(reason_by_class)
-    if _may_be_database(reason_by_class):
+    advice = _advise_on_variables(variables.values(), unhashable_classes=reason_by_class.keys())
+    first_reason = next(iter(reason_by_class.values()))
+    summary = f"the {listed(sorted(variables))} cannot be hashed"
+    return NoKey(function, summary, f" ({first_reason}). {advice}")
+
+
+def _advise_on_variables(
+    variables: Iterable[HashedVariable], unhashable_classes: Collection[type]
+) -> str:
+    """Return advice on how to hash these variables, or else leave them out of the key."""
+    advice = advise_hash_by(unhashable_classes)
+    if _may_be_database(unhashable_classes):
         advice += ". Changes to the data in a database are not noticed, even with hash_by="
-    names = sorted({variable.id.name for variable in variables.values() if variable.id.name})
+
+    names = sorted({variable.id.name for variable in variables if variable.id.name})
     if names:
         advice += f". If the result does not depend on the value, pass untracked={names}"
-
-    reason = next(iter(reason_by_class.values()))
-    summary = f"the {listed(sorted(variables))} cannot be hashed"
-    return NoKey(function, summary, f" ({reason}). {advice}")
+    return advice
 
 
 def advise_hash_by(classes: Collection[type]) -> str:
@@ -109,13 +117,17 @@ def advise_hash_by(classes: Collection[type]) -> str:
         function = "repr" if _has_own_repr(cls) else "lambda value: ADDRESS"
         rules.append(f"{name}: {function}")
 
+    option = "hash_by={" + ", ".join(rules) + "}"
+    return f"Pass {option}, {_explain_hash_by_rules(classes)}"
+
+
+def _explain_hash_by_rules(classes: Collection[type]) -> str:
+    """Return what the user must check or fill in before using the suggested ``hash_by`` rules."""
     if all(_has_own_repr(cls) for cls in classes):
-        condition = "if repr() shows what identifies the value, such as the URL of a database"
-    elif not _may_be_database(classes):
-        condition = "with ADDRESS replaced by whatever the result depends on in that value"
-    else:
-        condition = "with ADDRESS replaced by what identifies the value, such as a database's path"
-    return f"Pass hash_by={{{', '.join(rules)}}}, {condition}"
+        return "if repr() shows what identifies the value, such as the URL of a database"
+    if _may_be_database(classes):
+        return "with ADDRESS replaced by what identifies the value, such as a database's path"
+    return "with ADDRESS replaced by whatever the result depends on in that value"
 
 
 def _may_be_database(classes: Collection[type]) -> bool:
@@ -142,14 +154,22 @@ def _name_in_code(cls: type) -> str | None:
     if module_of(cls) == "builtins":
         return None
 
-    # A class is often defined in a private module, such as `_sqlite3`, and exported by a public one
-    # without the underscore. The classes of `_thread` are exported by `threading`.
-    package = package_of(cls).lstrip("_")
-    for module in (package, "threading"):
-        for name, value in list(globals_in(sys.modules.get(module)).items()):
+    return _public_name_of(cls) or f"{module_of(cls)}.{cls.__qualname__}"
+
+
+def _public_name_of(cls: type) -> str | None:
+    """Return the name under which a library exports a class, if it can be found.
+
+    A class is often defined in a private module, such as `_sqlite3`, and exported by a public one
+    without the underscore. The classes of `_thread` are exported by `threading`.
+    """
+    public_package = package_of(cls).lstrip("_")
+    for module in (public_package, "threading"):
+        module_globals = globals_in(sys.modules.get(module))
+        for name, value in list(module_globals.items()):
             if value is cls and not name.startswith("_"):
                 return f"{module}.{name}"
-    return f"{module_of(cls)}.{cls.__qualname__}"
+    return None
 
 
 def listed(names: Sequence[str]) -> str:

@@ -122,24 +122,24 @@ class ExternalInputs:
         """Return the paths in a call's key, each with whether to hash it even if it is a directory.
 
         A directory is usually not hashed, because we see which of its files the function opens.
-        That does not work if the user has passed ``watch=False``. Nor does it work for a
-        `DataPath`, which is a path inside a library's object, such as a data set.
         """
-        paths = {}
-        # The paths in global variables.
+        include_directory_by_path = {}
+
+        # The paths in global variables. A `DataPath` is a path inside a library's object, such as a
+        # data set. We do not see which of its files are opened.
         for code in call.reachable_code:
             for path in code.files.paths:
-                paths[path] = type(path) is DataPath
+                include_directory_by_path[path] = type(path) is DataPath
 
-        # The paths in arguments.
+        # The paths in arguments. With ``watch=False``, we do not see any opened files.
         for path in call.paths:
-            paths[path] = type(path) is DataPath or not call.is_watched
+            include_directory_by_path[path] = type(path) is DataPath or not call.is_watched
 
         # The paths that the user has listed in ``depends_on``.
         for option in _depends_on_options(call):
             for path in option.paths():
-                paths[path] = True
-        return paths
+                include_directory_by_path[path] = True
+        return include_directory_by_path
 
 
 def find_missing_dependencies(call: Call) -> Iterator[HiddenInput]:
@@ -165,16 +165,9 @@ def check_external_inputs(before: Call, after: Call, watch: Watch) -> None:
     Raises:
         SerializationError: An input has changed that is not a file written by the function.
     """
-    changed = sorted(
-        symbol
-        for symbol, digest in before.inputs.items()
-        if symbol.kind is not SymbolKind.FILE and after.inputs.get(symbol) != digest
-    )
-
-    # Files are compared one by one, since the function may have written some files in a directory.
-    for path in sorted({*before.files, *after.files}):
-        has_changed = before.files.get(path) != after.files.get(path)
-        if has_changed and not _is_output(path, before, after, watch):
+    changed = _changed_inputs_except_files(before, after)
+    for path in _changed_paths(before, after):
+        if not _is_output(path, before, after, watch):
             changed.append(Symbol(SymbolKind.FILE, path))
 
     if changed:
@@ -182,6 +175,23 @@ def check_external_inputs(before: Call, after: Call, watch: Watch) -> None:
             f"the {listed(changed)} changed while the function was running; call the function "
             "again once its inputs have stopped changing"
         )
+
+
+def _changed_inputs_except_files(before: Call, after: Call) -> list[Symbol]:
+    return sorted(
+        symbol
+        for symbol, digest in before.inputs.items()
+        if symbol.kind is not SymbolKind.FILE and after.inputs.get(symbol) != digest
+    )
+
+
+def _changed_paths(before: Call, after: Call) -> list[str]:
+    """Return the paths that were added, removed or modified.
+
+    The files in a directory are compared one by one, since the function may have written some.
+    """
+    paths = sorted({*before.files, *after.files})
+    return [path for path in paths if before.files.get(path) != after.files.get(path)]
 
 
 def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
@@ -201,19 +211,22 @@ def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
     if is_input:
         return False  # something other than the function has changed it
 
-    # The path is new, but we did not see Python write it. Native code may have done so. Assume that
-    # it has if the call names this path or a parent, as in ``output=Path("plots")``, and the named
-    # path did not exist before the run.
-    was_given_as_missing_path = any(
-        f"{path}/".startswith(f"{missing}/") for missing in before.missing_paths
-    )
-    if was_given_as_missing_path:
+    # The path is new, but we did not see Python write it. Native code may have done so.
+    if _is_in_named_destination(path, before):
         return True
 
     # A new directory was probably made for the files that the run has written. A new file in an
     # existing directory may be an input that has just arrived.
     is_directory = after.files[path] == files.DIRECTORY
     return is_directory and bool(watch.written)
+
+
+def _is_in_named_destination(path: str, call: Call) -> bool:
+    """Return whether a path is at or below one that the call names, and that did not exist yet.
+
+    An example is ``plots/a.png``, for a call with ``output=Path("plots")``.
+    """
+    return any(f"{path}/".startswith(f"{missing}/") for missing in call.missing_paths)
 
 
 def _depends_on_options(call: Call) -> list[DependsOn]:

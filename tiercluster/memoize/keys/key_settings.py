@@ -40,7 +40,8 @@ def tracking_of(
 
     dependencies = None
     if depends_on:
-        dependencies = DependsOn(depends_on, Parameters(function, ()).names)
+        parameter_names = Parameters(function, ignored=()).names
+        dependencies = DependsOn(depends_on, parameter_names)
 
     return Tracking(
         untracked=frozenset(untracked),

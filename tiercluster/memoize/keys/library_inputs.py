@@ -80,14 +80,10 @@ class _Checklist:
         self.extension_digests = _hash_tracked_extensions(modules, tracking)
         self.has_docstring_reader = any(map(may_read_docstrings, packages))
 
-        # Look for patches in the packages that the code uses.
+        # Where to look for patches.
         standard_library = packages & sys.stdlib_module_names
         self._packages = third_party | standard_library
-
-        # Also look in pandas and the like. Code that never imports pandas can still get a DataFrame
-        # from another library or from a pickle, and call a patched method of it.
-        may_receive_frames = bool(third_party) or "pickle" in packages
-        self._indirect_packages = _ACCESSOR_LIBRARIES if may_receive_frames else ()
+        self._indirect_packages = _indirectly_used_packages(packages, third_party)
 
         # The guards are quick checks for each call. They fail once a patch is added or replaced.
         self.guards = Guards()
@@ -228,15 +224,19 @@ class LibraryInputs:
         for name, value in values.items():
             if self._settings.tracking.is_untracked(name, f"env:{name}"):
                 continue
+
             symbol = Symbol(SymbolKind.SETTING, name)
-            try:  # a setting may be a function, such as a formatter
-                is_plain = type(value) in PRIMITIVES
+            is_plain = type(value) in PRIMITIVES  # it may also be a function, such as a formatter
+            try:
                 digests[symbol] = digest_of(value if is_plain else fingerprint(value))
             except TypeError as error:
-                advice = f"If the result does not depend on it, pass untracked=[{name!r}]"
-                brief = f"the {symbol} cannot be hashed"
-                raise NoKey(self._settings.name, brief, f" ({error}). {advice}") from error
+                raise self._unhashable_setting_error(symbol, error) from error
         return digests
+
+    def _unhashable_setting_error(self, setting: Symbol, error: TypeError) -> NoKey:
+        brief = f"the {setting} cannot be hashed"
+        advice = f"If the result does not depend on it, pass untracked=[{setting.name!r}]"
+        return NoKey(self._settings.name, brief, f" ({error}). {advice}")
 
     def check_unchanged(self, call: Call) -> None:
         """Verify after a run that its key has the library settings and patches that were used.
@@ -245,6 +245,10 @@ class LibraryInputs:
             SerializationError: A setting has changed during the run, or a patch is not in the key.
         """
         checklist = self._checklist_for(call)
+        self._check_settings_unchanged(call, checklist)
+        self._check_no_patch_overlooked(call, checklist)
+
+    def _check_settings_unchanged(self, call: Call, checklist: _Checklist) -> None:
         changed = self._find_settings_changed_by_run(call, checklist)
         if changed:
             raise SerializationError(
@@ -253,7 +257,8 @@ class LibraryInputs:
                 f"function returns. If no other code depends on it, pass untracked={changed}"
             )
 
-        # The quick checks at each call overlook some patches, so search all classes now.
+    def _check_no_patch_overlooked(self, call: Call, checklist: _Checklist) -> None:
+        """Search all classes for monkey patches that the quick checks at each call have missed."""
         patches = checklist.find_patches()
         overlooked = [patch.label for patch in patches if not _is_in_key(patch, call)]
         if overlooked:
@@ -264,25 +269,45 @@ class LibraryInputs:
             )
 
     def _find_settings_changed_by_run(self, call: Call, checklist: _Checklist) -> list[str]:
-        """Return the names of the library settings that now differ from those in a call's key."""
-        before = {
-            symbol: digest
-            for symbol, digest in call.inputs.items()
-            if symbol.kind is SymbolKind.SETTING
-        }
+        """Return the names of the library settings that now differ from those in a call's key.
 
-        # Read the settings again. Like the key, this has only those that differ from the defaults.
-        settings = global_settings.read_changed(checklist.setting_groups)
-        for code in call.reachable_code:
-            settings |= on_demand_modules.read_changed(code.origin.large_packages)
-
-        # A function may draw a plot, so a change of matplotlib's current figure does not count.
-        before.pop(Symbol(SymbolKind.SETTING, global_settings.CURRENT_FIGURE), None)
-        settings.pop(global_settings.CURRENT_FIGURE, None)
-
-        after = self._hash_settings(settings)
+        A function may draw a plot, so a change of matplotlib's current figure does not count.
+        """
+        before = _settings_in_key(call)
+        after = self._hash_settings(_read_settings_again(call, checklist))
         differences = before.items() ^ after.items()  # those added, removed or changed
         return sorted({symbol.name for symbol, _digest in differences})
+
+
+def _indirectly_used_packages(packages: set[str], third_party: set[str]) -> tuple[str, ...]:
+    """Return the packages whose objects the code may use without importing those packages.
+
+    Code that never imports pandas can still get a DataFrame from another library or from a pickle,
+    and call a patched method of it.
+    """
+    if third_party or "pickle" in packages:
+        return _ACCESSOR_LIBRARIES
+    return ()
+
+
+def _settings_in_key(call: Call) -> dict[Symbol, bytes]:
+    """Return the hashes of the library settings in a call's key, except the current figure."""
+    digests = {
+        symbol: digest
+        for symbol, digest in call.inputs.items()
+        if symbol.kind is SymbolKind.SETTING
+    }
+    digests.pop(Symbol(SymbolKind.SETTING, global_settings.CURRENT_FIGURE), None)
+    return digests
+
+
+def _read_settings_again(call: Call, checklist: _Checklist) -> global_settings.Settings:
+    """Return the settings that now differ from their defaults, except the current figure."""
+    settings = global_settings.read_changed(checklist.setting_groups)
+    for code in call.reachable_code:
+        settings |= on_demand_modules.read_changed(code.origin.large_packages)
+    settings.pop(global_settings.CURRENT_FIGURE, None)
+    return settings
 
 
 def _hash_tracked_extensions(modules: set[str], tracking: Tracking) -> dict[Symbol, bytes]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from tiercluster.common.recent import Recent
@@ -85,20 +85,26 @@ class LibraryVersions:
         if recorded.requirement_hashes is None:
             return changed
 
-        # Now check the indirect requirements, such as numpy for pandas. The result stores only a
-        # short hash of each name and version. If the installed one has no match, it has changed.
-        directly_used = _distributions_of(recorded.used)
-        recorded_hashes = _split_hashes(recorded.requirement_hashes)
-        for name, installed_version in sorted(required_versions(directly_used).items()):
-            if name in directly_used:
-                continue  # it was compared above
-            if _hash_requirement(name, installed_version) in recorded_hashes:
-                continue  # it is unchanged
-
+        for name in _find_changed_requirements(recorded.used, recorded.requirement_hashes):
             requirement = Input(Kind.LIBRARY, Root.NONE, os.fsencode(name))
             if not self._input_checker.is_untracked(requirement):
                 changed.append(requirement)
         return changed
+
+
+def _find_changed_requirements(used: Sequence[Input], requirement_hashes: bytes) -> Iterator[str]:
+    """Yield the indirect requirements, such as numpy for pandas, whose versions have changed.
+
+    Args:
+        used: The libraries that the function uses directly.
+        requirement_hashes: A short hash of each name and version, as stored with the result.
+    """
+    directly_used = _distributions_of(used)
+    recorded_hashes = _split_hashes(requirement_hashes)
+    for name, installed_version in sorted(required_versions(directly_used).items()):
+        is_indirect = name not in directly_used
+        if is_indirect and _hash_requirement(name, installed_version) not in recorded_hashes:
+            yield name
 
 
 def read_versions(modules: Iterable[str]) -> list[Input]:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
@@ -96,15 +96,18 @@ class Loaders:
         self._changes_before: dict[Any, int] = {}  # how often its values had been modified
 
         for memoized in _memoized_functions_of(call):
-            info = memoized.cache_info()
-            self._hits_before[memoized] = info.hits
-            _bring_history_up_to_date(memoized, value_count=info.currsize, misses=info.misses)
+            self._take_snapshot(memoized)
 
-            # Hash the helper's values, to notice if the run modifies them.
-            values = memo_values.values_of(memoized, hash_by={})
-            is_inside_cached_call = bool(RUNNING)
-            values.update(memoized, is_by_cached_call=is_inside_cached_call)
-            self._changes_before[memoized] = values.change_count
+    def _take_snapshot(self, memoized: Any) -> None:
+        """Note a helper's counters and hash its values, to compare them after the run."""
+        info = memoized.cache_info()
+        self._hits_before[memoized] = info.hits
+        _bring_history_up_to_date(memoized, value_count=info.currsize, misses=info.misses)
+
+        values = memo_values.values_of(memoized, hash_by={})
+        is_inside_cached_call = bool(RUNNING)
+        values.update(memoized, is_by_cached_call=is_inside_cached_call)
+        self._changes_before[memoized] = values.change_count
 
     def record(
         self, call: Call, arguments: Sequence[Any], filled_before: Container[Any]
@@ -142,17 +145,28 @@ class Loaders:
         function_analysis = call.reachable_code[0]
         cached_function = innermost(function_analysis.origin.root)
 
-        for variable, all_loaders in _lazy_loads_of(call):
-            loaders = list(all_loaders)  # the functions that may load the variable
-            was_loaded_by_earlier_run = variable in _histories
-            if was_loaded_by_earlier_run:
-                self._add_earlier_inputs(_histories[variable])
-                # The cached function may contain the loading code itself. This run has skipped that
-                # code, so the files that the function has read now did not go into the variable.
-                loaders = [loader for loader in loaders if loader is not cached_function]
+        for variable, loaders in _lazy_loads_of(call):
+            if variable in _histories:
+                self._reuse_lazy_variable(variable, loaders, cached_function, arguments)
+            else:
+                history = _histories.setdefault(variable, _History())
+                self._remember_inputs(history, loaders, arguments)
 
-            history = _histories.setdefault(variable, _History())
-            self._remember_inputs(history, loaders, arguments)
+    def _reuse_lazy_variable(
+        self,
+        variable: Any,
+        loaders: Iterable[FunctionType],
+        cached_function: Any,
+        arguments: Sequence[Any],
+    ) -> None:
+        """Make the result depend on the files behind a variable that an earlier run has loaded."""
+        history = _histories[variable]
+        self._add_earlier_inputs(history)
+
+        # The cached function may contain the loading code itself. This run has skipped that code,
+        # so the files that the function has read now did not go into the variable.
+        other_loaders = [loader for loader in loaders if loader is not cached_function]
+        self._remember_inputs(history, other_loaders, arguments)
 
     def _record_memoized(
         self, call: Call, memoized: Any, arguments: Sequence[Any], *, has_unseen_values: bool
@@ -179,15 +193,14 @@ class Loaders:
         has_loaded_new_value = counters.misses != history.misses_after_last_call
         has_reused_old_value = counters.hits > self._hits_before.get(memoized, 0)
 
-        # 2. Hash the helper's values again, to find out whether the run has modified any.
+        # 2. Find out whether the run has modified any of the helper's values.
         values = memo_values.values_of(memoized, hash_by={})
-        change_count_before = self._changes_before.get(memoized, values.change_count)
-        values.update(
+        were_values_modified = self._rehash_and_detect_change(
             memoized,
-            is_by_cached_call=not has_unseen_values,  # an unseen value may be older than this run
+            values,
+            has_unseen_values=has_unseen_values,
             may_change_new_values=has_loaded_new_value and _changes_values_of(call, memoized),
         )
-        were_values_modified = values.change_count > change_count_before
 
         # 3. Add the helper's earlier files, and its values, to the inputs of this run.
         if has_reused_old_value:
@@ -202,6 +215,23 @@ class Loaders:
         self._remember_inputs(history, [innermost(memoized)], arguments)
         history.misses_after_last_call = counters.misses
         return hidden_inputs
+
+    def _rehash_and_detect_change(
+        self,
+        memoized: Any,
+        values: memo_values.MemoValues,
+        *,
+        has_unseen_values: bool,
+        may_change_new_values: bool,
+    ) -> bool:
+        """Hash a helper's values again, and return whether this run has modified any of them."""
+        change_count_before = self._changes_before.get(memoized, values.change_count)
+        values.update(
+            memoized,
+            is_by_cached_call=not has_unseen_values,  # an unseen value may be older than this run
+            may_change_new_values=may_change_new_values,
+        )
+        return values.change_count > change_count_before
 
     def _depend_on_values(
         self,
@@ -230,25 +260,34 @@ class Loaders:
         ``loaders`` are the functions that may have loaded the value. What they have used is added
         to the value's ``history``. ``arguments`` are those of the cached call.
         """
-        watch = self._watch
         codes = [loader.__code__ for loader in loaders if type(loader) is FunctionType]
+        opened_files = self._files_opened_by(codes)
 
-        # Collect the files that the loaders have opened. Also keep the paths that they have turned
-        # into strings, since native code may have opened those files without our seeing it.
-        opened_files: dict[str, Caller] = {}
-        for code in codes:
-            opened_files |= watch.reads_by_code.get(code, {})
-            if len(history.stringified_paths) <= MAX_WATCHED:
-                history.stringified_paths |= watch.stringified_paths_by_code.get(code, set())
-
-        # A loader may have called another cached function. A result that uses the loaded value must
-        # then expire, or be invalidated by a tag, together with that function's result.
-        has_called_cached_function = not watch.cached_callers.isdisjoint(codes)
-        if has_called_cached_function and self._inheritance is not None:
-            self._inheritance.pass_on_to_loader(history.inherited_by_function)
-
+        self._remember_stringified_paths(history, codes)
+        self._remember_tags_and_expiry(history, codes)
         if opened_files:
             self._remember_files(history, opened_files, arguments)
+
+    def _files_opened_by(self, codes: Sequence[CodeType]) -> dict[str, Caller]:
+        opened_files: dict[str, Caller] = {}
+        for code in codes:
+            opened_files |= self._watch.reads_by_code.get(code, {})
+        return opened_files
+
+    def _remember_stringified_paths(self, history: _History, codes: Sequence[CodeType]) -> None:
+        """Keep the paths that loaders have turned into strings, which native code may have read."""
+        for code in codes:
+            if len(history.stringified_paths) <= MAX_WATCHED:
+                history.stringified_paths |= self._watch.stringified_paths_by_code.get(code, set())
+
+    def _remember_tags_and_expiry(self, history: _History, codes: Sequence[CodeType]) -> None:
+        """Keep the tags and the expiry of any cached results that loaders have used.
+
+        A result that uses the loaded value must expire, or be invalidated, together with those.
+        """
+        has_called_cached_function = not self._watch.cached_callers.isdisjoint(codes)
+        if has_called_cached_function and self._inheritance is not None:
+            self._inheritance.pass_on_to_loader(history.inherited_by_function)
 
     def _remember_files(
         self, history: _History, opened_files: Mapping[str, Caller], arguments: Sequence[Any]
@@ -290,12 +329,18 @@ class Loaders:
         for entry_key, valid_hashes in valid_hashes_by_entry.items():
             self._watch.memo_values[name, entry_key] = valid_hashes
 
-        if has_too_many:
-            problem = f"more than {memo_values.MAX_ENTRIES} values, too many to check for changes"
+        problem = _why_uncheckable(values, has_too_many=has_too_many)
+        if problem is not None:
             yield _describe_uncheckable(short_name, problem)
-        elif memo_values.UNHASHABLE in values.current_states().values():
-            problem = "values from outside any cached call, which cannot be checked"
-            yield _describe_uncheckable(short_name, problem)
+
+
+def _why_uncheckable(values: memo_values.MemoValues, *, has_too_many: bool) -> str | None:
+    """Describe what keeps a helper's values from being checked for changes, if anything does."""
+    if has_too_many:
+        return f"more than {memo_values.MAX_ENTRIES} values, too many to check for changes"
+    if memo_values.UNHASHABLE in values.current_states().values():
+        return "values from outside any cached call, which cannot be checked"
+    return None
 
 
 def _bring_history_up_to_date(memoized: Any, *, value_count: int, misses: int) -> None:

@@ -102,7 +102,11 @@ def _memos_of(call: Call) -> Iterator[tuple[Any, bytes | None]]:
         if has_lazy_variables:
             yield from code.memo_digests.items()
 
-    # The attributes of arguments are filled by the methods of the arguments' classes.
+    yield from _memos_in_arguments(call)
+
+
+def _memos_in_arguments(call: Call) -> Iterator[tuple[Any, bytes]]:
+    """Yield each lazily loaded attribute of an argument, and a hash of the methods that fill it."""
     argument_classes = [code for code in call.reachable_code if code.origin.is_argument]
     for attribute in call.lazily_loaded_attributes:
         method_digests: set[bytes] = set()
@@ -118,24 +122,31 @@ def _possible_inputs(
     """Yield what a value in an in-memory cache may depend on, as pairs of an id and a hash.
 
     That is the code which has loaded the value, and the call's files, environment variables and
-    URLs. ``code_digest`` is the hash of that code, or None if the code is unknown. Hashes with the
-    same id are compared between calls.
+    URLs. ``code_digest`` is the hash of that code, or None if the code is unknown.
     """
-    if code_digest is None:
-        # Fall back to all of the cached function's code, with the function's name as the id.
-        function_code = call.reachable_code[0]
-        yield settings.prefix, function_code.digest
-    else:
-        # Two cached functions may share a memo. If their options differ, so do their hashes of its
-        # code, which would look like an edit. So compare only hashes made with the same options.
-        options = (settings.tracking.untracked, *settings.tracking.hash_by)
-        yield options, code_digest
-
+    yield _loading_code_as_input(settings, call, code_digest)
     for path, digest in call.files.items():
         yield InputId(Kind.FILE, path), digest
     for symbol, digest in call.inputs.items():
         if symbol.kind in _SHARED_INPUT_KINDS:  # an environment variable or a URL
             yield symbol, digest
+
+
+def _loading_code_as_input(
+    settings: KeySettings, call: Call, code_digest: bytes | None
+) -> tuple[Hashable, bytes]:
+    """Return an id and a hash for the code that fills an in-memory cache.
+
+    Only hashes with the same id are compared between calls.
+    """
+    if code_digest is None:  # the code is unknown, so take all of the cached function's code
+        function_code = call.reachable_code[0]
+        return settings.prefix, function_code.digest
+
+    # Two cached functions may share a memo. If their options differ, so do their hashes of its
+    # code, which would look like an edit. So the options serve as the id.
+    options = (settings.tracking.untracked, *settings.tracking.hash_by)
+    return options, code_digest
 
 
 def _record_and_compare(

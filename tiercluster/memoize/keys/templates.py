@@ -65,18 +65,17 @@ class TemplateBinder:
         """
         while isinstance(function, FunctionType) and hasattr(function, "__wrapped__"):
             signature = signature_of(function, follow_wrapped=False)
-            parameters = signature.parameters.values()
-            for parameter in parameters:
-                if parameter.default is not parameter.empty:
-                    # The defaults of outer wrappers take precedence.
-                    self._wrapper_defaults.setdefault(parameter.name, parameter.default)
-
-            takes_star_args = any(parameter.kind in VARIADIC for parameter in parameters)
-            has_all_names = names <= signature.parameters.keys()
-            if has_all_names and not takes_star_args:
+            self._collect_defaults(signature)
+            if _has_explicit_parameters(signature, names):
                 self._signature = signature
                 return
             function = function.__wrapped__
+
+    def _collect_defaults(self, signature: inspect.Signature) -> None:
+        """Remember a wrapper's default values, unless an outer wrapper has its own for them."""
+        for parameter in signature.parameters.values():
+            if parameter.default is not parameter.empty:
+                self._wrapper_defaults.setdefault(parameter.name, parameter.default)
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
         """Return the call's arguments by name, with defaults; TypeError if they do not fit."""
@@ -85,6 +84,12 @@ class TemplateBinder:
             bound.arguments.setdefault(name, default)
         bound.apply_defaults()
         return bound
+
+
+def _has_explicit_parameters(signature: inspect.Signature, names: set[str]) -> bool:
+    """Return whether a signature has all of these names, and neither *args nor **kwargs."""
+    is_variadic = any(parameter.kind in VARIADIC for parameter in signature.parameters.values())
+    return names <= signature.parameters.keys() and not is_variadic
 
 
 def _parameters_named_in(template: str) -> list[str]:
@@ -143,22 +148,26 @@ class KeyTemplate(Formatter):
         """
         self._template = template
         self._literals = _split_at_fields(template)  # "user:{id}:v2" gives "user:" and ":v2"
+        self._check_fields_are_separated()
+
+        self.head = self._literals[0]
+        self.is_recognizable = self._has_recognizable_keys()
+
+        self._separators = _separators_in(self._literals)
+        self._unsafe_character = _pattern_of_characters_to_escape(self._separators)
+
+    def _check_fields_are_separated(self) -> None:
         between_fields = self._literals[1:-1]
         if not all(_PUNCTUATION.search(text) for text in between_fields):
             raise ValueError(
-                f"the template {template!r} needs a colon or other punctuation between its fields"
+                f"the template {self._template!r} needs a colon or other punctuation between its "
+                "fields"
             )
 
-        # `clear` can recognize the keys if they are constant, or begin with a text like "user:".
-        self.head = self._literals[0]
+    def _has_recognizable_keys(self) -> bool:
+        """Return whether the keys are constant, or begin with a text like "user:"."""
         has_fields = len(self._literals) > 1
-        self.is_recognizable = not has_fields or bool(_PUNCTUATION.search(self.head))
-
-        # The template's own punctuation must be escaped where it occurs in an argument. So must
-        # lone surrogates, which would be encoded to the bytes of other characters.
-        punctuation = {":", *_PUNCTUATION.findall("".join(self._literals))}
-        self._separators = "".join(sorted(punctuation))
-        self._unsafe_character = re.compile(f"[%{re.escape(self._separators)}\ud800-\udfff]")
+        return not has_fields or bool(_PUNCTUATION.search(self.head))
 
     def pattern(self, suffix: str) -> KeyPattern | None:
         """Return a pattern that matches this template's keys; None if it would match others too."""
@@ -205,6 +214,20 @@ class KeyTemplate(Formatter):
     def _escape(self, text: str) -> str:
         """Percent-encode the characters that could be mistaken for the template's own text."""
         return self._unsafe_character.sub(lambda match: _percent_encode(match[0]), text)
+
+
+def _separators_in(literals: Iterable[str]) -> str:
+    """Return the distinct punctuation characters in a template's texts, always with the colon."""
+    punctuation = {":", *_PUNCTUATION.findall("".join(literals))}
+    return "".join(sorted(punctuation))
+
+
+def _pattern_of_characters_to_escape(separators: str) -> re.Pattern[str]:
+    """Return a pattern for the percent sign, a template's separators, and lone surrogates.
+
+    A lone surrogate would otherwise be encoded to the bytes of another character.
+    """
+    return re.compile(f"[%{re.escape(separators)}\ud800-\udfff]")
 
 
 def _split_at_fields(template: str) -> list[str]:

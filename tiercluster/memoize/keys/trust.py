@@ -155,7 +155,7 @@ class Trust:
         if self._ttl_s is None:
             return set()
 
-        # Select the results that may be too old: those stored with a longer or an unknown TTL.
+        # Select the results that were stored with a longer or an unknown TTL.
         has_custom_key = not self._keys.scheme.has_variants
         original_ttls = {}
         for encoded_key, signed in traces.items():
@@ -164,7 +164,8 @@ class Trust:
             trace = unpack_trace(signed[:-SIGNATURE_BYTES]) if signed else Trace()
             if trace is None:
                 continue  # It is malformed, and `accepts` refuses it.
-            if trace.ttl_s is None or trace.ttl_s > self._ttl_s:
+            may_be_too_old = trace.ttl_s is None or trace.ttl_s > self._ttl_s
+            if may_be_too_old:
                 original_ttls[encoded_key] = trace.ttl_s
         if not original_ttls:
             return set()
@@ -238,7 +239,8 @@ class Trust:
 
         find_changes = partial(self._find_changes, call, signed_trace, trace)
         changes: _Changes
-        if any(recorded.kind in ON_DISK for recorded in trace.inputs):
+        reads_files = any(recorded.kind in ON_DISK for recorded in trace.inputs)
+        if reads_files:
             # Hand the file reads to the caller, so that they do not block an event loop.
             changes = yield FileWork(find_changes)
         else:
@@ -290,15 +292,18 @@ class Trust:
         if not self._generators_by_call or not isinstance(scheme, DefaultKeys):
             return None
 
-        # `_note_generators` has noted which generators the stored result depends on.
-        names = self._generators_by_call.get(without_variant(encode_key(call.key))) or ()
-        states = {
-            Symbol(SymbolKind.GENERATOR, name): generators.current_digest(name) for name in names
-        }
+        states = self._current_generator_states(call)
         key_covers_all_states = states.keys() <= call.inputs.keys()  # also if there are none
         if key_covers_all_states:
             return None
         return scheme.with_inputs(call, states)
+
+    def _current_generator_states(self, call: Call) -> dict[Symbol, bytes]:
+        """Hash the present states of the generators that `_note_generators` noted for a call."""
+        names = self._generators_by_call.get(without_variant(encode_key(call.key))) or ()
+        return {
+            Symbol(SymbolKind.GENERATOR, name): generators.current_digest(name) for name in names
+        }
 
     def find_objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
         """Return why a cached result cannot be used: the inputs that are changed or uncheckable.
@@ -355,12 +360,9 @@ class Trust:
         Only what our own call refers to is safe. The writer could otherwise list any file, and
         learn about it from whether we have a hit.
         """
-        sensitive = [recorded for recorded in inputs if not _is_harmless(recorded)]
+        sensitive = _sensitive_inputs_among(inputs)
         if not sensitive:
             return None
-
-        # Move directory listings to the front, because allowing one also allows the files in it.
-        sensitive.sort(key=lambda recorded: recorded.kind is not Kind.LISTING)
 
         scheme = self._keys.scheme
         if not isinstance(scheme, DefaultKeys):
@@ -484,6 +486,16 @@ def _parse_if_without_inputs(packed: bytes) -> Trace | None:
         return None
     trace = unpack_trace(packed)
     return trace if trace and not trace.inputs else None
+
+
+def _sensitive_inputs_among(inputs: Sequence[Input]) -> list[Input]:
+    """Return the inputs whose checks could reveal something to the writer of a result.
+
+    Directory listings come first, because allowing one also allows the files in it.
+    """
+    sensitive = [recorded for recorded in inputs if not _is_harmless(recorded)]
+    sensitive.sort(key=lambda recorded: recorded.kind is not Kind.LISTING)
+    return sensitive
 
 
 def _is_harmless(recorded: Input) -> bool:
