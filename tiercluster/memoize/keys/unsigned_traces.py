@@ -70,9 +70,7 @@ class InputAllowlist:
         self._allowed_variables = self._find_allowed_variables()
 
         # The value of an allowed variable, such as DATA_DIR, may name further files.
-        setting_values = [
-            os.getenv(name) for name in self._allowed_variables if environment.may_be_setting(name)
-        ]
+        setting_values = self._read_allowed_settings()
         if setting_values:
             self._mentioned = collect_call_strings(function, call, extra_values=setting_values)
 
@@ -91,9 +89,7 @@ class InputAllowlist:
         Call this once for each input, because each file may be checked only a few times. Begin with
         the directory listings, because allowing one also allows the files in it.
         """
-        name_length = len(recorded.name) + len(recorded.pattern)
-        is_oversized = len(recorded.states) > MAX_STATES or name_length > MAX_NAME_CHARS
-        if is_oversized:
+        if _is_oversized(recorded):
             return False
 
         match recorded.kind:
@@ -105,9 +101,7 @@ class InputAllowlist:
                 | Kind.PRESENCE
                 | Kind.LINK
             ):
-                if recorded.pattern:
-                    return False  # a single file has no glob pattern
-                return self._allows_file(recorded) and self._take_from_quota(recorded)
+                return self._allows_single_file(recorded)
             case Kind.TREE:
                 return self._allows_tree(recorded)
             case Kind.LISTING:
@@ -119,20 +113,26 @@ class InputAllowlist:
                 return self._counts_by_kind[recorded.kind] == 1
             case Kind.UNTRACKED | Kind.DOUBLE | Kind.UNCHECKED | Kind.GENERATOR:
                 return True  # checking these reads no file or variable
-            case Kind.MEMO:  # a value in a `functools.cache` helper, which our code must mention
-                helper = os.fsdecode(recorded.name).rpartition(".")[2]
-                return helper in self._mentioned.identifiers or helper in self._mentioned.libraries
+            case Kind.MEMO:
+                return self._mentions_memoized_helper(os.fsdecode(recorded.name))
             case Kind.SECRET:
                 return True  # the writer cannot compute the hash of a secret that can be guessed
             case Kind.SECRET_IN_FILE:
                 return self._allows_file(recorded)
             case Kind.ABSENT_MODULE:
-                name = os.fsdecode(recorded.name)
-                return name in self._mentioned.libraries or name in self._mentioned.code_strings
+                return self._mentions_module(os.fsdecode(recorded.name))
             case Kind.PICKLED | Kind.LIBRARY | Kind.GLOBAL:
                 return False  # a hit would reveal the reader's libraries or globals
             case _:
                 assert_never(recorded.kind)
+
+    def _mentions_memoized_helper(self, qualified_name: str) -> bool:
+        """Return whether our code mentions a helper function that uses `functools.cache`."""
+        name = qualified_name.rpartition(".")[2]
+        return name in self._mentioned.identifiers or name in self._mentioned.libraries
+
+    def _mentions_module(self, name: str) -> bool:
+        return name in self._mentioned.libraries or name in self._mentioned.code_strings
 
     @cached_property
     def _counts_by_kind(self) -> Counter[Kind]:
@@ -160,23 +160,31 @@ class InputAllowlist:
         if not listed:
             return set()
 
-        # Compare in upper case, because a field ``data_dir`` may be filled from DATA_DIR.
-        mentioned = set(self._mentioned.possible_variables())
-        mentioned.update(text.upper() for text in self._mentioned.possible_names())
-        mentioned.update(name.upper() for name in self._input_checker.read_settings())
+        mentioned = self._mentioned_variable_names()
+        readable = (name for name in listed if self._may_read_variable(name, mentioned))
+        # A secret is never allowed, since the writer could test guesses against it.
+        return {name for name in readable if not is_secret(name, os.getenv(name))}
 
-        allowed = set()
-        for name in listed:
-            may_be_read = (
-                name.upper() in mentioned
-                or environment.READ_BY_PYTHON.fullmatch(name)
-                or self._is_api_client_setting(name)
-                or self._is_unset_library_setting(name)
-            )
-            # A secret is never allowed, since the writer could test guesses against it.
-            if may_be_read and not is_secret(name, os.getenv(name)):
-                allowed.add(name)
-        return allowed
+    def _mentioned_variable_names(self) -> set[str]:
+        """Return the names in our own call that may stand for environment variables.
+
+        Names are put in upper case, because a field ``data_dir`` may be filled from DATA_DIR.
+        """
+        names = set(self._mentioned.possible_variables())
+        names.update(text.upper() for text in self._mentioned.possible_names())
+        names.update(name.upper() for name in self._input_checker.read_settings())
+        return names
+
+    def _may_read_variable(self, name: str, mentioned_names: set[str]) -> bool:
+        """Return whether our code, Python or a library might read an environment variable."""
+        if name.upper() in mentioned_names or environment.READ_BY_PYTHON.fullmatch(name):
+            return True
+        return self._is_api_client_setting(name) or self._is_unset_library_setting(name)
+
+    def _read_allowed_settings(self) -> list[str | None]:
+        """Return the values of the allowed environment variables that may be settings."""
+        names = filter(environment.may_be_setting, self._allowed_variables)
+        return [os.getenv(name) for name in names]
 
     def _is_unset_library_setting(self, name: str) -> bool:
         """Return whether a variable is unset, and named after a library that the call may use.
@@ -207,6 +215,12 @@ class InputAllowlist:
         return any(word.lower().endswith(library) for word in self._mentioned.identifiers)
 
     # --- files and directories ------------------------------------------------------------------
+
+    def _allows_single_file(self, recorded: Input) -> bool:
+        """Return whether one file may be checked, and count that check."""
+        if recorded.pattern:
+            return False  # a single file has no glob pattern
+        return self._allows_file(recorded) and self._take_from_quota(recorded)
 
     def _allows_file(self, recorded: Input) -> bool:
         """Return whether our own call refers to a file, directly or through a pattern."""
@@ -252,24 +266,25 @@ class InputAllowlist:
         if not self._is_named_by_call(recorded, path):
             return False
 
-        # Our call must mention the glob pattern too: either exactly as it is stored, or in the form
-        # that code would use for this directory.
         pattern = os.fsdecode(recorded.pattern)
         pattern_in_code = self._pattern_as_in_code(pattern, path)
-        is_mentioned = pattern in self._glob_patterns or pattern_in_code in self._glob_patterns
-        if not is_mentioned:
-            return False
+        if self._glob_patterns.isdisjoint([pattern, pattern_in_code]):
+            return False  # our call mentions neither spelling of the pattern
 
         is_recursive = "**" in pattern
         if is_recursive and not files.is_searchable(path):
             return False
 
-        # A pattern such as "*.csv" in our own strings shows that our call may read its matches.
-        is_spelled_out = any(text.endswith(pattern_in_code) for text in self._call_strings)
-        matches_every_file = pattern_in_code == "*"
-        if is_spelled_out and not matches_every_file:
+        if self._may_read_matches(pattern_in_code):
             self._allow_matching_files(path, pattern)
         return True
+
+    def _may_read_matches(self, pattern: str) -> bool:
+        """Return whether our call spells out a pattern like "*.csv", and so may read its files."""
+        matches_every_file = pattern == "*"
+        if matches_every_file:
+            return False
+        return any(text.endswith(pattern) for text in self._call_strings)
 
     def _allow_matching_files(self, directory: str, pattern: str) -> None:
         """Allow the files that match a pattern, but no hidden ones unless it asks for them."""
@@ -344,6 +359,12 @@ class InputAllowlist:
                 if path is not None:
                     companions.update(files.companion_files(path))
         return companions
+
+
+def _is_oversized(recorded: Input) -> bool:
+    """Return whether an input has too many states, or too long a name, to be checked."""
+    name_length = len(recorded.name) + len(recorded.pattern)
+    return len(recorded.states) > MAX_STATES or name_length > MAX_NAME_CHARS
 
 
 def _with_file_names_inside(texts: set[str]) -> set[str]:

@@ -134,21 +134,25 @@ def _has_session_in_jar(dump: Dump) -> bool:
 
 def _find_named_credential(dump: Dump) -> str | None:
     """Return the dict key or attribute name under which a pickle holds a credential, if any."""
-    # Hot path: a pickle may have millions of strings, and their last letters rule out most of them.
-    candidates = {
-        text for text in dump.texts if text[-3:] in _NAME_ENDINGS and len(text) <= MAX_NAME_CHARS
-    }
-
-    suspicious_names = {}  # such as {b"X-Api-Key": "x_api_key"}
-    for text in candidates:
-        name = _as_text(text).lower().replace("-", "_")  # the text may be str or bytes
-        if _is_credential_name(name):
-            suspicious_names[text] = name
+    suspicious_names = _find_suspicious_names(dump.texts)
     if not suspicious_names:
         return None
 
     key = _find_credential_in_containers(dump.objects, suspicious_names)
     return key or _find_credential_attribute(dump.objects, suspicious_names)
+
+
+def _find_suspicious_names(texts: Sequence[str | bytes]) -> dict[str | bytes, str]:
+    """Return the texts that may name a credential, each with its spelling in snake case.
+
+    An example is ``{b"X-Api-Key": "x_api_key"}``.
+    """
+    # Hot path: a pickle may have millions of strings, and their last letters rule out most of them.
+    candidates = {
+        text for text in texts if text[-3:] in _NAME_ENDINGS and len(text) <= MAX_NAME_CHARS
+    }
+    spellings = {text: _as_text(text).lower().replace("-", "_") for text in candidates}
+    return {text: name for text, name in spellings.items() if _is_credential_name(name)}
 
 
 def _is_credential_name(name: str) -> bool:
@@ -166,23 +170,30 @@ def _find_credential_in_containers(
         objects: All objects in a pickle.
         suspicious_names: The keys to look for, each with its spelling in snake case.
     """
-    name_endings = (*_KEY_NAMES, "cookie")
-    keys = {key for key, name in suspicious_names.items() if name.endswith(name_endings)}
+    keys = {key for key, name in suspicious_names.items() if name.endswith((*_KEY_NAMES, "cookie"))}
+    ambiguous_keys = {key for key in keys if _is_ambiguous_name(suspicious_names[key])}
+
     values_by_ambiguous_key = defaultdict[str, set[str]](set)
-
     for key, value in _find_entries(objects, keys):
-        name = suspicious_names[key]
-        # A key such as "api_token" clearly names a secret. But "token" may also hold data, like the
-        # words of a text. So collect all values of such a key, and judge them together below.
-        is_ambiguous = name.endswith("token") and not name.endswith(_PASSWORD_NAMES)
-        if is_ambiguous:
+        if key in ambiguous_keys:
             values_by_ambiguous_key[_as_text(key)].add(_as_text(value))
-        elif _looks_like_credential(name, _as_text(value)):
+        elif _looks_like_credential(suspicious_names[key], _as_text(value)):
             return _as_text(key)
+    return _find_key_with_access_tokens(values_by_ambiguous_key)
 
-    for ambiguous_key, values in values_by_ambiguous_key.items():
+
+def _is_ambiguous_name(name: str) -> bool:
+    """Return whether a name may stand for data too, so that its values must be judged together.
+
+    A name such as "api_token" clearly means a secret. But "token" may hold the words of a text.
+    """
+    return name.endswith("token") and not name.endswith(_PASSWORD_NAMES)
+
+
+def _find_key_with_access_tokens(values_by_key: Mapping[str, Collection[str]]) -> str | None:
+    for key, values in values_by_key.items():
         if _are_access_tokens(values):
-            return ambiguous_key
+            return key
     return None
 
 
@@ -261,10 +272,7 @@ def _credentials_in_attributes(
             continue  # Plain values have no attributes, and a class is pickled only by its name.
 
         for name, value in attributes(item).items():
-            if name not in suspicious_names:
-                continue
-            snake_case_name = suspicious_names[name]
-            if _is_credential_attribute(snake_case_name, value):
+            if name in suspicious_names and _is_credential_attribute(suspicious_names[name], value):
                 credential_ids_by_name[name].add(id(value))
     return credential_ids_by_name
 

@@ -123,10 +123,7 @@ def dump(value: Any, *, check_for_losses: bool) -> Dump:
     file.watch(pickler)  # stops the pickler before memory runs out
 
     pickler.dump(value)
-
-    # Append a second pickle to the same stream. It lists the attributes that classes with their own
-    # pickling methods must restore, so that `load` can check them.
-    pickler.dump(pickler.expected_attributes.copy())
+    pickler.append_expected_attributes()
 
     pickled_objects = pickler.pickled_objects()
     pickler.check_result(value, pickled_objects)
@@ -154,10 +151,25 @@ def _texts_among(objects: Sequence[Any], may_have_paths: bool) -> list[str | byt
 
 def _verify_by_loading(pickler: _Pickler, file: PickleFile, arrays: Sequence[Buffer]) -> None:
     """Load a test copy, and raise `WouldBeLost` if it lacks attributes that the pickle left out."""
-    # The objects to check may lie deep inside the value. To get hold of their copies, append a list
-    # of them as a third pickle. It refers to the objects in the first, so it loads as their copies.
     possible_losses = pickler.possible_losses
-    pickler.dump([loss.item for loss in possible_losses])
+    originals = [loss.item for loss in possible_losses]
+    copies = _load_copies(originals, pickler, file, arrays)
+
+    for loss, copy in zip(possible_losses, copies, strict=True):
+        for name in loss.attribute_names:
+            if _hash_attribute(loss.item, name) != _hash_attribute(copy, name):
+                raise WouldBeLost(_LEFT_OUT.format(type(loss.item).__qualname__, name))
+
+
+def _load_copies(
+    originals: list[Any], pickler: _Pickler, file: PickleFile, arrays: Sequence[Buffer]
+) -> list[Any]:
+    """Load the pickled value, and return the copies of some objects that lie anywhere inside it.
+
+    To get hold of the copies, a list of the originals is appended as a third pickle. That list
+    refers to the objects in the first pickle, so it loads as their copies.
+    """
+    pickler.dump(originals)
     stream = file.getvalue()
 
     # Loading needs room for a copy of the stream and for the objects in it, and for each array.
@@ -165,14 +177,10 @@ def _verify_by_loading(pickler: _Pickler, file: PickleFile, arrays: Sequence[Buf
 
     buffers = (bytearray(array) for array in arrays)  # copies, so that the originals stay intact
     unpickler = pickle.Unpickler(io.BytesIO(stream), buffers=buffers)  # noqa: S301
-    unpickler.load()  # skip the result
-    unpickler.load()  # skip the attributes that `load` verifies
-    copies = unpickler.load()  # the list that was appended above
-
-    for loss, copy in zip(possible_losses, copies, strict=True):
-        for name in loss.attribute_names:
-            if _hash_attribute(loss.item, name) != _hash_attribute(copy, name):
-                raise WouldBeLost(_LEFT_OUT.format(type(loss.item).__qualname__, name))
+    unpickler.load()  # skip the value
+    unpickler.load()  # skip the expected attributes
+    copies: list[Any] = unpickler.load()
+    return copies
 
 
 def _hash_attribute(item: Any, name: str) -> bytes | None:
@@ -238,6 +246,10 @@ class _Pickler(pickle.Pickler):
         self.expected_attributes: list[tuple[Any, dict[str, Any]]] = []
         self.possible_losses: list[_PossibleLoss] = []
 
+    def append_expected_attributes(self) -> None:
+        """Append a second pickle, with the attributes that `load` must find restored."""
+        self.dump(self.expected_attributes.copy())
+
     def pickled_objects(self) -> list[Any]:
         """Return all objects that have been pickled so far, except numbers."""
         return [item for _index, item in self.memo.copy().values()]
@@ -291,23 +303,24 @@ class _LossCheckingPickler(_Pickler):
         """
         super()._inspect_class(cls)
         self._sentinels.add_class(cls)
-
-        # A global object may have created the class, as pint's ``units = UnitRegistry()`` creates
-        # ``units.Quantity``. Such a class is stored by that dotted name.
-        generated_name = self._sentinels.find_generated_class(cls)
-        if generated_name is not None:
-            self._generated_classes[cls] = generated_name
+        self._record_if_generated(cls)
 
         if shape_registry.registered_shape(cls) is not None:
             return  # the user has registered how to serialize this class
 
         _refuse_if_owns_resource(cls)
         _refuse_if_remote_handle(cls)
-
-        # Pickle keeps all attributes of an ordinary class, so its instances need no further checks.
-        is_pure_python = native_base(cls) is object and cls is not object
-        if is_pure_python and not (_pickling_overrides(cls) or _may_save_its_hash(cls)):
+        if _is_pickled_completely(cls):
             self._plain_classes.add(cls)
+
+    def _record_if_generated(self, cls: type) -> None:
+        """Remember the dotted name of a class that a global object has created, to store it by.
+
+        For example, pint's ``units = UnitRegistry()`` creates the class ``units.Quantity``.
+        """
+        name = self._sentinels.find_generated_class(cls)
+        if name is not None:
+            self._generated_classes[cls] = name
 
     def _reduce_instance(self, item: Any) -> Any:
         """Return a ``__reduce__`` tuple that pickles an object without a loss, or `_USE_DEFAULT`.
@@ -317,21 +330,16 @@ class _LossCheckingPickler(_Pickler):
         """
         cls: Any = type(item)
 
-        # A sentinel such as ``MISSING = object()`` is stored by name, to keep its identity.
         sentinel = self._sentinels.find_sentinel(item)
         if sentinel is not None:
-            return _sentinel, (sentinel.module, sentinel.path, cls.__qualname__, attributes(item))
+            return _reduce_sentinel(item, sentinel)
 
         if cls in self._plain_classes:  # pickle keeps all of their attributes
             return _USE_DEFAULT
-
-        # A bare ``object()`` that is not a global cannot be stored by name, and a copy would not
-        # equal it. Note it for `check_result`, which refuses it if it is in the user's data.
         if cls is object:
-            self._anonymous_object_ids.add(id(item))
+            self._anonymous_object_ids.add(id(item))  # `check_result` may refuse it
 
-        # The user may have registered functions that take this type apart and rebuild it.
-        registration = shape_registry.registered_shape(cls)
+        registration = shape_registry.registered_shape(cls)  # from `register_type`
         if registration is not None:
             return _of_parts, (cls, *registration.components(item))
 
@@ -384,18 +392,20 @@ class _LossCheckingPickler(_Pickler):
         if not self._anonymous_object_ids:
             return
 
-        # The user's data is the result itself, and the attributes of the user's own objects.
-        user_classes = {cls for cls in self._seen_classes if is_user_code(cls)}
-        user_states = [attributes(item) for item in objects if type(item) in user_classes]
-        user_containers = [[value], *user_states]
-
-        ids_only_in_libraries = _ids_not_within(user_containers, self._anonymous_object_ids)
-        ids_in_user_data = self._anonymous_object_ids - ids_only_in_libraries
+        user_data = self._collect_user_data(value, objects)
+        ids_outside_user_data = _ids_not_within(user_data, self._anonymous_object_ids)
+        ids_in_user_data = self._anonymous_object_ids - ids_outside_user_data
         if ids_in_user_data:
             raise WouldBeLost(
                 "it holds a plain object(), and a stored copy would not equal the original; define "
                 "the object as a global, as in `MISSING = object()`, so that it is stored by name"
             )
+
+    def _collect_user_data(self, value: Any, objects: Sequence[Any]) -> list[Any]:
+        """Return containers with the result itself and the attributes of the user's own objects."""
+        user_classes = {cls for cls in self._seen_classes if is_user_code(cls)}
+        user_states = [attributes(item) for item in objects if type(item) in user_classes]
+        return [[value], *user_states]
 
     def _reduce_with_own_methods(self, item: Any) -> Any:
         """Pickle an object whose class defines methods such as ``__reduce__`` or ``__getstate__``.
@@ -489,6 +499,17 @@ class _LossCheckingPickler(_Pickler):
             self.possible_losses.append(_PossibleLoss(item, names))
 
 
+def _reduce_sentinel(item: Any, name: GlobalName) -> _Reduction:
+    """Pickle a sentinel such as ``MISSING = object()`` by its name, so that ``is`` still holds."""
+    return _sentinel, (name.module, name.path, type(item).__qualname__, attributes(item))
+
+
+def _is_pickled_completely(cls: type) -> bool:
+    """Return whether a class is an ordinary one, whose objects need no checks for lost data."""
+    is_pure_python = native_base(cls) is object and cls is not object
+    return is_pure_python and not _pickling_overrides(cls) and not _may_save_its_hash(cls)
+
+
 # --- subclasses of standard types -----------------------------------------------------------------
 
 
@@ -563,17 +584,17 @@ def _converts_its_contents(cls: type) -> bool:
     if built_in not in _BUILT_INS or not is_user_code(cls):
         return False
 
-    # Collect the methods that the class and its bases define on top of the built-in type.
-    added_classes = [base for base in cls.__mro__ if base not in built_in.__mro__]
-    added_methods = {name for base in added_classes for name in vars(base)}
+    added_names = _names_added_to(built_in, subclass=cls)
+    has_pickling_method = not added_names.isdisjoint(_PICKLING_METHODS + _NEW_ARGS_METHODS)
+    if has_pickling_method or cls in copyreg.dispatch_table:
+        return False  # a class that customizes its pickling is trusted to handle the problem
+    return not added_names.isdisjoint(_RESTORING_METHODS)
 
-    # A class that customizes its pickling is trusted to have taken care of the problem.
-    pickling_methods = _PICKLING_METHODS + _NEW_ARGS_METHODS
-    if any(name in added_methods for name in pickling_methods) or cls in copyreg.dispatch_table:
-        return False
 
-    # Pickle restores the contents through methods such as ``__new__`` and ``__setitem__``.
-    return any(name in added_methods for name in _RESTORING_METHODS)
+def _names_added_to(built_in: type, subclass: type) -> set[str]:
+    """Return the members that a subclass and its bases define on top of a built-in type."""
+    added_classes = [base for base in subclass.__mro__ if base not in built_in.__mro__]
+    return {name for base in added_classes for name in vars(base)}
 
 
 def _reduce_as_built_in(item: Any) -> _Reduction:
@@ -747,21 +768,23 @@ def _is_user_attribute_name(cls: type, name: str) -> bool:
     user_classes = [base for base in cls.__mro__ if is_user_code(base)]
     library_classes = [base for base in cls.__mro__ if base not in user_classes]
 
-    # A name that the class defines, such as a cached property, was not added to the object. The
-    # exception is a name in the user's own ``__slots__``, which only reserves room for a value.
-    user_slots = {slot for base in user_classes for slot in vars(base).get("__slots__", ())}
-    if name in definitions(cls) and name not in user_slots:
-        return False
+    # One of the user's ``__slots__`` only reserves room for a value, so it does not count here.
+    if name in definitions(cls) and name not in _slots_of(user_classes):
+        return False  # the class defines it, as it does a cached property
+    if name.startswith("_") and not _any_function_assigns(map(vars, user_classes), name):
+        return False  # a private name is the library's, unless the user's methods assign it
+    return not _library_assigns(library_classes, name)
 
-    # A private name is assumed to be the library's, unless the user's methods assign it.
-    user_namespaces = [vars(base) for base in user_classes]
-    if name.startswith("_") and not _any_function_assigns(user_namespaces, name):
-        return False
 
-    # Otherwise it is the user's, unless a function in the library's classes or modules assigns it.
-    library_namespaces: list[Mapping[str, Any]] = [vars(base) for base in library_classes]
-    library_namespaces += [globals_in(sys.modules.get(module_of(base))) for base in library_classes]
-    return not _any_function_assigns(library_namespaces, name)
+def _slots_of(classes: Iterable[type]) -> set[str]:
+    return {slot for cls in classes for slot in vars(cls).get("__slots__", ())}
+
+
+def _library_assigns(classes: Sequence[type], attribute: str) -> bool:
+    """Return whether a function in a library's classes, or their modules, assigns an attribute."""
+    namespaces: list[Mapping[str, Any]] = [vars(cls) for cls in classes]
+    namespaces += [globals_in(sys.modules.get(module_of(cls))) for cls in classes]
+    return _any_function_assigns(namespaces, attribute)
 
 
 def _any_function_assigns(namespaces: Iterable[Mapping[str, Any]], attribute: str) -> bool:

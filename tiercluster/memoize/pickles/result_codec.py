@@ -157,7 +157,6 @@ class ResultCodec(ValueCodec):
         """Encode a result as CBOR if that can hold it, and otherwise as a pickle."""
         can_pickle = self._secret is not None  # a pickle must be signed
 
-        # Record the classes in the value, to find out below whether their modules need importing.
         new_modules = _ModulesImportedByCall()
         new_modules.start_recording_classes()
         try:
@@ -169,10 +168,8 @@ class ResultCodec(ValueCodec):
                 raise  # a pickle would have the same problem, so do not suggest one
             raise _error_suggesting_pickle(error) from error
 
-        # Suppose that the function imports a library in its body, and returns one of its objects. A
-        # hit in a new process skips that import. Unpickling makes up for it, but CBOR does not.
         if can_pickle and new_modules.define_an_encoded_class():
-            with suppress(SerializationError):
+            with suppress(SerializationError):  # only a pickle imports its modules when it is read
                 return self._draft_pickle(value, encoded_key)
         return _unsigned_draft(data, flags)
 
@@ -187,10 +184,17 @@ class ResultCodec(ValueCodec):
     def _draft_pickle(self, value: Any, encoded_key: bytes) -> Draft:
         """Pickle a result. Raise CannotWrite if that would lose data or expose a credential."""
         secret = self._require_secret()
+        dump, inputs = self._pickle_with_inputs(value)
+        _refuse_credentials(dump)
+
+        sign = partial(self._sign, Pickled(dump.stream, dump.arrays), secret, encoded_key)
+        return Draft(buffers=[dump.stream, *dump.arrays], inputs=inputs, finish=sign)
+
+    def _pickle_with_inputs(self, value: Any) -> tuple[pickling.Dump, tuple[Input, ...]]:
+        """Pickle a result, and list the library versions and files that the pickle depends on."""
         try:
             dump = pickling.dump(value, check_for_losses=self._checks_for_losses)
-            # The pickle is valid only with the same library versions, and the files that it names.
-            inputs = (*_version_inputs(dump), *_output_file_inputs(dump))
+            return dump, (*_version_inputs(dump), *_output_file_inputs(dump))
         except WouldBeLost as error:
             raise CannotWrite(str(error)) from error
         except Exception as error:  # raised by the value's own classes
@@ -199,19 +203,15 @@ class ResultCodec(ValueCodec):
                 f"this {type(value).__qualname__} cannot be pickled: {error}; return only its data"
             ) from error
 
-        credential = find_credential(dump)
-        if credential is not None:
-            raise CannotWrite(f"it holds {credential}, {_RETURN_DATA}")
+    def _sign(
+        self, pickled: Pickled, secret: Secret, encoded_key: bytes, trace: bytes
+    ) -> tuple[bytes | Large, int]:
+        """Sign a pickle with its key and its list of inputs, and return the data and flags.
 
-        pickled = Pickled(dump.stream, dump.arrays)
-
-        # The signature also covers the list of the result's inputs (its trace). The caller must
-        # first add our ``inputs`` to that list, so it gets a function that signs the pickle later.
-        def sign(trace: bytes) -> tuple[bytes | Large, int]:
-            buffers = signed.sign(pickled, secret, Binding(encoded_key, trace))
-            return self._assemble_entry(buffers, SIGNED)
-
-        return Draft(buffers=[dump.stream, *dump.arrays], inputs=inputs, finish=sign)
+        This is a later step, because the caller must first add the draft's inputs to that list.
+        """
+        buffers = signed.sign(pickled, secret, Binding(encoded_key, trace))
+        return self._assemble_entry(buffers, SIGNED)
 
     def _assemble_entry(self, buffers: Sequence[Piece], flags: int) -> tuple[bytes | Large, int]:
         """Combine buffers into the data and flags to store, without copying large arrays."""
@@ -258,6 +258,13 @@ class ResultCodec(ValueCodec):
         return reason
 
 
+def _refuse_credentials(dump: pickling.Dump) -> None:
+    """Raise CannotWrite if a pickle holds a credential, which every reader would get."""
+    credential = find_credential(dump)
+    if credential is not None:
+        raise CannotWrite(f"it holds {credential}, {_RETURN_DATA}")
+
+
 def _error_suggesting_pickle(cbor_error: CannotWrite) -> CannotWrite:
     """Return an error that says why CBOR cannot hold a result, and how to enable pickles."""
     # The encoder's message has the form "reason; advice", and its advice is meant for `Client.set`.
@@ -266,7 +273,11 @@ def _error_suggesting_pickle(cbor_error: CannotWrite) -> CannotWrite:
 
 
 class _ModulesImportedByCall:
-    """The modules that have been imported since the running cached call began."""
+    """The modules that have been imported since the running cached call began.
+
+    Suppose that a function imports a library in its body, and returns one of its objects. A hit in
+    a new process skips that import. Unpickling makes up for it, but CBOR does not.
+    """
 
     def __init__(self) -> None:
         self._scope = current_scope.get()
@@ -317,18 +328,25 @@ def _output_file_inputs(dump: pickling.Dump) -> Iterator[Input]:
     A function may write a temporary file, and return an object that reads it later. The cached
     object is useless once that file has changed, so each hit must check the file like an input.
     """
-    scope = current_scope.get()
-    call_started_at = scope.began_at if scope else time.time()
-    earliest_file_time = call_started_at - CLOCK_LAG_S  # file times come from a coarser clock
-    has_changed_during_call = partial(_has_changed_since, earliest_file_time)
-
+    has_changed_during_call = partial(_has_changed_since, _file_time_at_start_of_call())
     texts = _strings_in(dump.texts)
     local_names = (text for text in texts if may_name_file(text) and not is_remote(text))
     for path in named_outputs(local_names, has_changed_during_call):
-        # Hashing a file here would block an event loop, so use its size and time instead. For a
-        # directory, `Kind.FILE` hashes nothing, and only checks that it is still a directory.
-        kind = Kind.FILE if os_path.isdir(path) else Kind.SIZE_AND_TIME
-        yield DEFAULT_CHECKER.with_current_state(Input(kind, Root.NONE, os.fsencode(path)))
+        yield _input_without_hashing(path)
+
+
+def _file_time_at_start_of_call() -> float:
+    """Return the earliest time that a file can show if the running call has written it."""
+    scope = current_scope.get()
+    call_started_at = scope.began_at if scope else time.time()
+    return call_started_at - CLOCK_LAG_S
+
+
+def _input_without_hashing(path: str) -> Input:
+    """Record a file by its size and time, because hashing it here would block an event loop."""
+    # For a directory, `Kind.FILE` hashes nothing, and only checks that it is still a directory.
+    kind = Kind.FILE if os_path.isdir(path) else Kind.SIZE_AND_TIME
+    return DEFAULT_CHECKER.with_current_state(Input(kind, Root.NONE, os.fsencode(path)))
 
 
 def _strings_in(texts: Iterable[str | bytes]) -> Iterator[str]:

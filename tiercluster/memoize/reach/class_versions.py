@@ -47,6 +47,16 @@ class _Checks(NamedTuple):
     original_tags: bytes
     member_guards: Guards
 
+    @staticmethod
+    def combine(classes: list[_TaggedClass], member_guards: Guards) -> _Checks:
+        """Check these classes by their tags, and all others by the guards for their members."""
+        return _Checks(
+            tagged=classes,
+            tags=[tagged.tag for tagged in classes],
+            original_tags=b"".join(tagged.original_tag for tagged in classes),
+            member_guards=member_guards,
+        )
+
 
 class ClassVersions:
     """The members of some classes at one moment. This keeps the classes alive."""
@@ -84,12 +94,7 @@ class ClassVersions:
             else:
                 member_guards.extend(self._guards_by_class_id[id(tagged.cls)])
 
-        return _Checks(
-            tagged=unchanged_classes,
-            tags=[tagged.tag for tagged in unchanged_classes],
-            original_tags=b"".join(tagged.original_tag for tagged in unchanged_classes),
-            member_guards=member_guards,
-        )
+        return _Checks.combine(unchanged_classes, member_guards)
 
 
 def _with_tag(cls: type) -> _TaggedClass:

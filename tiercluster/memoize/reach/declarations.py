@@ -47,8 +47,8 @@ def constant[T](value: T) -> T:
         The value itself.
     """
     release_unused()
-    if type(value) in PRIMITIVES and length_hint(value) <= SLICE_CHARS:
-        return value  # a number or short string is quick to hash, and unrelated code may share it
+    if _is_number_or_short_string(value):
+        return value  # it is quick to hash, and unrelated code may share it
 
     caller_globals = sys._getframe(1).f_globals
     checkout = checkout_with(caller_globals)
@@ -56,10 +56,18 @@ def constant[T](value: T) -> T:
         declare(value, _Declaration(checkout).to_constant(value))
     except TypeError as error:
         forget(id(value))  # an earlier declaration no longer describes the value
-        caveats = Caveats("tiercluster.constant", constant)
-        caveats.add(Caveat(_NO_EFFECT, f"{type(value).__name__} ({error})", _REMEDY))
-        caveats.log()
+        _warn_of_unhashable(value, error)
     return value
+
+
+def _is_number_or_short_string(value: Any) -> bool:
+    return type(value) in PRIMITIVES and length_hint(value) <= SLICE_CHARS
+
+
+def _warn_of_unhashable(value: object, error: TypeError) -> None:
+    caveats = Caveats("tiercluster.constant", constant)
+    caveats.add(Caveat(_NO_EFFECT, f"{type(value).__name__} ({error})", _REMEDY))
+    caveats.log()
 
 
 class _Declaration(UnguardedHasher):

@@ -20,7 +20,7 @@ from tiercluster.memoize.code.origins import is_user_code, module_name
 from tiercluster.memoize.symbols import SymbolKind
 from tiercluster.values.classes import package_of
 
-from .findings import Findings
+from .findings import Findings, Origin
 
 # No result of these depends on a docstring. A gap in this list only causes a needless miss.
 _IGNORE_DOCSTRINGS = frozenset(
@@ -76,20 +76,29 @@ def find_exposed_definitions(findings: Findings) -> list[Any]:
     passed_names = {name for function in functions for name in _passed_names(function.__code__)}
     passed_ids = set(_ids_of_passed_values(findings, passed_names))
 
-    exposed_functions: list[Any] = []
-    for function in functions:
-        is_passed = function.__name__ in passed_names or id(function) in passed_ids
-        # The cached call may also hand one of its own arguments on to a library.
-        is_argument = findings.origin.is_argument and function is findings.origin.root
-        if is_passed or _decorator_may_read_docstring(function) or is_argument:
-            exposed_functions.append(function)
-
+    exposed_functions = [
+        function
+        for function in functions
+        if function.__name__ in passed_names
+        or id(function) in passed_ids
+        or _may_reach_library_unnamed(function, findings.origin)
+    ]
     exposed_classes = [
         cls
         for cls in findings.definitions.classes
         if id(cls) in passed_ids or _base_may_read_docstring(cls)
     ]
-    return exposed_functions + _with_field_types(exposed_classes, findings)
+    return [*exposed_functions, *_with_field_types(exposed_classes, findings)]
+
+
+def _may_reach_library_unnamed(function: FunctionType, origin: Origin) -> bool:
+    """Return whether a library may get a function although no code passes it on by name.
+
+    The library may decorate the function. Or the function is an argument of the cached call, which
+    may hand it on.
+    """
+    is_argument = origin.is_argument and function is origin.root
+    return _decorator_may_read_docstring(function) or is_argument
 
 
 def _ids_of_passed_values(findings: Findings, passed_names: Collection[str]) -> Iterator[int]:
@@ -149,6 +158,15 @@ def _passed_names(code: CodeType) -> frozenset[str]:
     In ``run(tools.search)``, ``run`` is called, and ``tools`` only leads to an attribute. So the
     result has only "search".
     """
+    names = _names_passed_in_own_body(code)
+    for constant in code.co_consts:
+        if type(constant) is CodeType:  # a nested function
+            names |= _passed_names(constant)
+    return frozenset(names)
+
+
+def _names_passed_in_own_body(code: CodeType) -> set[str]:
+    """Return the last name of each expression like ``a.b`` that is not called."""
     # Each instruction records where its expression starts in the source. In ``a.b()``, the
     # expressions ``a``, ``a.b`` and ``a.b()`` all start at the same place. So we keep one name for
     # each start: first "a", then "b" in its place, and finally none, because ``b`` is called.
@@ -160,9 +178,4 @@ def _passed_names(code: CodeType) -> frozenset[str]:
             names_by_start[start] = instruction.argval
         elif instruction.opname.startswith("CALL"):
             names_by_start.pop(start, None)
-
-    names = set(names_by_start.values())
-    for constant in code.co_consts:
-        if type(constant) is CodeType:  # a nested function
-            names |= _passed_names(constant)
-    return frozenset(names)
+    return set(names_by_start.values())

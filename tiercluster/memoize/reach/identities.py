@@ -109,12 +109,7 @@ class IdentityUse:
         self._guarded_objects: dict[Symbol, _Objects] = {}  # a cache for `objects_by_variable`
 
         self.uses_is_or_id = any(map(_uses_is_or_id, findings.definitions.functions))
-        self.classes_without_eq = {
-            cls
-            for variable in findings.variables.values()
-            for cls in variable.fingerprint.classes  # only those that are compared by identity
-            if is_user_code(cls)
-        }
+        self.classes_without_eq = _user_classes_without_eq(findings)
         self.may_matter = self.uses_is_or_id or bool(self.classes_without_eq)
 
     def objects_by_variable(self) -> Iterator[tuple[Symbol, _Objects]]:
@@ -125,6 +120,16 @@ class IdentityUse:
                 self._guarded_objects[symbol] = objects
             if objects.positions_by_id:
                 yield symbol, objects
+
+
+def _user_classes_without_eq(findings: Findings) -> set[type]:
+    """Return the user's classes that are compared by identity, and have objects in a variable."""
+    return {
+        cls
+        for variable in findings.variables.values()
+        for cls in variable.fingerprint.classes  # only those that are compared by identity
+        if is_user_code(cls)
+    }
 
 
 def find_shared_objects(

@@ -33,7 +33,7 @@ from importlib.util import find_spec, resolve_name
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
-from tiercluster.memoize.code.bytecode import Import, analyze
+from tiercluster.memoize.code.bytecode import CodeAnalysis, Import, analyze
 from tiercluster.memoize.code.lazy_imports import is_lazy, look_through, read_global
 from tiercluster.memoize.code.libraries import read_or_empty
 from tiercluster.memoize.code.origins import (
@@ -76,21 +76,34 @@ def first_unimported_module(name: str, statement: Import) -> str | None:
 
     ``name`` is the absolute name of the module in the statement.
     """
-    # Importing ``a.b.c`` first imports ``a`` and ``a.b``.
-    parts = name.split(".")
-    required = [".".join(parts[:length]) for length in range(1, len(parts) + 1)]
-
-    # ``from package import x`` imports the submodule ``x``, unless the package has such a global.
-    namespace = globals_in(sys.modules.get(name))
-    is_package = "__path__" in namespace
-    if statement.is_from and is_package:
-        imported_name = statement.attribute_path[0]
-        submodule = f"{name}.{imported_name}"
-        with suppress(ImportError, ValueError):
-            if imported_name not in namespace and find_spec(submodule):
-                required.append(submodule)
-
+    required = _module_with_parents(name)
+    if statement.is_from:
+        required += _submodule_imported_from(name, statement)
     return next((module for module in required if module not in sys.modules), None)
+
+
+def _module_with_parents(name: str) -> list[str]:
+    """Return the modules that an import loads in turn: "a", "a.b" and "a.b.c" for "a.b.c"."""
+    parts = name.split(".")
+    return [".".join(parts[:length]) for length in range(1, len(parts) + 1)]
+
+
+def _submodule_imported_from(package: str, statement: Import) -> list[str]:
+    """Return ``["package.x"]`` if ``from package import x`` imports a submodule, or else nothing.
+
+    The statement does not import a submodule if the package has a global of that name.
+    """
+    namespace = globals_in(sys.modules.get(package))
+    is_package = "__path__" in namespace
+    if not is_package:
+        return []
+
+    imported_name = statement.attribute_path[0]
+    submodule = f"{package}.{imported_name}"
+    with suppress(ImportError, ValueError):
+        if imported_name not in namespace and find_spec(submodule):
+            return [submodule]
+    return []
 
 
 def is_loaded(name: str) -> bool:
@@ -147,15 +160,18 @@ def globals_named_by_script() -> Iterator[tuple[dict[str, Any], str]]:
         namespace = globals_in(module)
         script_imports_module = id(module) in ids_in_script
 
-        for name in sorted(words_in_script.intersection(namespace)):
-            value = namespace[name]
-            is_code_or_module = callable(value) or bool(globals_in(value))
-            if is_code_or_module:
-                continue
-
+        for name, value in _data_globals(namespace, among=words_in_script):
             script_imports_name = name in script_globals and script_globals[name] is value
             if script_imports_module or script_imports_name:
                 yield namespace, name
+
+
+def _data_globals(namespace: dict[str, Any], among: set[str]) -> Iterator[tuple[str, Any]]:
+    """Yield the name and value of each of these globals that is neither code nor a module."""
+    for name in sorted(among.intersection(namespace)):
+        value = namespace[name]
+        if not callable(value) and not globals_in(value):
+            yield name, value
 
 
 def _words_in_source_of(namespace: dict[str, Any]) -> set[str]:
@@ -189,18 +205,20 @@ def import_ahead(function: Any, is_untracked: Callable[..., bool]) -> None:
 
 def may_affect_later_imports(function: FunctionType) -> bool:
     """Return whether a function may change what later imports give, as by changing `sys.path`."""
-    analysis = analyze(function.__code__)
-
-    # Work out what its local names refer to, as far as that is possible without importing.
-    local_values = closure_of(function)
-    for statement in analysis.imports:
-        local_values[statement.variable] = _guess_imported_value(statement)
-
-    for use in analysis.uses:
+    local_values = _guess_local_values(function)
+    for use in analyze(function.__code__).uses:
         variables = function.__globals__ if use.is_global else local_values
         if _may_affect_imports(_value_or_unknown_module(variables, use.name), use):
             return True
     return False
+
+
+def _guess_local_values(function: FunctionType) -> dict[str, Any]:
+    """Return what a function's local names refer to, as far as that is known without importing."""
+    local_values = closure_of(function)
+    for statement in analyze(function.__code__).imports:
+        local_values[statement.variable] = _guess_imported_value(statement)
+    return local_values
 
 
 def _value_or_unknown_module(variables: dict[str, Any], name: str) -> Any:
@@ -211,8 +229,7 @@ def _value_or_unknown_module(variables: dict[str, Any], name: str) -> Any:
 
 def _guess_imported_value(statement: Import) -> Any:
     """Return the ``b`` of ``from a import b`` if it is loaded, or else a stand-in for a module."""
-    bound_module = statement.module if statement.is_from else statement.module.partition(".")[0]
-    namespace = globals_in(sys.modules.get(bound_module))
+    namespace = globals_in(_module_bound_by(statement.module, statement))
     imported_name = "".join(statement.attribute_path)  # empty for a plain ``import module``
     return namespace.get(imported_name, _UNKNOWN_MODULE)
 
@@ -265,28 +282,33 @@ class _EarlyImporter:
             is_always_called: Whether every call of the cached function gets to this function. If
                 not, nothing is imported.
         """
-        if self._instructions_searched > MAX_SEARCHED:
-            raise _StopImporting
-        analysis = analyze(function.__code__)
-        self._instructions_searched += analysis.size
+        analysis = self._analyze_within_limit(function)
+        local_values = closure_of(function)  # each import adds a name
 
-        # Go through the code's imports and its uses of variables, in order. We know the values of
-        # its closure variables, and learn those of the local names that it imports.
-        local_values = closure_of(function)
         for event, is_unconditional in analysis.events:
             always_happens = is_always_called and is_unconditional
             if isinstance(event, Import):
                 local_values[event.variable] = self._resolve_import(
                     event, function.__globals__, always_happens=always_happens
                 )
-                continue
+            else:  # a use of a variable, which may lead to a helper with imports of its own
+                variables = function.__globals__ if event.is_global else local_values
+                value = self._read_variable(variables, event.name, always_happens=always_happens)
+                self._search_use(event, value, remaining_depth, always_happens=always_happens)
 
-            # The code uses a variable. If that leads to a helper, search the helper's imports too.
-            variables = function.__globals__ if event.is_global else local_values
-            if always_happens:
-                self._resolve_if_lazy(variables, event.name)
-            value = _value_or_unknown_module(variables, event.name)
-            self._search_use(event, value, remaining_depth, always_happens=always_happens)
+    def _analyze_within_limit(self, function: FunctionType) -> CodeAnalysis:
+        """Analyze a function's bytecode, or end the search if it has covered too much code."""
+        if self._instructions_searched > MAX_SEARCHED:
+            raise _StopImporting
+        analysis = analyze(function.__code__)
+        self._instructions_searched += analysis.size
+        return analysis
+
+    def _read_variable(self, variables: dict[str, Any], name: str, *, always_happens: bool) -> Any:
+        """Return a variable's value, after running its ``lazy import`` if every call would."""
+        if always_happens:
+            self._resolve_if_lazy(variables, name)
+        return _value_or_unknown_module(variables, name)
 
     def _resolve_if_lazy(self, namespace: dict[str, Any], name: str) -> None:
         """Carry out the ``lazy import`` of a global that every call uses, as that use would."""
@@ -326,19 +348,31 @@ class _EarlyImporter:
         """
         try:
             name = absolute_name(statement, namespace)  # the statement may be a relative import
-            package = name.partition(".")[0]
             is_excluded = self._is_untracked(f"{name}.{statement.variable}", statement.variable)
-
             may_import = always_happens and not is_excluded
-            if may_import and is_user_package(package):
-                imported_names = statement.attribute_path if statement.is_from else ()
-                __import__(name, fromlist=imported_names)
+            if may_import:
+                _import_if_user_module(name, statement)
         except Exception:  # noqa: BLE001 - the user's module may raise anything
             return None  # The function will get the same error when it runs.
 
-        # ``import a.b`` binds the package ``a``, whereas ``from a.b import c`` starts at ``a.b``.
-        module = sys.modules.get(name if statement.is_from else package)
+        module = _module_bound_by(name, statement)
         return _follow_attributes(module, statement.attribute_path, load_lazy_modules=may_import)
+
+
+def _import_if_user_module(name: str, statement: Import) -> None:
+    """Run an import statement, given its module's absolute name, if that module is the user's."""
+    package = name.partition(".")[0]
+    if is_user_package(package):
+        imported_names = statement.attribute_path if statement.is_from else ()
+        __import__(name, fromlist=imported_names)
+
+
+def _module_bound_by(name: str, statement: Import) -> ModuleType | None:
+    """Return the module ``a`` for ``import a.b``, and ``a.b`` for ``from a.b import c``.
+
+    ``name`` is the name of the module in the statement. The result is None if it is not loaded.
+    """
+    return sys.modules.get(name if statement.is_from else name.partition(".")[0])
 
 
 def _may_affect_imports(value: Any, use: Use) -> bool:
@@ -380,17 +414,22 @@ def _functions_behind(value: Any) -> Iterator[FunctionType]:
     ``__init__``.
     """
     for _ in range(MAX_WRAPPERS):
-        value_type = type(value)
-        if value_type is FunctionType:
-            yield value
-
-        if value_type in (MethodType, staticmethod, classmethod):
-            value = value.__func__
-        elif value_type is partial:
-            value = value.func
-        elif issubclass(value_type, type):
-            value = inspect.getattr_static(value, "__init__", None)
-        elif callable(value):
-            value = inspect.getattr_static(value, "__wrapped__", None)
-        else:
+        if value is None:
             return
+        if type(value) is FunctionType:
+            yield value
+        value = _next_callable_inside(value)
+
+
+def _next_callable_inside(value: Any) -> Any:
+    """Return what a method, a partial, a class or a wrapper passes a call on to, or None."""
+    value_type = type(value)
+    if value_type in (MethodType, staticmethod, classmethod):
+        return value.__func__
+    if value_type is partial:
+        return value.func
+    if issubclass(value_type, type):
+        return inspect.getattr_static(value, "__init__", None)
+    if callable(value):
+        return inspect.getattr_static(value, "__wrapped__", None)
+    return None

@@ -188,6 +188,11 @@ def _symbol_for_extension(
     return Symbol(first.kind, " and ".join([first.name, *others]))
 
 
+def _symbol_of_item(variable: Symbol, lookups: LookupChain) -> Symbol:
+    """Return a name such as "documents[n]" for the item that some lookups select in a variable."""
+    return Symbol(variable.kind, variable.name + format_chain(lookups))
+
+
 def _group_by_item(lookup_chains: Collection[LookupChain]) -> dict[LookupChain, set[LookupChain]]:
     """Group lookups such as ``[n].title`` and ``[n].text`` by the item that they read, ``[n]``."""
     chains_by_item = defaultdict[LookupChain, set[LookupChain]](set)
@@ -235,11 +240,10 @@ class _ItemCache:
         self._cached_items: dict[Hashable, _CachedItem] = {}
         self._items_share_data: bool | None = None  # None until a large item makes us find out
 
-        # The selected item is hashed like a variable of its own, with a name like "documents[n]".
         container = function_reach.indexed_variables[variable_symbol].ref
-        item_symbol = Symbol(container.symbol.kind, container.symbol.name + format_chain(prefix))
         self._variable = IndexedVariable(
-            ref=container._replace(symbol=item_symbol),
+            # The selected item is hashed like a variable of its own.
+            ref=container._replace(symbol=_symbol_of_item(container.symbol, prefix)),
             lookup_chains=lookup_chains,
             argument_chains=lookup_chains,
         )
@@ -284,11 +288,7 @@ class _ItemCache:
         """
         selection = self._select(arguments)
         hashed_item = self._hash_item_alone(selection, arguments)
-
-        # After ``del documents[3]``, our cache entry would keep a large document in memory. With
-        # these ids, `_remember` can tell that the variable no longer has it, and drop the entry.
-        is_cheap_to_keep = hashed_item is not None and selection.has_only_small_primitives
-        value_ids = None if is_cheap_to_keep else [id(value) for value in selection.values]
+        value_ids = _ids_to_watch(selection, is_hashed_alone=hashed_item is not None)
 
         # For ``tables[name][row]``, we may have hashed all of ``tables[name]``. The same hash is
         # then right for every ``row``, so leave the unused arguments out of the cache key.
@@ -314,11 +314,7 @@ class _ItemCache:
         must not keep them all alive.
         """
         items = self._cached_items.copy()  # other threads may be reading the original
-
-        # Checking all items is slow, so do that only if the oldest or the newest one is gone.
-        in_order = list(items.values())
-        oldest_and_newest = in_order[:1] + in_order[-1:]  # empty if nothing is cached yet
-        if not all(self._is_still_in_variable(old) for old in oldest_and_newest):
+        if self._has_deleted_oldest_or_newest(list(items.values())):
             items = {key: old for key, old in items.items() if self._is_still_in_variable(old)}
 
         items[cache_key] = item
@@ -326,6 +322,11 @@ class _ItemCache:
             oldest_key = next(iter(items))
             del items[oldest_key]
         self._cached_items = items
+
+    def _has_deleted_oldest_or_newest(self, items: list[_CachedItem]) -> bool:
+        """Return whether the first or last item is gone from its variable. Checking all is slow."""
+        oldest_and_newest = items[:1] + items[-1:]  # empty if nothing is cached yet
+        return not all(self._is_still_in_variable(item) for item in oldest_and_newest)
 
     def _hash_item_alone(self, item: Selection, arguments: Mapping[str, Any]) -> Reach | None:
         """Hash an item such as ``documents[3]`` without the rest of its variable.
@@ -338,14 +339,7 @@ class _ItemCache:
             The item's hash, with the code and files that the item refers to. None if that is not
             enough, and the caller must hash the whole variable.
         """
-        hashed_item: Reach | None
-        is_plain_data = item.has_only_small_primitives or self._is_independent_of_container(item)
-        if is_plain_data:
-            hashed_item = self._function_reach.hash_selected_part(self._variable, arguments)
-        else:
-            # Normally the whole variable is hashed now. But the item may have been plain data until
-            # the function loaded a model into it. The key must then stay as it was before the load.
-            hashed_item = self._hash_if_changed_by_function(item, arguments)
+        hashed_item = self._hash_if_plain_data(item, arguments)
         if hashed_item is None:
             return None
 
@@ -354,6 +348,12 @@ class _ItemCache:
         if _may_name_globals_or_code(hashed_item.files.strings, self._function_reach):
             return None
         return hashed_item
+
+    def _hash_if_plain_data(self, item: Selection, arguments: Mapping[str, Any]) -> Reach | None:
+        """Hash an item that is plain data, or was until the function changed it; None otherwise."""
+        if item.has_only_small_primitives or self._is_independent_of_container(item):
+            return self._function_reach.hash_selected_part(self._variable, arguments)
+        return self._hash_if_changed_by_function(item, arguments)
 
     def _hash_if_changed_by_function(
         self, selection: Selection, arguments: Mapping[str, Any]
@@ -431,6 +431,16 @@ class _ItemCache:
             members = _members_of(value)
             yield value, len(members)
             queue += [member for member in members if type(member) not in PRIMITIVES]
+
+
+def _ids_to_watch(selection: Selection, *, is_hashed_alone: bool) -> list[int] | None:
+    """Return the ids by which to notice that an item is deleted; None if it is cheap to keep.
+
+    After ``del documents[3]``, our cache entry would otherwise keep a large document in memory.
+    """
+    if is_hashed_alone and selection.has_only_small_primitives:
+        return None
+    return [id(value) for value in selection.values]
 
 
 def _members_of(value: Any) -> list[Any]:

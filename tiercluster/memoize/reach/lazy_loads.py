@@ -84,10 +84,14 @@ def take_snapshots(value: Any) -> Snapshots:
     cls: type = type(value)
     if cls is SimpleNamespace or is_user_code(cls):
         for name, attribute in attributes(value).items():
-            descriptor = static_attribute(cls, (name,))
-            function = descriptor.func if type(descriptor) is cached_property else None
-            snapshots[name] = _snapshot_of(attribute, property_function=function)
+            snapshots[name] = _snapshot_of(attribute, _cached_property_function(cls, name))
     return snapshots
+
+
+def _cached_property_function(cls: type, name: str) -> Any:
+    """Return the function of a class's `cached_property`, or None if it has none of that name."""
+    descriptor = static_attribute(cls, (name,))
+    return descriptor.func if type(descriptor) is cached_property else None
 
 
 def _snapshot_of(value: Any, property_function: Any = None) -> Snapshot:
@@ -136,18 +140,19 @@ def find_lazy_loads(
         after: The same after the run.
         functions: The user's functions that may have run.
     """
+
+    def has_grown(part: str | None) -> bool:
+        if after[part].has_grown_since(before.get(part)):
+            return True
+        is_variable = part is WHOLE_VARIABLE
+        return is_variable and _is_growing_memo(variable, before[part], after[part], functions)
+
     lazy_loads = []
-    for part in _changed_parts(before, after):  # the name of an attribute, or WHOLE_VARIABLE
-        # A load replaces a placeholder such as None, or adds objects to a container.
-        has_grown = after[part].has_grown_since(before.get(part))
-        if not has_grown and part is WHOLE_VARIABLE:
-            # A dict that gains only numbers or strings, as in ``squares[n] = n * n``, is loaded too
-            # if the code uses it as a table of earlier results.
-            has_grown = _is_growing_memo(variable, before[part], after[part], functions)
-        if not has_grown:
+    for part in _changed_parts(before, after):
+        if not has_grown(part):
             return []  # the run has replaced or removed something
 
-        name = part or variable  # `WHOLE_VARIABLE` is None
+        name = part or variable  # the attribute's name, or else the variable's
         loaders = _find_loaders(name, after[part], functions)
         if not loaders:
             return []  # the code does not look like loading on first use
@@ -160,7 +165,8 @@ def _is_growing_memo(
 ) -> bool:
     """Return whether a dict has grown, and the functions use it only to remember results.
 
-    A dict that gains numbers or strings may also hold tallies or ids, which are real state.
+    An example is ``squares[n] = n * n``. Any other dict that gains numbers or strings may hold
+    tallies or ids, which are real state.
     """
     codes = (function.__code__ for function in functions)
     return after.size > before.size and is_memo_table(variable, codes)
@@ -183,24 +189,24 @@ def _find_loaders(
     """Return the functions that load the variable or attribute ``name`` on first use.
 
     Such a loader is a `cached_property`, or has code like ``if _model is None: _model = load()``.
+
     The list is empty if the value depends on a function's arguments, as in ``_model = load(name)``.
+    The first call's ``name`` then decides what all later calls get, so the variable is an input.
     """
-    # If a `cached_property` has made the value, the snapshot has that property's function.
     loaders = [function for function in functions if function is snapshot.property_function]
-
     writers = [function for function in functions if _writes_to(name, function.__code__)]
-    for writer in writers:
-        depends_on_arguments = _stores_varying_argument(writer, name, functions)
-        if depends_on_arguments and writer.__code__.co_name == "__init__":
-            continue  # a constructor only sets the initial value
-        if depends_on_arguments:
-            # In ``if _model is None: _model = load(name)``, the first call's ``name`` decides what
-            # all later calls get. So the variable affects results, and must stay in the key.
-            return []
 
-        if _is_written_after_check(writer, functions):
+    for writer in writers:
+        if _stores_varying_argument(writer, name, functions):
+            if not _is_constructor(writer):  # a constructor only sets the initial value
+                return []
+        elif _is_written_after_check(writer, functions):
             loaders.append(writer)
     return loaders
+
+
+def _is_constructor(function: FunctionType) -> bool:
+    return function.__code__.co_name == "__init__"
 
 
 def _stores_varying_argument(

@@ -169,9 +169,7 @@ def _find_forwarded_lookup(cls: type, lookup: Lookup) -> PlainLookup | None:
 @lru_cache(MAX_CODES)
 def _forwarding_target(code: CodeType) -> str | None:
     """Return "table" if a method begins with ``return self.table[key]``, even inside ``try``."""
-    # Skip the instructions that only set up the function or a ``try``, and match the next five.
-    body = dropwhile(lambda op: not op.name.startswith("LOAD"), instructions_of(code))
-    match [(instruction.name, instruction.argument) for instruction in islice(body, 5)]:
+    match _first_instructions(code, count=5):
         case [
             ("LOAD_FAST", instance),
             ("LOAD_ATTR", str(table_name)),
@@ -181,6 +179,15 @@ def _forwarding_target(code: CodeType) -> str | None:
         ] if (instance, key) == code.co_varnames[:2]:
             return table_name
     return None
+
+
+def _first_instructions(code: CodeType, count: int) -> list[tuple[str, Any]]:
+    """Return the name and argument of a function's first instructions, from its first load on.
+
+    The instructions before that only set up the function or a ``try``.
+    """
+    body = dropwhile(lambda op: not op.name.startswith("LOAD"), instructions_of(code))
+    return [(instruction.name, instruction.argument) for instruction in islice(body, count)]
 
 
 def _get_from_table(table_name: str, is_attribute: bool, value: Any, key: Any, default: Any) -> Any:

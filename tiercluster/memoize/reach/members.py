@@ -68,16 +68,21 @@ def libraries_with_fields_in(cls: type) -> set[str]:
     if not libraries:
         return set()
 
-    field_packages = set()
-    for relative in [*cls.__mro__, *type.__subclasses__(cls)]:
-        if not is_user_code(relative):
-            continue
-        for name, member in vars(relative).items():
-            # Methods are descriptors too, but they are not fields.
-            is_descriptor = hasattr(type(member), "__get__") and not _wraps_function(member)
-            if is_descriptor and not is_generated_member(relative, name, member):
-                field_packages.add(package_of(type(member)))
+    relatives = [*cls.__mro__, *type.__subclasses__(cls)]
+    field_packages = {
+        package_of(type(member))
+        for relative in filter(is_user_code, relatives)
+        for name, member in vars(relative).items()
+        if _is_field_descriptor(relative, name, member)
+    }
     return libraries & field_packages
+
+
+def _is_field_descriptor(cls: type, name: str, member: Any) -> bool:
+    """Return whether a class member is a descriptor, but neither a method nor a generated one."""
+    if not hasattr(type(member), "__get__") or _wraps_function(member):
+        return False
+    return not is_generated_member(cls, name, member)
 
 
 def package_of_member(member: Any) -> str | None:
@@ -110,19 +115,27 @@ def _is_generated_special_member(name: str, member: Any) -> bool:
 
     For example, ``@dataclass`` generates the ``__init__`` and ``__eq__`` of a class.
     """
-    # Find the function inside a property, a decorator, or a class or static method.
+    function = _function_inside(member)
+    if function is None:  # data, such as ``__dataclass_fields__``
+        return name.startswith(("__pydantic", "__dataclass", "__attrs"))
+    return _is_compiled_by_library(function) or not is_user_code(function)
+
+
+def _function_inside(member: Any) -> FunctionType | None:
+    """Return the function inside a property, a decorator, or a class or static method, if any."""
     function = member.fget if type(member) is property else member
     if type(function) in (FunctionType, classmethod, staticmethod):
         function = innermost(function)
-    if type(function) is not FunctionType:  # data, such as ``__dataclass_fields__``
-        return name.startswith(("__pydantic", "__dataclass", "__attrs"))
+    return function if type(function) is FunctionType else None
 
-    # These libraries compile their methods from strings, so the methods look like the user's code.
-    code = function.__code__
+
+def _is_compiled_by_library(method: FunctionType) -> bool:
+    """Return whether a library has compiled a method from a string, so that it looks user-made."""
+    code = method.__code__
     is_from_dataclass = code.co_qualname.startswith("__create_fn__")
     is_from_attrs = "<attrs " in code.co_filename
-    is_from_namedtuple = module_name(function.__globals__).startswith("namedtuple_")
-    return is_from_dataclass or is_from_attrs or is_from_namedtuple or not is_user_code(function)
+    is_from_namedtuple = module_name(method.__globals__).startswith("namedtuple_")
+    return is_from_dataclass or is_from_attrs or is_from_namedtuple
 
 
 def is_special_data(name: str, member: Any) -> bool:
@@ -213,20 +226,30 @@ def declared_fields(cls: type) -> list[Any]:
     fields: list[Any] = [(name, type_structure(hint)) for name, hint in annotations_of(cls).items()]
     if issubclass(cls, Enum):
         fields += _enum_members(cls)
-
-    is_named_tuple = issubclass(cls, tuple) and "_fields" in vars(cls)
-    if is_named_tuple:
-        # Read the defaults from ``__new__``, where older code assigns them after the definition.
-        fields.append(getattr(cls.__new__, "__defaults__", None))
-
-    is_dataclass = "__dataclass_params__" in vars(cls)
-    if is_dataclass:
+    if _is_named_tuple(cls):
+        fields.append(_named_tuple_defaults(cls))
+    if _is_dataclass(cls):
         fields += _dataclass_fields(cls)
+    return fields + _pydantic_fields(cls) + _attrs_fields(cls)
 
-    # These two add nothing for other kinds of classes.
-    fields += _pydantic_fields(cls)
-    fields += [attributes(field) for field in vars(cls).get("__attrs_attrs__", ())]
-    return fields
+
+def _is_named_tuple(cls: type) -> bool:
+    return issubclass(cls, tuple) and "_fields" in vars(cls)
+
+
+def _named_tuple_defaults(cls: type) -> Any:
+    """Read the defaults from ``__new__``, where older code assigns them after the definition."""
+    return getattr(cls.__new__, "__defaults__", None)
+
+
+def _is_dataclass(cls: type) -> bool:
+    """Return whether a class itself, and not only one of its bases, is a dataclass."""
+    return "__dataclass_params__" in vars(cls)
+
+
+def _attrs_fields(cls: type) -> list[Any]:
+    """Describe the fields of an attrs class, if it is one."""
+    return [attributes(field) for field in vars(cls).get("__attrs_attrs__", ())]
 
 
 def _finish_pydantic_model(cls: Any) -> None:
@@ -247,19 +270,20 @@ def _enum_members(cls: type[Enum]) -> list[Any]:
 
 def _dataclass_fields(cls: type) -> list[Any]:
     """Describe the options of a dataclass and of each of its fields."""
-    descriptions: list[Any] = [repr(vars(cls)["__dataclass_params__"])]
+    class_options = repr(vars(cls)["__dataclass_params__"])
+    return [class_options, *map(_options_of_field, dataclasses.fields(cls))]
 
+
+def _options_of_field(field: dataclasses.Field[Any]) -> dict[str, Any]:
+    """Return the public options that are set on a dataclass's field, such as its default."""
     # An option that is not set holds `dataclasses.MISSING`. A worker process may have a pickled
     # copy of that object, so recognize it by its class.
     missing_type = type(dataclasses.MISSING)
-    for field in dataclasses.fields(cls):
-        options = {
-            name: value
-            for name, value in attributes(field).items()
-            if not name.startswith("_") and type(value) is not missing_type
-        }
-        descriptions.append(options)
-    return descriptions
+    return {
+        name: value
+        for name, value in attributes(field).items()
+        if not name.startswith("_") and type(value) is not missing_type
+    }
 
 
 def _pydantic_fields(cls: type) -> list[Any]:

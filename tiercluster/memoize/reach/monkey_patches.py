@@ -162,17 +162,21 @@ def _user_definitions_in(value: Any, max_depth: int) -> Iterator[Any]:
 
     For ``property(my_getter)``, that is ``my_getter``.
     """
-    cls: type = type(value)
     if _is_user_definition(value):
         yield value
-    elif issubclass(cls, StandsFor):  # one of tiercluster's own objects
+    elif issubclass(type(value), StandsFor):  # one of tiercluster's own objects
         if callable(value):  # a cached function, as opposed to a cache client
             yield value
-    elif hasattr(cls, "__get__") and _is_user_definition(cls):  # the user's own descriptor
+    elif _is_user_descriptor(value):
         yield value
     elif max_depth > 0:
         for inner in _wrapped_values(value):
             yield from _user_definitions_in(inner, max_depth - 1)
+
+
+def _is_user_descriptor(value: Any) -> bool:
+    cls: type = type(value)
+    return hasattr(cls, "__get__") and _is_user_definition(cls)
 
 
 def _wrapped_values(value: Any) -> Iterable[Any]:

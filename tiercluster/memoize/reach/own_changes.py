@@ -70,19 +70,14 @@ def accept_harmless_changes(before: Findings, after: Findings) -> Changes:
             changes.by_others.append(symbol)  # a function or class was redefined
             continue
 
-        is_same_object = old.value_id == new.value_id
-        if is_same_object and accept_if_only_fills(old.fingerprint, new.fingerprint):
-            continue  # a library has only filled its internal caches
-
-        writers = _possible_writers(before, old.id.name, is_same_object=is_same_object)
-        if not writers:  # none of the function's own code can have made this change
-            changes.by_others.append(symbol)
+        if _accept_if_library_filled_caches(old, new):
             continue
 
-        is_harmless = _remember_if_harmless(before, old, new, writers)
-        if not is_harmless:
-            warning = messages.changed_variable(symbol, _advice_for(old, new))
-            changes.by_function.append(warning)
+        writers = _possible_writers(before, old, new)
+        if not writers:  # none of the function's own code can have made this change
+            changes.by_others.append(symbol)
+        elif not _remember_if_harmless(before, old, new, writers):
+            changes.by_function.append(messages.changed_variable(symbol, _advice_for(old, new)))
     return changes
 
 
@@ -94,9 +89,19 @@ def _changed_symbols(before: Findings, after: Findings) -> list[Symbol]:
     ]
 
 
-def _possible_writers(findings: Findings, name: str, *, is_same_object: bool) -> frozenset[str]:
-    """Return the functions in some code that can have changed the variable called ``name``."""
+def _accept_if_library_filled_caches(old: HashedVariable, new: HashedVariable) -> bool:
+    """Return whether a library has only filled an object's internal caches, and accept that."""
+    is_same_object = old.value_id == new.value_id
+    return is_same_object and accept_if_only_fills(old.fingerprint, new.fingerprint)
+
+
+def _possible_writers(
+    findings: Findings, old: HashedVariable, new: HashedVariable
+) -> frozenset[str]:
+    """Return the functions in some code that can have changed a variable from old to new."""
+    name = old.id.name
     # A method can mutate an object, but only an assignment can replace it.
+    is_same_object = old.value_id == new.value_id
     if is_same_object:
         return frozenset(findings.writes.functions_changing[name])
     return frozenset(findings.writes.functions_assigning[name])
@@ -122,13 +127,7 @@ def _remember_if_harmless(
     if earlier_change and earlier_change.digest_after == new.fingerprint.digest:
         return True  # this run has not changed the variable any further
 
-    lazy_loads = find_lazy_loads(
-        old.id.name, old.snapshots, new.snapshots, findings.definitions.functions
-    )
-    if earlier_change:
-        # Only one change is remembered for each variable, so it has to include the earlier loads.
-        lazy_loads = _combine_loads(earlier_change.loads, lazy_loads)
-
+    lazy_loads = _lazy_loads_so_far(findings, old, new, earlier_change)
     is_harmless = lazy_loads or old.is_library_state or _has_filled_cache(old, new)
     if not is_harmless:
         return False
@@ -138,6 +137,21 @@ def _remember_if_harmless(
     )
     _latest_changes.put(old.id, change)
     return True
+
+
+def _lazy_loads_so_far(
+    findings: Findings,
+    old: HashedVariable,
+    new: HashedVariable,
+    earlier_change: HarmlessChange | None,
+) -> list[LazyLoad]:
+    """Return what this run and earlier ones have loaded into a variable on first use.
+
+    Only one change is remembered for each variable, so it has to include the earlier loads.
+    """
+    functions = findings.definitions.functions
+    loads = find_lazy_loads(old.id.name, old.snapshots, new.snapshots, functions)
+    return _combine_loads(earlier_change.loads, loads) if earlier_change else loads
 
 
 def _has_filled_cache(old: HashedVariable, new: HashedVariable) -> bool:

@@ -51,17 +51,19 @@ _SETTINGS = re.compile(r"(?i)(\b|_)(conf|config\w*|settings?|options|defaults|pa
 
 def user_package_of(definition: Any) -> str | None:
     """Return the top-level package of a user's function, class or module; None for the rest."""
-    if type(definition) is FunctionType:
-        module = module_name(definition.__globals__)
-    elif issubclass(type(definition), type):
-        module = str(module_of(definition))
-    elif issubclass(type(definition), ModuleType):
-        module = module_name(globals_in(definition))
-    else:
-        return None
-
-    package = module.partition(".")[0]
+    package = _module_name_of_definition(definition).partition(".")[0]
     return package if package and is_user_code(definition) else None
+
+
+def _module_name_of_definition(definition: Any) -> str:
+    """Return the name of the module of a function, class or module; empty for any other value."""
+    if type(definition) is FunctionType:
+        return module_name(definition.__globals__)
+    if issubclass(type(definition), type):
+        return str(module_of(definition))
+    if issubclass(type(definition), ModuleType):
+        return module_name(globals_in(definition))
+    return ""
 
 
 # --- deciding which packages are large ----------------------------------------------------------
@@ -123,13 +125,15 @@ class Budget:
             return  # it is already hashed by its files
 
         self._check_total_limit(package)
+        self._charge(package, work, definitions)
+        if self._is_too_large(package):
+            raise PackageTooLarge(self._large_packages | {package})
 
+    def _charge(self, package: str, work: int, definitions: int) -> None:
+        """Add to a package's work, and note if it still has very many definitions to analyze."""
         self._work_by_package[package] += work
         if definitions > MAX_DEFINITIONS:
             self._packages_with_many_definitions.add(package)
-
-        if self._is_too_large(package):
-            raise PackageTooLarge(self._large_packages | {package})
 
     def _check_total_limit(self, package: str) -> None:
         """Give up on analyzing any package once all of them together have taken too much work."""
@@ -222,18 +226,28 @@ class PackageSources:
         program_size = self._program_size()
         reload_guards = _guards_against_reload(self._namespaces)
 
-        files = list(_source_files(locations_of(self._package)))
-        self.digest = self._hash_files(files)
-
-        # See which modules the user's other code imports, and which variables it assigns.
-        self._scan_other_code(modules)
-        self._classify_modules(list(namespaces), files)
-        self.settings = self._find_settings(namespaces)
+        self._read_sources(modules, namespaces)
         self._scan_digest = self._hash_scan_results(program_size.package_globals)
 
         # These two mark the scan as up to date. Set them last, since other threads may be looking.
         self._reload_guards = reload_guards
         self._scanned_size = program_size
+
+    def _read_sources(
+        self, modules: Mapping[str, ModuleType], namespaces: Mapping[str, dict[str, Any]]
+    ) -> None:
+        """Update the public attributes from the package's files and the user's other code.
+
+        Args:
+            modules: All loaded modules, by name.
+            namespaces: The globals of this package's loaded modules, by the module's name.
+        """
+        files = list(_source_files(locations_of(self._package)))
+        self.digest = self._hash_files(files)
+
+        self._scan_other_code(modules)
+        self._classify_modules(list(namespaces), files)
+        self.settings = self._find_settings(namespaces)
 
     def _hash_scan_results(self, global_count: int) -> str:
         """Hash the results of a scan. The string is interned, so callers can compare with `is`."""
@@ -314,18 +328,15 @@ class PackageSources:
             sources: The text of the user's other code.
             imports: The words of each import statement in that text.
         """
-        # Any word in an import of the package may be a name for something in that package.
-        package_aliases = set[str]()
-        for words in imports:
-            if self._package in words:
-                package_aliases |= words
+        aliases = self._possible_aliases(imports)
+        assignments = (
+            words for source in sources for words in _words_of_matches(_ASSIGNMENT, source)
+        )
+        return {word for words in assignments if not words.isdisjoint(aliases) for word in words}
 
-        assigned_names = set[str]()
-        for source in sources:
-            for words in _words_of_matches(_ASSIGNMENT, source):
-                if any(word in package_aliases for word in words):
-                    assigned_names |= words
-        return assigned_names
+    def _possible_aliases(self, imports: list[set[str]]) -> set[str]:
+        """Return all words in the imports of this package, since any may name something in it."""
+        return {word for words in imports if self._package in words for word in words}
 
     def _other_sources(self, modules: Mapping[str, ModuleType]) -> Iterator[str]:
         """Yield the user's source code outside this package that may refer to the package."""
@@ -333,18 +344,22 @@ class PackageSources:
         if "-c" in sys.orig_argv:
             yield from sys.orig_argv  # the program was given as ``python -c "..."``
 
-        # Take the files of the user's other loaded packages, if they mention this one.
-        top_level_names = [name for name in modules if "." not in name and name != self._package]
-        other_packages = {name for name in top_level_names if user_package_of(modules[name])}
-        for name, module in modules.items():
-            is_in_other_package = name.partition(".")[0] in other_packages
-            path = file_of(globals_in(module)) if is_in_other_package else None
-            if not path:
-                continue
-
+        for path in self._files_of_other_packages(modules):
             source = _source_mentioning(self._package, path, _file_stamp(path))
             if source:
                 yield source
+
+    def _files_of_other_packages(self, modules: Mapping[str, ModuleType]) -> Iterator[str]:
+        """Yield the path of each loaded module in the user's other packages."""
+        top_level_names = [name for name in modules if "." not in name and name != self._package]
+        other_packages = {name for name in top_level_names if user_package_of(modules[name])}
+
+        for name, module in modules.items():
+            if name.partition(".")[0] not in other_packages:
+                continue
+            path = file_of(globals_in(module))
+            if path:
+                yield path
 
     def _find_settings(self, namespaces: Mapping[str, dict[str, Any]]) -> list[tuple[str, str]]:
         return [
@@ -444,16 +459,21 @@ def _source_files(locations: Collection[str]) -> Iterator[_SourceFile]:
     """Yield the Python files of a package, given its directories or its single file."""
     for location in locations:
         root = os_path.normpath(location)
-        if not os_path.isdir(root):
+        if os_path.isdir(root):
+            for path in _python_files_below(root):
+                yield _SourceFile(relative_path=path.removeprefix(root), path=path)
+        else:
             yield _SourceFile(relative_path="", path=root)
-            continue
 
-        for directory, subdirectories, file_names in os.walk(root):
-            # Descend only into directories that can be subpackages.
-            subdirectories[:] = [
-                name for name in subdirectories if name.isidentifier() and name != "__pycache__"
-            ]
-            for file_name in file_names:
-                if file_name.endswith(".py"):
-                    path = f"{slashed(directory)}/{file_name}"
-                    yield _SourceFile(relative_path=path.removeprefix(root), path=path)
+
+def _python_files_below(root: str) -> Iterator[str]:
+    """Yield the paths of the Python files in a package's directory and in its subpackages."""
+    for directory, subdirectories, file_names in os.walk(root):
+        subdirectories[:] = filter(_may_be_subpackage, subdirectories)  # `walk` enters only these
+        for file_name in file_names:
+            if file_name.endswith(".py"):
+                yield f"{slashed(directory)}/{file_name}"
+
+
+def _may_be_subpackage(directory_name: str) -> bool:
+    return directory_name.isidentifier() and directory_name != "__pycache__"

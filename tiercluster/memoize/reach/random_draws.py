@@ -72,11 +72,7 @@ def random_use_in(functions: Sequence[FunctionType]) -> RandomUse:
     random_use = RandomUse(draws=[], pausing_generators=set(), state_reads=[])
     for function in functions:
         code = function.__code__
-        for use, full_name in _library_uses_with_names(function):
-            generator = _generator_behind(full_name)  # "numpy.random" for "numpy.random.rand"
-            if generator is None:
-                continue
-
+        for use, full_name, generator in _generator_uses(function):
             if _READS_STATE().fullmatch(full_name):  # such as "random.getstate"
                 random_use.state_reads.append(Draw(generator, code))
             if not _DRAWING_FUNCTION().fullmatch(full_name):
@@ -87,6 +83,22 @@ def random_use_in(functions: Sequence[FunctionType]) -> RandomUse:
             else:
                 random_use.draws.append(Draw(generator, code))
     return random_use
+
+
+class _GeneratorUse(NamedTuple):
+    """A use of a function such as "numpy.random.rand", whose generator is "numpy.random"."""
+
+    use: Use
+    full_name: str
+    generator: str
+
+
+def _generator_uses(function: FunctionType) -> Iterator[_GeneratorUse]:
+    """Yield each place where a function uses a module that has a global random generator."""
+    for use, full_name in _library_uses_with_names(function):
+        generator = _generator_behind(full_name)
+        if generator is not None:
+            yield _GeneratorUse(use, full_name, generator)
 
 
 def generators_seeded_first(function: Any) -> set[str]:
@@ -100,14 +112,26 @@ def generators_seeded_first(function: Any) -> set[str]:
         if full_name is None:
             break  # We cannot tell what this call does, so it may take a number.
 
-        generator = _generator_behind(full_name)
-        if generator is not None and _SEEDS_OWN_GENERATOR().fullmatch(full_name):
-            seeded.add(generator)
-        elif _SEEDS_ALL_GENERATORS().fullmatch(full_name):  # such as "lightning.seed_everything"
-            seeded.update(RANDOM_MODULES)
-        elif not _TAKES_NO_NUMBER().fullmatch(full_name):  # such as "logging.info"
-            break  # Any other function of a library may take a number.
+        generators = _generators_seeded_by(full_name)
+        if not generators and _may_take_number(full_name):
+            break
+        seeded.update(generators)
     return seeded
+
+
+def _generators_seeded_by(function_name: str) -> Collection[str]:
+    """Return the generators that a library's function, such as "random.seed", seeds."""
+    generator = _generator_behind(function_name)
+    if generator is not None and _SEEDS_OWN_GENERATOR().fullmatch(function_name):
+        return [generator]
+    if _SEEDS_ALL_GENERATORS().fullmatch(function_name):  # such as "lightning.seed_everything"
+        return RANDOM_MODULES
+    return []
+
+
+def _may_take_number(function_name: str) -> bool:
+    """Return True for any function of a library, except harmless ones such as "logging.info"."""
+    return not _TAKES_NO_NUMBER().fullmatch(function_name)
 
 
 def _certain_library_calls(function: Any, remaining_depth: int) -> Iterator[str | None]:

@@ -83,14 +83,7 @@ def reach_of(
     Raises:
         UnhashableVariable: A closure variable cannot be hashed.
     """
-    # For ``rates[country]``, we hash only the selected item, provided that we will know the value
-    # of ``country``. We know only the arguments of the cached function itself.
     is_cached_function = not is_argument and earlier_findings is None
-    if is_cached_function:
-        known_parameters = _declared_parameters(root) - tracking.ignored
-    else:
-        known_parameters = frozenset()
-
     origin = Origin(
         root=root,
         tracking=tracking,
@@ -99,9 +92,18 @@ def reach_of(
         earlier_findings=earlier_findings,
         large_packages=earlier_findings.origin.large_packages if earlier_findings else frozenset(),
         earlier_work=earlier_work,
-        known_parameters=known_parameters,
+        known_parameters=_known_parameters(root, tracking) if is_cached_function else frozenset(),
     )
     return _build_ignoring_harmless_changes(origin)
+
+
+def _known_parameters(cached_function: Any, tracking: Tracking) -> frozenset[str]:
+    """Return the parameters whose values we will know when we derive a call's key.
+
+    For ``rates[country]``, we hash only the selected item if ``country`` is such a parameter. We
+    know only the arguments of the cached function itself.
+    """
+    return _declared_parameters(cached_function) - tracking.ignored
 
 
 def _declared_parameters(function: Any) -> frozenset[str]:
@@ -313,13 +315,8 @@ class Reach(Findings):
             earlier: The call's code and variables, as they were found before the run.
             old_modules: The ids of the globals of all modules that were loaded before the run.
         """
-        old_variable_ids = {old.id for reach in earlier for old in reach.variables.values()}
         lazy_globals = {old for reach in earlier for old in reach.imports.lazy_globals}
-
-        for variable in self.variables.values():
-            if variable.id in old_variable_ids:
-                continue
-
+        for variable in self._variables_not_in(earlier):
             # The global of a ``lazy import`` is in an old module, but got its value in this run.
             predates_run = variable.id.owner in old_modules and variable.id not in lazy_globals
             if self._may_have_changed(variable, predates_run=predates_run):
@@ -327,6 +324,10 @@ class Reach(Findings):
 
         # Data files and ``depends_on`` values can change at any time, so they are never constants.
         return not self._adds_files_or_dependencies(earlier)
+
+    def _variables_not_in(self, earlier: Sequence[Reach]) -> list[HashedVariable]:
+        old_ids = {old.id for reach in earlier for old in reach.variables.values()}
+        return [variable for variable in self.variables.values() if variable.id not in old_ids]
 
     def _adds_files_or_dependencies(self, earlier: Sequence[Reach]) -> bool:
         """Return whether this reach has a data file or a ``depends_on`` that ``earlier`` lacks."""
@@ -408,23 +409,22 @@ class Reach(Findings):
         leaves out ``_model``, which is the loader's output. So the hash changes only if the loaded
         value may be outdated.
         """
-        options = self.origin.tracking
         # Compare names, because the functions may have been redefined since the value was loaded.
         loader_names = {loader.__qualname__ for loader in load.loaders}
-
         for function in self.definitions.functions:
-            if function.__qualname__ not in loader_names:
-                continue
-            outputs = analyze(function.__code__).assigned | {load.name}
-            loader_options = Tracking(
-                untracked=options.untracked | outputs,
-                hash_by=options.hash_by,
-                function_name=options.function_name,
-            )
-            inputs = reach_of(
-                function, loader_options, checkout_of(function), earlier_findings=self
-            )
-            yield inputs.digest
+            if function.__qualname__ in loader_names:
+                yield self._hash_loader(function, loaded_name=load.name)
+
+    def _hash_loader(self, loader: FunctionType, loaded_name: str) -> bytes:
+        """Hash a function's code and inputs, without the variables that it loads or assigns."""
+        outputs = analyze(loader.__code__).assigned | {loaded_name}
+        options = self.origin.tracking
+        without_outputs = Tracking(
+            untracked=options.untracked | outputs,
+            hash_by=options.hash_by,
+            function_name=options.function_name,
+        )
+        return reach_of(loader, without_outputs, checkout_of(loader), earlier_findings=self).digest
 
 
 # --- building a reach ---------------------------------------------------------------------------
@@ -452,7 +452,13 @@ def _build_reach(origin: Origin, variables_to_revert: frozenset[VariableId]) -> 
     item = origin.single_item
     if item is None:
         return _run_walk(origin, variables_to_revert, Labels())
+    return _hash_single_item(origin, item, variables_to_revert)
 
+
+def _hash_single_item(
+    origin: Origin, item: ArgumentLookup, variables_to_revert: frozenset[VariableId]
+) -> Reach:
+    """Hash an item such as ``RATES["EU"]``, which an argument has selected in a variable."""
     # An item is often just a number, in which there is no code to search for.
     hashed_primitive = _hash_primitive_item(origin, item)
     if hashed_primitive is not None:
@@ -506,20 +512,16 @@ def _hash_primitive_item(origin: Origin, item: ArgumentLookup) -> Reach | None:
     Such values contain no code, so the usual search through them can be skipped. Return None if the
     item needs that search after all.
     """
-    variable = item.variable.ref
-    is_changed_by_function = bool(item.function_reach.writes.functions_changing.get(variable.name))
-    has_custom_hash_rules = bool(variable.context.tracking.decorator_hash_rules)
-    if is_changed_by_function or has_custom_hash_rules:
+    if _needs_special_hashing(item):
         return None
 
+    variable = item.variable.ref
     selection = variable.select(item.variable.lookup_chains, item.arguments)
     if not selection.has_only_small_primitives:
         return None
 
-    # A path such as "/home/ann/data" must be hashed in a form that is the same for every user.
-    # Only the usual search converts paths to that form.
     texts = [value for value in selection.values if type(value) is str]
-    if any(portable_path(text, origin.checkout) != text for text in texts):
+    if _has_user_specific_path(texts, origin.checkout):
         return None
 
     result = Reach(origin, Labels())
@@ -529,6 +531,22 @@ def _hash_primitive_item(origin: Origin, item: ArgumentLookup) -> Reach | None:
     if texts:
         _record_possible_file_names(result, texts)
     return result
+
+
+def _needs_special_hashing(item: ArgumentLookup) -> bool:
+    """Return whether the function may change an item's variable, or has custom hashing rules."""
+    variable = item.variable.ref
+    is_changed_by_function = bool(item.function_reach.writes.functions_changing.get(variable.name))
+    has_custom_hash_rules = bool(variable.context.tracking.decorator_hash_rules)
+    return is_changed_by_function or has_custom_hash_rules
+
+
+def _has_user_specific_path(texts: list[str], checkout: str) -> bool:
+    """Return whether a string is a path such as "/home/ann/data", which differs between users.
+
+    Only the usual search converts such a path to a form that is the same for every user.
+    """
+    return any(portable_path(text, checkout) != text for text in texts)
 
 
 def _record_possible_file_names(item: Reach, texts: list[str]) -> None:
@@ -552,19 +570,25 @@ def _merge_copies(
     """
     names_to_keep_apart = set[str]()
     for _ in range(MAX_MERGING_WALKS):
-        labels = MergingLabels(names_to_keep_apart)
-        findings = Findings(origin, labels)
-        Walk(findings, variables_to_revert).run()
-
-        digests = [
-            (labels.text_to_hash(symbol), digest)
-            for symbol, digest in findings.digests_by_symbol.items()
-        ]
+        digests = _hash_with_shared_labels(origin, variables_to_revert, names_to_keep_apart)
         conflicting_names = _labels_with_unequal_copies(digests)
         if not conflicting_names:
             return dict(digests)
         names_to_keep_apart |= conflicting_names
     return None
+
+
+def _hash_with_shared_labels(
+    origin: Origin, variables_to_revert: frozenset[VariableId], names_to_keep_apart: set[str]
+) -> list[tuple[str, bytes]]:
+    """Return a label and a hash for each function and variable. Namesakes get the same label."""
+    labels = MergingLabels(names_to_keep_apart)
+    findings = Findings(origin, labels)
+    Walk(findings, variables_to_revert).run()
+    return [
+        (labels.text_to_hash(symbol), digest)
+        for symbol, digest in findings.digests_by_symbol.items()
+    ]
 
 
 def _labels_with_unequal_copies(digests: Sequence[tuple[str, bytes]]) -> set[str]:
