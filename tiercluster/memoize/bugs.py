@@ -129,18 +129,20 @@ def with_bug_fallback[T](
         return (yield from observed_procedure)
     except Exception as error:
         if not user_call.has_started and is_bug(error):
-            # The fallback would run the function, which the user may have forbidden.
-            why = "a bug in tiercluster caused an error while the result was being looked up"
-            switches.check_run_allowed(caveats.function, why)
+            _check_fallback_may_run(caveats.function)
         if not _should_tolerate(error):
             raise
         caveats.add(_warning_about(error))
 
-    # A bug has been tolerated. If the function itself has raised, its error must reach the user.
-    has_raised = user_call.has_started and user_call.result is None
-    if has_raised:
+    if user_call.has_raised:  # The function's own error must still reach the user.
         raise FunctionFailed
     return (yield from fallback(user_call.result))
+
+
+def _check_fallback_may_run(function_name: str) -> None:
+    """Raise `NotCached` if the user has forbidden running the function, as a fallback would."""
+    why = "a bug in tiercluster caused an error while the result was being looked up"
+    switches.check_run_allowed(function_name, why)
 
 
 def ignoring_bugs[T](procedure: Procedure[T], caveats: Caveats) -> Procedure[T | None]:
@@ -157,6 +159,10 @@ class _UserCall:
 
     has_started = False
     result: Just | None = None
+
+    @property
+    def has_raised(self) -> bool:
+        return self.has_started and self.result is None
 
     def observe(self, step: Compute) -> Procedure[Any]:
         """Pass a step on to be executed, and record its result if it calls the user's function."""

@@ -25,7 +25,7 @@ ArgsAndKwargs = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class NamedArgument(NamedTuple):
-    """An argument other than the items, with the name of its parameter."""
+    """An argument of a call, with the name of its parameter."""
 
     name: str
     location: Location
@@ -133,17 +133,9 @@ class BatchParameters:
         self._shared = shared
 
         parameters = signature_of(function, follow_wrapped=True).parameters
-        keyword_kinds = (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD)
-        self._positional_names = [
-            name for name, parameter in parameters.items() if parameter.kind not in keyword_kinds
-        ]
-
-        # The items are the first argument, not counting ``self`` or ``cls``.
         names = list(parameters)
-        is_method = bool(names) and names[0] in ("self", "cls")
-        self._items_position = 1 if is_method else 0
-        if len(names) <= self._items_position:
-            raise TypeError(f"{function_name} must take a list of items as its first argument")
+        self._positional_names = _positional_names(parameters)
+        self._items_position = _position_of_items(names, function_name)
         self.items_name = names[self._items_position]
 
         self._check_option_names(parameters)
@@ -169,22 +161,27 @@ class BatchParameters:
             TypeError: The items are not a list or a similar iterable.
             ValueError: A split argument does not have one row for each item.
         """
-        location: Location  # an index in ``args``, or a name in ``kwargs``
-        if len(args) > self._items_position:
-            location = self._items_position
-            items = self._list_items(args[location])
-        else:
-            location = self.items_name
-            items = self._list_items(kwargs.get(location))
-        batch = Batch(args, kwargs, location, items, split_arguments=())
+        argument = self._find_items_argument(args, kwargs)
+        items = self._list_items(argument.value)
+        batch = Batch(args, kwargs, argument.location, items, split_arguments=())
+        return batch._replace(split_arguments=self._find_split_arguments(batch))
 
+    def _find_items_argument(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NamedArgument:
+        """Return the argument with the items, whether it was passed by position or by keyword."""
+        name = self.items_name
+        position = self._items_position
+        if position < len(args):
+            return NamedArgument(name, location=position, value=args[position])
+        return NamedArgument(name, location=name, value=kwargs.get(name))
+
+    def _find_split_arguments(self, batch: Batch) -> list[NamedArgument]:
+        """Return the arguments that ``split=`` lists and that are not None, sorted by name."""
         split_arguments = [
-            self._validate_split_argument(argument, item_count=len(items))
+            self._validate_split_argument(argument, item_count=len(batch.items))
             for argument in self._other_arguments(batch)
             if argument.name in self._split and argument.value is not None
         ]
-        split_arguments.sort(key=lambda argument: argument.name)
-        return batch._replace(split_arguments=split_arguments)
+        return sorted(split_arguments, key=lambda argument: argument.name)
 
     def _list_items(self, items: Any) -> list[Any]:
         # Iterating over these would give characters, keys or column names.
@@ -202,9 +199,7 @@ class BatchParameters:
         if issubclass(type(value), Iterator | MappingView):
             value = list(value)
 
-        # A mapping is taken to be a table, with a column under each key.
-        columns = value.values() if isinstance(value, Mapping) else [value]
-        if any(_count_rows(column) != item_count for column in columns):
+        if any(_count_rows(column) != item_count for column in _columns_of(value)):
             raise ValueError(
                 f"{self._function_name} lists {argument.name!r} in split=, so that argument must "
                 f"have {item_count} rows, one for each item"
@@ -241,6 +236,26 @@ class BatchParameters:
                 yield NamedArgument(keyword, keyword, value)
 
 
+def _positional_names(parameters: Mapping[str, Parameter]) -> list[str]:
+    """Return the names of the parameters that can take a positional argument."""
+    keyword_kinds = (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD)
+    return [name for name, parameter in parameters.items() if parameter.kind not in keyword_kinds]
+
+
+def _position_of_items(parameter_names: Sequence[str], function_name: str) -> int:
+    """Return the position of the list of items: the first parameter besides ``self`` or ``cls``."""
+    is_method = bool(parameter_names) and parameter_names[0] in ("self", "cls")
+    position = 1 if is_method else 0
+    if len(parameter_names) <= position:
+        raise TypeError(f"{function_name} must take a list of items as its first argument")
+    return position
+
+
+def _columns_of(value: Any) -> Collection[Any]:
+    """Return the columns of a split argument. A mapping has one under each key."""
+    return value.values() if isinstance(value, Mapping) else [value]
+
+
 def _count_rows(value: Any) -> int | None:
     """Return the number of rows of a sequence, array or table; None for anything else."""
     # Attributes are looked up on the class, so that no ``__getattr__`` of the user's runs.
@@ -249,10 +264,14 @@ def _count_rows(value: Any) -> int | None:
         return None
     if issubclass(cls, Sequence | MappingView):
         return len(value)
-    if not hasattr(cls, "__getitem__"):
-        return None
+    if hasattr(cls, "__getitem__"):
+        return _count_array_rows(value)
+    return None
 
-    # Arrays and tables have a shape, or else can be converted to a numpy array.
+
+def _count_array_rows(value: Any) -> int | None:
+    """Return the number of rows of a value that has a shape, or can become a numpy array."""
+    cls = type(value)
     if hasattr(cls, "shape") or "shape" in getattr(value, "__dict__", ()):
         return _first_dimension(value.shape)
     if hasattr(cls, "__array__") and hasattr(cls, "__len__"):

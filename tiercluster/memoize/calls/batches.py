@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -31,7 +31,6 @@ from typing import Any, Final, NamedTuple, TypeGuard, cast
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.common.clock import monotonic
-from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import call_user_code, ignoring_bugs, with_bug_fallback
@@ -58,7 +57,7 @@ from tiercluster.values.result_keys import variant_keys
 from . import claims, rows
 from .batch_arguments import Batch, BatchParameters
 from .cached_calls import Batching, CachedCalls, Caching, UncachedCalls, why_uncached
-from .call_loader import INPUTS_CHANGED, reason_not_to_store
+from .call_loader import INPUTS_CHANGED, TimedResult, reason_not_to_store, stopwatch_for_run
 from .claims import MAX_BULK_KEYS, EarlyClaims
 from .explanations import Hit, list_inputs
 from .inheritance import current_inheritance
@@ -104,9 +103,28 @@ class _Lookup(NamedTuple):
     def keys(self) -> list[Key]:
         return [call.key for call in self.item_calls]
 
+    def index_by_missing_key(self) -> dict[Key, int]:
+        """Map each key without a cached row to the index of an item that has this key."""
+        cached_rows = self.cached_rows
+        return {key: index for index, key in enumerate(self.keys) if key not in cached_rows}
+
     def select(self, indexes: Sequence[int]) -> _BatchKeys:
         """Return the keys of the items at these indexes."""
         return _BatchKeys(self.shared_call, [self.item_calls[index] for index in indexes])
+
+
+class _RowSettings(NamedTuple):
+    """How all rows of one batch are stored."""
+
+    has_record: bool
+    persist: bool | None
+
+
+class _RowKind(NamedTuple):
+    """What rows must have in common, so that one sample of records can stand for all of them."""
+
+    shared_key: Key  # covers the code and the shared arguments
+    is_persistent: bool
 
 
 class _BatchRun(NamedTuple):
@@ -125,6 +143,29 @@ class _BatchRun(NamedTuple):
     reason_not_stored: str | None
     cost_s: float
     busy_s: float | None
+
+
+@dataclass(slots=True)
+class _BatchJob:
+    """One batch that is being computed and stored.
+
+    Attributes:
+        batch: The arguments of the batch.
+        shared_call: The inputs that all items have in common.
+        item_calls: A call for each item, with its key.
+        merged_call: A call with the inputs of all items.
+        last_key: The key of the last item, before the run.
+        rows: The function's result, split by item. Empty until the function has run.
+        sampled_indexes: The rows that get a record, as a sample of the batch.
+    """
+
+    batch: Batch
+    shared_call: Call
+    item_calls: list[Call]
+    merged_call: Call
+    last_key: Key
+    rows: list[Row] = field(default_factory=list)
+    sampled_indexes: list[int] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -150,8 +191,49 @@ class _CallState:
     storing: Overlap
     started_item_count: int = 0
     may_claim_ahead: bool = False
-    sampled_kind: tuple[Key, bool] | None = None
+    sampled_kind: _RowKind | None = None
     sampled_at: float = -inf
+
+    def release_unusable_claims(self) -> Procedure[None]:
+        """Give up the keys that were claimed in advance, if the next batches cannot use them.
+
+        Slow batches cannot, because the claims might expire before those batches have ended.
+        """
+        if self._are_early_claims_outdated() or not self.may_claim_ahead:
+            yield from self.early_claims.withdraw()
+
+    def _are_early_claims_outdated(self) -> bool:
+        """Return whether the keys that were claimed in advance are not those of the next batch."""
+        unused = self.early_claims.unused
+        return bool(unused) and unused[0].key != self.missing_keys[self.started_item_count]
+
+    def keys_to_claim_early(self, batch_size: int) -> list[Key]:
+        """Return the keys of the next few unclaimed batches, if it is time to claim them."""
+        batches_per_request = MAX_BULK_KEYS // batch_size
+        if not self.may_claim_ahead or batches_per_request <= 1:
+            return []
+
+        # Ask while one batch's claims are left, so that the node can work while that batch runs.
+        claimed_count = len(self.early_claims.unused)
+        is_running_out = claimed_count in (0, batch_size)
+        if not is_running_out:
+            return []
+
+        first_unclaimed = self.started_item_count + claimed_count
+        key_count = batches_per_request * batch_size
+        return self.missing_keys[first_unclaimed : first_unclaimed + key_count]
+
+    def has_recent_sample(self, kind: _RowKind) -> bool:
+        """Return whether an earlier batch's records can also stand for rows of this kind.
+
+        An old sample cannot, because it would expire before the new rows do.
+        """
+        is_recent = monotonic() < self.sampled_at + REWRITE_INTERVAL_S
+        return self.sampled_kind == kind and is_recent
+
+    def note_sample(self, kind: _RowKind) -> None:
+        self.sampled_kind = kind
+        self.sampled_at = monotonic()
 
     def forget_sample_if_lost(
         self, outcomes: Sequence[Outcome], sampled_indexes: Sequence[int]
@@ -162,10 +244,10 @@ class _CallState:
         if is_sample_lost or Status.SUPERSEDED in statuses:
             self.sampled_kind = None
 
-    def note_finished_run(self, keys: Sequence[Key], elapsed_s: float) -> None:
-        """Allow claiming ahead if the current batch was quick, and its ``keys`` are unchanged."""
+    def note_finished_run(self, last_key: Key, elapsed_s: float) -> None:
+        """Allow claiming ahead if the current batch was quick, and its last key is unchanged."""
         last_key_at_lookup = self.missing_keys[self.started_item_count - 1]
-        are_keys_unchanged = keys[-1] == last_key_at_lookup
+        are_keys_unchanged = last_key == last_key_at_lookup
         self.may_claim_ahead = elapsed_s < QUICK_BATCH_S and are_keys_unchanged
 
 
@@ -205,11 +287,22 @@ def batch_caching(
     if function is not None and not is_function:
         raise TypeError(f"batched() takes its options by name, such as batch_size={function!r}")
 
+    _reject_unknown_options(options)
+    batching = _checked_batching(batch_size, progress, options)
+    other_options = {name: value for name, value in options.items() if name not in Batching._fields}
+    return Caching(batching=batching, **other_options)
+
+
+def _reject_unknown_options(options: Mapping[str, Any]) -> None:
     unknown = sorted(name for name in options if name not in _OPTION_NAMES)
     if unknown:
         raise TypeError(
             f"batched() has no option {unknown[0]!r}; valid options: {', '.join(_OPTION_NAMES)}"
         )
+
+
+def _checked_batching(batch_size: int, progress: bool, options: Mapping[str, Any]) -> Batching:
+    """Validate the options that say how a list of items is divided into batches."""
     if type(batch_size) is not int or not 1 <= batch_size <= MAX_BATCH_SIZE:
         raise ValueError(f"batch_size must be 1 to {MAX_BATCH_SIZE}, not {batch_size!r}")
     if progress and not find_spec("tqdm"):
@@ -222,9 +315,7 @@ def batch_caching(
     if in_both:
         raise ValueError(f"{in_both[0]!r} cannot be listed in both split= and shared=")
 
-    batching = Batching(batch_size, progress, split, shared)
-    other_options = {name: value for name, value in options.items() if name not in Batching._fields}
-    return Caching(batching=batching, **other_options)
+    return Batching(batch_size, progress, split, shared)
 
 
 def calls_of(
@@ -236,9 +327,13 @@ def calls_of(
     """
     calls_class = BatchedCalls if caching.batching else CachedCalls
     calls = calls_class(api, function, caching, hits)
-    if not is_generator(function):
-        return calls
+    if is_generator(function):
+        return _refuse_to_cache_generator(function, calls)
+    return calls
 
+
+def _refuse_to_cache_generator(function: Callable[..., Any], calls: CachedCalls) -> UncachedCalls:
+    """Warn that a generator function cannot be cached, and return a replacement for ``calls``."""
     calls.caveats.add(
         Caveat("is a generator, and cannot be cached", remedy="Return a list instead")
     )
@@ -276,22 +371,23 @@ class BatchedCalls(CachedCalls):
         Ignoring the items would give them all the same key. The functions in ``depends_on=`` are
         called once for the whole list, so they cannot take any argument that differs by item.
         """
-        items_name = self._parameters.items_name
-        per_item_names = (items_name, *self._batching.split)  # ``split=`` names parallel lists
-
-        misused_names = []
-        if items_name in self._caching.ignore:
-            misused_names.append(items_name)
-
-        depends_on = self.tracking.depends_on
-        if depends_on:
-            misused_names += [name for name in per_item_names if name in depends_on.arguments]
+        misused_names = self._per_item_arguments_in_depends_on()
+        if self._parameters.items_name in self._caching.ignore:
+            misused_names.append(self._parameters.items_name)
 
         if misused_names:
             raise ValueError(
                 f"ignore= and depends_on= cannot use {min(misused_names)!r}, because that "
                 "argument has a value for each item; use hash_by= to choose what identifies an item"
             )
+
+    def _per_item_arguments_in_depends_on(self) -> list[str]:
+        """Name the arguments that ``depends_on=`` uses, and that have a value for each item."""
+        depends_on = self.tracking.depends_on
+        if not depends_on:
+            return []
+        per_item_names = (self._parameters.items_name, *self._batching.split)
+        return [name for name in per_item_names if name in depends_on.arguments]
 
     # --- the operations of `CachedCalls` ----------------------------------------------------------
 
@@ -332,20 +428,27 @@ class BatchedCalls(CachedCalls):
         """
         batch = self._parameters.parse(args, kwargs)
         scheme = self._keys.scheme
-        has_deleted = False
-
         if isinstance(scheme, DefaultKeys):
-            # An item has one result for each version of the code. The keys of those results all
-            # begin with the same prefix.
-            prefixes = yield from self._try_deriving_key(self._item_key_prefixes(scheme, batch))
-            distinct_prefixes = list(dict.fromkeys(prefixes or ()))
-            for chunk in claims.in_chunks(distinct_prefixes):
-                has_deleted |= yield from self._delete_by_prefixes(chunk)
-        else:
-            # With ``key=``, an item has a single key, like a call of an unbatched function.
-            keys = yield from self._custom_keys(batch)
-            for key_chunk in claims.in_chunks(keys):
-                has_deleted |= yield from self._delete_keys(key_chunk, call_ids=key_chunk)
+            return (yield from self._delete_items_of_all_versions(scheme, batch))
+        return (yield from self._delete_items_with_custom_keys(batch))
+
+    def _delete_items_of_all_versions(self, scheme: DefaultKeys, batch: Batch) -> Procedure[bool]:
+        """Delete each item's results for every version of the code; True if there were any."""
+        prefixes = yield from self._try_deriving_key(self._item_key_prefixes(scheme, batch))
+        distinct_prefixes = list(dict.fromkeys(prefixes or ()))
+
+        has_deleted = False
+        for chunk in claims.in_chunks(distinct_prefixes):
+            has_deleted |= yield from self._delete_by_prefixes(chunk)
+        return has_deleted
+
+    def _delete_items_with_custom_keys(self, batch: Batch) -> Procedure[bool]:
+        """Delete the one result that each item has with ``key=``; True if there were any."""
+        keys = yield from self._custom_keys(batch)
+
+        has_deleted = False
+        for chunk in claims.in_chunks(keys):
+            has_deleted |= yield from self._delete_keys(chunk, call_ids=chunk)
         return has_deleted
 
     def _delete_by_prefixes(self, prefixes: Sequence[str]) -> Procedure[bool]:
@@ -414,6 +517,10 @@ class BatchedCalls(CachedCalls):
         except (UncheckableInput, SerializationError) as error:
             return self._explainer.explanation("bypassed", why_uncached(error))
 
+        return (yield from self._explain_items(batch, keys))
+
+    def _explain_items(self, batch: Batch, keys: _BatchKeys) -> Procedure[Explanation]:
+        """Look for each item's stored result, and explain the hits or else the first miss."""
         hits = yield from self._find_hits(batch, keys.item_calls)
         missing_indexes = [index for index, hit in enumerate(hits) if hit is None]
         if missing_indexes:
@@ -440,11 +547,15 @@ class BatchedCalls(CachedCalls):
         # A script may have stored some of the results before its project was renamed.
         former_functions = yield from self._find_under_former_names()
         for former in former_functions:
-            former_keys = yield from former._derive_keys(batch)
-            for index, call in enumerate(former_keys.item_calls):
-                if hits[index] is None:
-                    hits[index] = yield from former._explainer.find_hit(call)
+            yield from former._find_remaining_hits(batch, hits)
         return hits
+
+    def _find_remaining_hits(self, batch: Batch, hits: list[Hit | None]) -> Procedure[None]:
+        """Replace each None in ``hits`` with that item's stored result, if there is one."""
+        keys = yield from self._derive_keys(batch)
+        for index, call in enumerate(keys.item_calls):
+            if hits[index] is None:
+                hits[index] = yield from self._explainer.find_hit(call)
 
     def _explain_misses(
         self, batch: Batch, keys: _BatchKeys, missing_indexes: list[int]
@@ -452,24 +563,25 @@ class BatchedCalls(CachedCalls):
         """Explain the first of the items that would miss, and say how many there are."""
         missing_calls = [keys.item_calls[index] for index in missing_indexes]
 
-        # If the function has ``import`` statements in its body, the code of those modules is part
-        # of its keys. A real call would import them first, and might then hit. So do the same, and
-        # start again if the keys change.
+        # A real call would first import the modules that the function imports in its body. Their
+        # code is part of the keys, so the items might then hit.
         first_batch = missing_calls[: self._batching.batch_size]
         have_keys_changed = yield from self._repeat_batch_imports(keys.shared_call, first_batch)
         if have_keys_changed:
             args, kwargs = batch.arguments()
             return (yield from self._explain(args, kwargs))
 
-        explanation = yield from self._explainer.explain_miss(missing_calls[0])
         summary = (
             f"{len(missing_calls)} of {len(keys.item_calls)} items miss, "
             f"the first at index {missing_indexes[0]}"
         )
+        return (yield from self._explain_item_miss(missing_calls[0], summary))
+
+    def _explain_item_miss(self, call: Call, summary: str) -> Procedure[Explanation]:
+        """Explain why one item would miss, and append a summary of the whole batch."""
+        explanation = yield from self._explainer.explain_miss(call)
         detail = f"{explanation.detail}; {summary}" if explanation.detail else summary
-        return replace(
-            explanation, detail=detail, inputs=list_inputs(missing_calls[0], packed_trace=b"")
-        )
+        return replace(explanation, detail=detail, inputs=list_inputs(call, packed_trace=b""))
 
     # --- keys -------------------------------------------------------------------------------------
 
@@ -485,26 +597,35 @@ class BatchedCalls(CachedCalls):
             batch: The arguments of the call.
             earlier: The keys that these items had before. They are reused if nothing has changed.
         """
-        # Hashing blocks an event loop. If it was slow the last time, let other tasks run first.
+        shared_call = yield from self._derive_shared_call_cooperatively(batch)
+        item_calls = yield from self._reuse_or_derive_item_calls(batch, shared_call, earlier)
+        return _BatchKeys(shared_call, item_calls)
+
+    def _derive_shared_call_cooperatively(self, batch: Batch) -> Procedure[Call]:
+        """Hash what all items share. If that was slow the last time, let other tasks run first."""
         if self._payoff.has_slow_keys:
             yield from yield_to_event_loop()
         shared_call = self._derive_shared_call(batch)
         self._payoff.has_slow_keys = shared_call.check_s > NOTICEABLE_CHECK_S
+        return shared_call
 
+    def _reuse_or_derive_item_calls(
+        self, batch: Batch, shared_call: Call, earlier: _BatchKeys | None
+    ) -> Procedure[list[Call]]:
+        """Return a call with a key for each item, reusing the ``earlier`` ones if still valid."""
         scheme = self._keys.scheme
         if not isinstance(scheme, DefaultKeys):  # The user makes the keys, through ``key=``.
-            item_calls = self._derive_item_calls(batch, shared_call, torch_mode())
-            return _BatchKeys(shared_call, item_calls)
+            return self._derive_item_calls(batch, shared_call, torch_mode())
 
         if earlier is not None:
             items = batch.values_to_hash(self.tracking.ignored)
             if scheme.are_item_keys_current(earlier.shared_call, shared_call, items):
-                return _BatchKeys(shared_call, earlier.item_calls)
+                return earlier.item_calls
 
         # Hashing an item that is a path reads its file, which an async client does in a thread.
         hash_items = partial(self._derive_item_calls, batch, shared_call, torch_mode())
-        item_calls = yield FileWork(hash_items)
-        return _BatchKeys(shared_call, item_calls)
+        item_calls: list[Call] = yield FileWork(hash_items)
+        return item_calls
 
     def _derive_shared_call(self, batch: Batch) -> Call:
         """Derive the part of the key that all items share. Custom keys have no such part."""
@@ -537,7 +658,7 @@ class BatchedCalls(CachedCalls):
             if calls is not None:
                 return calls
 
-        # Create the calls without keys, and then fill the keys in.
+        # Otherwise create the calls without keys, and then fill the keys in.
         calls = [Call(args, kwargs) for args, kwargs in batch.arguments_per_item()]
         calls_with_items = zip(calls, items, strict=True)
         scheme.complete_items(shared_call, parameter, calls_with_items, torch_settings)
@@ -575,20 +696,16 @@ class BatchedCalls(CachedCalls):
         If splitting the call could change its result, the function runs on all items, uncached.
         """
         can_split = yield from ignoring_bugs(self._can_split(batch), self.caveats)
-        if can_split:
-            try:
-                return (yield from self._call_item_by_item(batch, mode))
-            except Unsplittable as error:
-                remedy = (
-                    "Return one row for each item, in the order of the items. An item's row must "
-                    "not depend on the other items"
-                )
-                self.caveats.add(Caveat(f"{error}, {_NOT_SPLIT}", remedy=remedy))
+        if not can_split:
+            return (yield from self._run_whole_batch(batch))
 
-                # If the run that showed the problem covered all items, it need not be repeated.
-                if error.item_count == len(batch.items):
-                    return error.result
-
+        try:
+            return (yield from self._call_item_by_item(batch, mode))
+        except Unsplittable as error:
+            self.caveats.add(_unsplittable_result_warning(error))
+            has_run_on_all_items = error.item_count == len(batch.items)
+            if has_run_on_all_items:
+                return error.result
         return (yield from self._run_whole_batch(batch))
 
     def _run_whole_batch(self, batch: Batch) -> Procedure[Any]:
@@ -617,15 +734,18 @@ class BatchedCalls(CachedCalls):
 
         keys = lookup.keys
         all_rows = yield from self._compute_missing_rows(batch, lookup, mode)
-
-        # Reconsider whether caching this function saves more time than hashing its inputs takes.
         if mode == switches.ON:
-            review = self._monitor.review_call(
-                lookup.shared_call, started_at, key=keys[0], item_count=len(keys)
-            )
-            yield from ignoring_bugs(review, self.caveats)
-
+            yield from self._review_whether_caching_pays(lookup.shared_call, keys, started_at)
         return rows.join(_rows_in_order(all_rows, keys))
+
+    def _review_whether_caching_pays(
+        self, shared_call: Call, keys: list[Key], started_at: float
+    ) -> Procedure[None]:
+        """Reconsider whether caching this function saves more time than hashing takes."""
+        review = self._monitor.review_call(
+            shared_call, started_at, key=keys[0], item_count=len(keys)
+        )
+        yield from ignoring_bugs(review, self.caveats)
 
     def _run_in_batches_uncached(self, batch: Batch) -> Procedure[Any]:
         """Compute all items without the cache, but still at most ``batch_size`` at a time."""
@@ -651,24 +771,15 @@ class BatchedCalls(CachedCalls):
             lookup: The keys of the items, and the rows that are cached.
             mode: Whether caching is on or refreshing.
         """
-        # Equal items have the same key, and are computed only once.
-        keys = lookup.keys
-        index_by_key = {key: index for index, key in enumerate(keys)}
-        all_rows = dict(lookup.cached_rows)
-        missing_indexes = [index for key, index in index_by_key.items() if key not in all_rows]
-        missing_keys = [keys[index] for index in missing_indexes]
-
-        # Count a hit for each item that need not be computed, including repeats of a missing item.
+        # Equal items have the same key. They are computed once, and the repeats count as hits.
+        index_by_missing_key = lookup.index_by_missing_key()
+        missing_keys = list(index_by_missing_key)
+        missing_indexes = list(index_by_missing_key.values())
         if mode == switches.ON:
-            self._api.lookups.hits += len(keys) - len(missing_indexes)
+            self._api.lookups.hits += len(lookup.item_calls) - len(missing_keys)
 
-        call_state = _CallState(
-            mode,
-            missing_keys,
-            EarlyClaims(self._api),
-            claiming=Overlap(self.caveats),
-            storing=Overlap(self.caveats),
-        )
+        call_state = self._new_call_state(mode, missing_keys)
+        all_rows = dict(lookup.cached_rows)
 
         def compute_batches() -> Procedure[None]:
             new_rows = yield from self._fill_batches(batch, lookup, missing_indexes, call_state)
@@ -676,6 +787,15 @@ class BatchedCalls(CachedCalls):
 
         yield from self._run_and_clean_up(compute_batches(), call_state)
         return all_rows
+
+    def _new_call_state(self, mode: str, missing_keys: list[Key]) -> _CallState:
+        return _CallState(
+            mode=mode,
+            missing_keys=missing_keys,
+            early_claims=EarlyClaims(self._api),
+            claiming=Overlap(self.caveats),
+            storing=Overlap(self.caveats),
+        )
 
     def _fill_batches(
         self, all_items: Batch, lookup: _Lookup, missing_indexes: list[int], call_state: _CallState
@@ -717,33 +837,12 @@ class BatchedCalls(CachedCalls):
         noticed. A request for each batch would slow quick batches down, so their keys are claimed
         together. A slow batch claims its own keys when it starts.
         """
-        early_claims = call_state.early_claims
-        yield from call_state.claiming.finish()  # the request that ran beside the previous batch
+        yield from call_state.claiming.finish()  # wait for the reply to the previous request
+        yield from call_state.release_unusable_claims()
 
-        # Release the claims that were taken ahead if they are for outdated keys. Do so too if the
-        # batches are slow, because the claims might expire before their batches have ended.
-        next_item = call_state.started_item_count  # an index into ``missing_keys``
-        unused = early_claims.unused
-        have_keys_changed = bool(unused) and unused[0].key != call_state.missing_keys[next_item]
-        if have_keys_changed or not call_state.may_claim_ahead:
-            yield from early_claims.withdraw()
-
-        batch_size = self._batching.batch_size
-        batches_per_request = MAX_BULK_KEYS // batch_size
-        if not call_state.may_claim_ahead or batches_per_request <= 1:
-            return
-
-        # Ask for more claims if there are none left. Also ask if there are only enough for the next
-        # batch, so that the node can take the new claims while that batch runs.
-        claimed_count = len(early_claims.unused)
-        if claimed_count not in (0, batch_size):
-            return
-
-        first_unclaimed = next_item + claimed_count
-        key_count = batches_per_request * batch_size
-        keys = call_state.missing_keys[first_unclaimed : first_unclaimed + key_count]
+        keys = call_state.keys_to_claim_early(self._batching.batch_size)
         if keys:
-            yield from call_state.claiming.run(early_claims.take(keys))
+            yield from call_state.claiming.run(call_state.early_claims.take(keys))
 
     def _in_batches(self, indexes: Sequence[int]) -> Iterator[Sequence[int]]:
         batch_size = self._batching.batch_size
@@ -778,9 +877,13 @@ class BatchedCalls(CachedCalls):
 
         if mode == switches.ON:
             return (yield from self._read_and_log(batch, keys, distinct_calls, started_at))
+        return (yield from self._prepare_refresh(batch, keys))
 
-        # This is a refresh, which reads nothing. If the project was renamed, old results may
-        # remain under its former name, where the new results would not replace them.
+    def _prepare_refresh(self, batch: Batch, keys: _BatchKeys) -> Procedure[_Lookup]:
+        """Treat all items as missing, and delete the old results that would not be overwritten.
+
+        Those are the results from before the script's project was renamed, which have other keys.
+        """
         args, kwargs = batch.arguments()
         yield from self._invalidate_under_former_names(args, kwargs)
         return _Lookup(keys.shared_call, keys.item_calls, cached_rows={})
@@ -806,21 +909,24 @@ class BatchedCalls(CachedCalls):
         cached_rows = yield from self._read_rows(distinct_calls, started_at)
         lookup = _Lookup(keys.shared_call, keys.item_calls, cached_rows)
 
-        first_miss = None
-        if len(cached_rows) < len(distinct_calls):
-            # A script may have stored the other rows before its project was renamed. Any that are
-            # found are added to ``lookup.cached_rows``.
-            add_older_rows = self._add_rows_from_former_names(batch, lookup)
-            yield from self._try_deriving_key(add_older_rows)
-
+        has_misses = len(cached_rows) < len(distinct_calls)
+        if has_misses:
+            yield from self._try_deriving_key(self._add_rows_from_former_names(batch, lookup))
             self._report_misses(lookup)
-            missing_calls = (call for call in distinct_calls if call.key not in lookup.cached_rows)
-            first_miss = next(missing_calls, None)
 
-        hit_count = len(lookup.cached_rows)
-        miss_count = len(distinct_calls) - hit_count
-        yield from self._log.batch(hit_count, miss_count, first_miss)
+        yield from self._log_lookup(distinct_calls, lookup.cached_rows)
         return lookup
+
+    def _log_lookup(self, calls: list[Call], cached_rows: dict[Key, Row]) -> Procedure[None]:
+        """Log how many of these distinct calls have hit, and why the first miss has happened."""
+        hit_count = len(cached_rows)
+        miss_count = len(calls) - hit_count
+
+        first_miss = None
+        if miss_count > 0:
+            missing_calls = (call for call in calls if call.key not in cached_rows)
+            first_miss = next(missing_calls, None)
+        yield from self._log.batch(hit_count, miss_count, first_miss)
 
     def _add_rows_from_former_names(self, batch: Batch, lookup: _Lookup) -> Procedure[None]:
         """Look for missing rows under the project's former names, and add them to ``lookup``.
@@ -828,25 +934,31 @@ class BatchedCalls(CachedCalls):
         The keys of a script's function contain the name of its project. So after the project is
         renamed, the rows that were stored earlier are under other keys.
         """
-        # Each of these is this same function, as it was under one of the old names.
         former_functions = yield from self._find_under_former_names_after_miss()
         for former in former_functions:
             started_at = monotonic()
-            index_by_missing_key = {
-                key: index for index, key in enumerate(lookup.keys) if key not in lookup.cached_rows
-            }
-            if not index_by_missing_key:
+            missing = lookup.index_by_missing_key()
+            if not missing:
                 return
 
-            # Derive the old keys of the missing items, and read them.
-            missing_items = batch.select(list(index_by_missing_key.values()))
-            old_keys = yield from former._derive_keys(missing_items)
-            rows_by_old_key = yield from former._read_rows(old_keys.item_calls, started_at)
+            items = batch.select(list(missing.values()))
+            old_rows = yield from former._read_rows_for_new_keys(items, list(missing), started_at)
+            lookup.cached_rows.update(old_rows)
 
-            # Add each row that was found under the key that its item has now.
-            for new_key, old_call in zip(index_by_missing_key, old_keys.item_calls, strict=True):
-                if old_call.key in rows_by_old_key:
-                    lookup.cached_rows[new_key] = rows_by_old_key[old_call.key]
+    def _read_rows_for_new_keys(
+        self, batch: Batch, new_keys: list[Key], started_at: float
+    ) -> Procedure[dict[Key, Row]]:
+        """Read the items' rows under their old keys, and return them by their ``new_keys``.
+
+        This is called on the function as it was before its project was renamed.
+        """
+        old_keys = yield from self._derive_keys(batch)
+        rows_by_old_key = yield from self._read_rows(old_keys.item_calls, started_at)
+        return {
+            new_key: rows_by_old_key[old_call.key]
+            for new_key, old_call in zip(new_keys, old_keys.item_calls, strict=True)
+            if old_call.key in rows_by_old_key
+        }
 
     def _report_misses(self, lookup: _Lookup) -> None:
         """Warn of changed libraries and secrets, and count the lost time if no item has hit."""
@@ -895,12 +1007,20 @@ class BatchedCalls(CachedCalls):
         self, calls: list[Call], pace: _ReadPace, into: dict[Key, Any]
     ) -> Procedure[int]:
         """Read the cached values of these calls into a dict, and return how many were found."""
-        # If the calls need several requests, first ask which of them have a value at all.
-        unread = calls
-        if len(calls) > pace.keys_per_request:
-            stored = yield from self._api.errors.or_recompute(self._select_stored(calls))
-            unread = stored or []  # if that request has failed, all the calls miss
+        if len(calls) <= pace.keys_per_request:
+            return (yield from self._read_in_chunks(calls, pace, into=into))
 
+        # The calls need several requests, so first ask which of them have a value at all.
+        stored = yield from self._api.errors.or_recompute(self._select_stored(calls))
+        if stored is None:  # the request has failed, so all the calls miss
+            return 0
+        return (yield from self._read_in_chunks(stored, pace, into=into))
+
+    def _read_in_chunks(
+        self, calls: list[Call], pace: _ReadPace, into: dict[Key, Any]
+    ) -> Procedure[int]:
+        """Read values into a dict, as many at a time as ``pace`` allows. Return the hit count."""
+        unread = calls
         total_hit_count = 0
         while unread:
             chunk = unread[: pace.keys_per_request]
@@ -930,18 +1050,25 @@ class BatchedCalls(CachedCalls):
         read = self._api.read_many([call.key for call in calls], into)
         yield from self._api.errors.or_recompute(read, self._variants.on_unreadable_result)
 
-        # A call that has missed may have a result under an alternative key (a "variant"), computed
-        # from other files. Few functions have such results, so first find out whether this one has.
-        has_misses = len(into) - size_before < len(calls)
+        hit_count = len(into) - size_before
+        yield from self._add_values_of_variants(calls, into, has_misses=hit_count < len(calls))
+        return len(into) - size_before
+
+    def _add_values_of_variants(
+        self, calls: list[Call], values: dict[Key, Any], *, has_misses: bool
+    ) -> Procedure[None]:
+        """Look for the calls that are not in ``values`` under their alternative keys (variants).
+
+        A call has several keys if it was computed from different files. Few functions have such
+        results, so this first finds out whether ours does.
+        """
         if has_misses:
             yield from self._variants.detect_variants(calls)  # may set `searches_all_variants`
 
         if self._keys.scheme.searches_all_variants:
-            missed_calls = [call for call in calls if call.key not in into]
+            missed_calls = [call for call in calls if call.key not in values]
             variant_values = yield from self._read_variants(missed_calls)
-            into.update(variant_values)
-
-        return len(into) - size_before
+            values.update(variant_values)
 
     def _read_variants(self, calls: list[Call]) -> Procedure[dict[Key, Any]]:
         """Return the usable results in the calls' other variants, by the calls' own keys."""
@@ -984,26 +1111,26 @@ class BatchedCalls(CachedCalls):
         self, batch: Batch, lookup: _Lookup, call_state: _CallState
     ) -> Procedure[dict[Key, Row]]:
         """Compute and store the rows that ``lookup`` has not found, and return them by key."""
-        # Usually all items are missing. Otherwise, narrow the batch down to those that are.
-        missing_batch = batch
-        missing_calls = lookup.item_calls
-        if lookup.cached_rows:
-            keys = lookup.keys
-            indexes = [index for index, key in enumerate(keys) if key not in lookup.cached_rows]
-            if not indexes:
-                return {}
-            missing_batch = batch.select(indexes)
-            missing_calls = [lookup.item_calls[index] for index in indexes]
+        if not lookup.cached_rows:  # the usual case
+            all_keys = _BatchKeys(lookup.shared_call, lookup.item_calls)
+            return (yield from self._compute_rows_by_key(batch, all_keys, call_state))
 
-        missing_keys = [call.key for call in missing_calls]
+        indexes = [index for index, key in enumerate(lookup.keys) if key not in lookup.cached_rows]
+        if not indexes:
+            return {}
+        missing_batch = batch.select(indexes)
+        missing_keys = lookup.select(indexes)
+        return (yield from self._compute_rows_by_key(missing_batch, missing_keys, call_state))
 
-        compute = self._compute_and_store_rows(
-            missing_batch, lookup.shared_call, missing_calls, call_state
-        )
-        # If this library fails internally, the user still gets the rows, uncached.
-        fallback = partial(self._rows_after_bug, missing_batch, call_state.mode)
+    def _compute_rows_by_key(
+        self, batch: Batch, batch_keys: _BatchKeys, call_state: _CallState
+    ) -> Procedure[dict[Key, Row]]:
+        """Compute, store and return a batch's rows. A bug of ours only leaves them uncached."""
+        keys = [call.key for call in batch_keys.item_calls]
+        compute = self._compute_and_store_rows(batch, batch_keys, call_state)
+        fallback = partial(self._rows_after_bug, batch, call_state.mode)
         new_rows = yield from with_bug_fallback(compute, self.caveats, fallback)
-        return dict(zip(missing_keys, new_rows, strict=True))
+        return dict(zip(keys, new_rows, strict=True))
 
     def _rows_after_bug(self, batch: Batch, mode: str, result: Just | None) -> Procedure[list[Row]]:
         args, kwargs = batch.arguments()
@@ -1039,60 +1166,69 @@ class BatchedCalls(CachedCalls):
         return _Lookup(shared_call, item_calls, cached_rows)
 
     def _compute_and_store_rows(
-        self, batch: Batch, shared_call: Call, item_calls: list[Call], call_state: _CallState
+        self, batch: Batch, keys: _BatchKeys, call_state: _CallState
     ) -> Procedure[list[Row]]:
         """Run the function on a batch, then cache and return each item's result.
 
-        Args:
-            batch: The arguments of the batch.
-            shared_call: The inputs that all items have in common.
-            item_calls: A call for each item, with its key.
-            call_state: The state of the user's whole call.
+        This returns once the rows are sent. The node's reply may be read only after the next batch
+        has run; see `overlap`.
         """
-        mode = call_state.mode
+        item_calls = yield from self._choose_keys_for_storing(keys.item_calls, call_state.mode)
+        merged_call = keys.shared_call.including(item_calls)
+        job = _BatchJob(
+            batch, keys.shared_call, item_calls, merged_call, last_key=item_calls[-1].key
+        )
 
-        # An item that has missed may still have a result for other files or another environment.
-        # Choose an alternative key (a variant), so as not to overwrite that result.
-        if mode == switches.ON and self._keys.scheme.searches_all_variants:
-            choices = yield from self._variants.choose(item_calls)
-            item_calls = [choice.call for choice in choices]
+        fill = self._new_cache_fill(item_calls, call_state)
+        yield from call_state.storing.run(self._run_cache_fill(fill, job, call_state))
+        return job.rows
 
-        merged_call = shared_call.including(item_calls)
+    def _choose_keys_for_storing(self, item_calls: list[Call], mode: str) -> Procedure[list[Call]]:
+        """Return the calls with the keys under which their new results are to be stored.
+
+        An item that has missed may still have a result for other files or another environment. It
+        then gets an alternative key (a variant), so as not to overwrite that result.
+        """
+        if mode != switches.ON or not self._keys.scheme.searches_all_variants:
+            return item_calls
+        choices = yield from self._variants.choose(item_calls)
+        return [choice.call for choice in choices]
+
+    def _new_cache_fill(self, item_calls: list[Call], call_state: _CallState) -> CacheFill:
+        """Prepare to store these items' results, using any keys that were claimed in advance."""
         keys = [call.key for call in item_calls]
-
-        # We return the rows as soon as they are sent, possibly before `fill.run` has ended. So
-        # `compute`, which the fill calls once it has claimed the keys, leaves them in a list.
-        result_rows: list[Row] = []
-        sampled_indexes: list[int] = []  # the rows that get a record, as a sample of the batch
-
-        def compute(item_metadata: Sequence[Metadata | None]) -> Procedure[RunResults]:
-            run = yield from self._run_batch(batch, merged_call, item_calls)
-            result_rows.extend(run.rows)
-
-            results = self._results_to_store(run, item_calls, item_metadata, call_state)
-            sampled_indexes.extend(_add_records_to_sample(results, shared_call, call_state))
-            call_state.note_finished_run(keys, elapsed_s=run.cost_s * len(item_calls))
-            return results
-
-        fill = CacheFill(
+        return CacheFill(
             self._decorated.context,
-            item_calls,
-            LockState(),
-            self._ttl_s,
+            calls=item_calls,
+            lock_state=LockState(),
+            ttl_s=self._ttl_s,
             existing_claims=call_state.early_claims.hand_over(keys),
-            mode=mode,
+            mode=call_state.mode,
             may_suspend=True,
         )
 
-        def compute_and_store() -> Procedure[None]:
-            outcomes = yield from fill.run(compute)
-            call_state.forget_sample_if_lost(outcomes, sampled_indexes)
-            if mode == switches.REFRESH:
-                yield from self._delete_unreplaced(item_calls, outcomes)
+    def _run_cache_fill(
+        self, fill: CacheFill, job: _BatchJob, call_state: _CallState
+    ) -> Procedure[None]:
+        """Claim a batch's keys, compute and store its rows, and handle any failed writes."""
+        outcomes = yield from fill.run(partial(self._compute_results, job, call_state))
+        call_state.forget_sample_if_lost(outcomes, job.sampled_indexes)
+        if call_state.mode == switches.REFRESH:
+            yield from self._delete_unreplaced(job.item_calls, outcomes)
 
-        # This may leave the wait for the node's reply until after the next batch; see `overlap`.
-        yield from call_state.storing.run(compute_and_store())
-        return result_rows
+    def _compute_results(
+        self, job: _BatchJob, call_state: _CallState, item_metadata: Sequence[Metadata | None]
+    ) -> Procedure[RunResults]:
+        """Run the function on a batch, leave its rows in ``job``, and return what to store."""
+        run = yield from self._run_batch(job.batch, job.merged_call, job.item_calls)
+        job.rows.extend(run.rows)
+
+        results = self._results_to_store(run, job.item_calls, item_metadata, call_state)
+        job.sampled_indexes = _add_records_to_sample(results, job.shared_call, call_state)
+
+        elapsed_s = run.cost_s * len(job.item_calls)
+        call_state.note_finished_run(job.last_key, elapsed_s)
+        return results
 
     def _run_batch(
         self, batch: Batch, merged_call: Call, item_calls: list[Call]
@@ -1105,22 +1241,12 @@ class BatchedCalls(CachedCalls):
             item_calls: A call for each item, with its key.
         """
         were_keys_valid_at_start = self._are_keys_still_valid(item_calls)
-
         run = begin_run(self._keys, self._trust.libraries, merged_call)
-
-        # If hashing the inputs was slow, we need a precise run time to decide whether caching saves
-        # time. ``busy_s`` estimates the run time on an idle machine.
-        were_keys_slow = merged_call.check_s > NOTICEABLE_CHECK_S
-        stopwatch = Stopwatch(is_thorough=were_keys_slow)
-        started_at = monotonic()
-        result = yield from run.compute(Compute(batch.bind(self._function)))
-        elapsed_s = monotonic() - started_at
-        busy_s = stopwatch.busy_s(elapsed_s)
-
-        result_rows = call_user_code(self._split_result, result, batch)
+        timed = yield from self._run_and_time(run, batch, hashing_s=merged_call.check_s)
+        result_rows = call_user_code(self._split_result, timed.value, batch)
 
         traces, reason_not_stored = yield from self._try_building_traces(
-            run, merged_call, result, batch.items
+            run, merged_call, timed.value, batch.items
         )
         if not were_keys_valid_at_start:
             reason_not_stored = INPUTS_CHANGED
@@ -1132,9 +1258,17 @@ class BatchedCalls(CachedCalls):
             rows=result_rows,
             traces=traces,
             reason_not_stored=reason_not_stored,
-            cost_s=elapsed_s / len(item_calls),
-            busy_s=None if busy_s is None else busy_s / len(item_calls),
+            cost_s=timed.cost_s / len(item_calls),
+            busy_s=None if timed.busy_s is None else timed.busy_s / len(item_calls),
         )
+
+    def _run_and_time(self, run: Run, batch: Batch, hashing_s: float) -> Procedure[TimedResult]:
+        """Call the user's function on a batch, and measure how long it takes."""
+        stopwatch = stopwatch_for_run(hashing_s)
+        started_at = monotonic()
+        value = yield from run.compute(Compute(batch.bind(self._function)))
+        elapsed_s = monotonic() - started_at
+        return TimedResult(value, cost_s=elapsed_s, busy_s=stopwatch.busy_s(elapsed_s))
 
     def _try_building_traces(
         self, run: Run, merged_call: Call, result: Any, items: list[Any]
@@ -1187,29 +1321,38 @@ class BatchedCalls(CachedCalls):
         call_state: _CallState,
     ) -> list[Storable | Outcome]:
         """Pair each row of a batch with its metadata, or else with the reason not to store it."""
-        batch_size = len(item_calls)
+        settings = self._choose_row_settings(run, item_calls, call_state)
 
+        first_metadata = item_metadata[0]
+        if first_metadata and self._are_all_storable_alike(run, item_metadata):  # the usual case
+            return _results_with_same_metadata(run, item_calls, first_metadata, settings)
+        return self._check_each_row(run, item_calls, item_metadata, settings)
+
+    def _choose_row_settings(
+        self, run: _BatchRun, item_calls: list[Call], call_state: _CallState
+    ) -> _RowSettings:
+        """Decide from a batch's run time whether its rows get records, and are kept on disk."""
         # A record is a second entry that describes a result in listings. One for each of many quick
-        # rows would be too slow, so the caller later adds records to a sample of them.
-        has_record = not is_sampled(item_calls[0].version, batch_size, run.cost_s)
+        # rows would be too slow, so only a sample of them later gets records.
+        has_record = not is_sampled(item_calls[0].version, len(item_calls), run.cost_s)
+
         estimated_total_s = run.cost_s * len(call_state.missing_keys)
         persist = self._choose_persistence(estimated_total_s)
+        return _RowSettings(has_record=has_record, persist=persist)
 
-        # This adds the run's time and a trace (list of inputs) to an item's metadata. Most items
-        # have the same metadata and trace, so its results are cached.
-        with_run_details = cache(
-            partial(_with_run_details, run, persist=persist, has_record=has_record)
-        )
+    def _check_each_row(
+        self,
+        run: _BatchRun,
+        item_calls: list[Call],
+        item_metadata: Sequence[Metadata | None],
+        settings: _RowSettings,
+    ) -> list[Storable | Outcome]:
+        """Return a `Storable` for each row that may be stored, and an `Outcome` for the others."""
+        batch_size = len(item_calls)
+        has_record = settings.has_record
 
-        # Hot path: usually all rows are alike. This then does what the loop below would do, making
-        # a `Storable` of each row, but without running Python code for each.
-        first_metadata = item_metadata[0]
-        if first_metadata and self._are_all_storable_alike(run, item_metadata):
-            row_metadata = with_run_details(first_metadata, run.traces[0])
-            storable_fields = zip(
-                run.rows, item_calls, repeat(row_metadata), repeat(batch_size), repeat(has_record)
-            )
-            return list(map(_new_storable, storable_fields))
+        # Most items have the same metadata and inputs, so avoid completing it again for each.
+        with_run_details = cache(partial(_with_run_details, run, settings))
 
         results: list[Storable | Outcome] = []
         for index, (row, metadata) in enumerate(zip(run.rows, item_metadata, strict=True)):
@@ -1254,15 +1397,29 @@ class BatchedCalls(CachedCalls):
         return reason_not_to_store(self._decorated, rows.element_of(row))
 
 
+def _results_with_same_metadata(
+    run: _BatchRun, item_calls: list[Call], metadata: Metadata, settings: _RowSettings
+) -> list[Storable | Outcome]:
+    """Make a `Storable` of each row, for a batch whose rows all have the same metadata."""
+    row_metadata = _with_run_details(run, settings, metadata, run.traces[0])
+    batch_size = len(item_calls)
+
+    # Hot path: `zip` and `map` avoid running Python code for each row.
+    storable_fields = zip(
+        run.rows, item_calls, repeat(row_metadata), repeat(batch_size), repeat(settings.has_record)
+    )
+    return list(map(_new_storable, storable_fields))
+
+
 def _with_run_details(
-    run: _BatchRun, metadata: Metadata, trace: bytes, *, persist: bool | None, has_record: bool
+    run: _BatchRun, settings: _RowSettings, metadata: Metadata, trace: bytes
 ) -> Metadata:
     """Complete a row's metadata with what is known only after the run."""
     return metadata._replace(
         cost_s=run.cost_s,
-        keeps_cost=not has_record,  # statistics normally take the cost from the record
+        keeps_cost=not settings.has_record,  # statistics normally take the cost from the record
         busy_s=run.busy_s,
-        persist=persist,
+        persist=settings.persist,
         trace=trace,
     )
 
@@ -1298,21 +1455,19 @@ def _choose_rows_to_record(
     if first_row is None:
         return []
 
-    # An earlier batch's sample also stands for our rows if they have the same code and shared
-    # arguments (``shared_call.key``), and if both or neither are kept on disk.
-    is_persistent = bool(first_row.metadata.persist)
-    kind_of_rows = (shared_call.key, is_persistent)
-    has_sample = call_state.sampled_kind == kind_of_rows
-
-    # Take a new sample from time to time, so that it does not expire before the latest rows do.
-    is_sample_recent = monotonic() < call_state.sampled_at + REWRITE_INTERVAL_S
-    if has_sample and is_sample_recent:
+    kind = _RowKind(shared_key=shared_call.key, is_persistent=bool(first_row.metadata.persist))
+    if call_state.has_recent_sample(kind):
         return []
 
-    call_state.sampled_kind = kind_of_rows
-    call_state.sampled_at = monotonic()
+    call_state.note_sample(kind)
+    return _evenly_spaced_sample(results)
 
-    # Take evenly spaced rows, so that some remain if the user invalidates a range of the items.
+
+def _evenly_spaced_sample(results: RunResults) -> list[int]:
+    """Return the indexes of a few rows without a record.
+
+    They are spread out, so that some remain if the user invalidates a range of the items.
+    """
     unrecorded = [index for index, result in enumerate(results) if _lacks_record(result)]
     step = ceil(len(unrecorded) / SAMPLE_ROWS)
     return unrecorded[::step]
@@ -1320,6 +1475,14 @@ def _choose_rows_to_record(
 
 def _lacks_record(result: Storable | Outcome) -> TypeGuard[Storable]:
     return isinstance(result, Storable) and not result.has_record
+
+
+def _unsplittable_result_warning(error: Unsplittable) -> Caveat:
+    remedy = (
+        "Return one row for each item, in the order of the items. An item's row must "
+        "not depend on the other items"
+    )
+    return Caveat(f"{error}, {_NOT_SPLIT}", remedy=remedy)
 
 
 def _ambiguous_argument_warning(name: str) -> Caveat:

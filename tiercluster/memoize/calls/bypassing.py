@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum
 from statistics import fmean
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
 from tiercluster.common.clock import monotonic
@@ -20,7 +20,7 @@ from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import switches
-from tiercluster.memoize.catalog.catalog import Catalog
+from tiercluster.memoize.catalog.catalog import BypassLimits, Catalog
 from tiercluster.memoize.catalog.records import Record
 from tiercluster.memoize.catalog.reports import format_duration
 from tiercluster.memoize.caveats import Caveat, Caveats
@@ -62,6 +62,20 @@ class KeepReason(Enum):
         "call"
     )
     CACHED_CALLER = "the cached function that calls it needs to know its inputs"
+
+
+class _Tally(NamedTuple):
+    """What the times for hashing a function's inputs add up to, after one more call.
+
+    Attributes:
+        is_slow_again: Whether hashing was slow in both this call and the previous one.
+        slow_calls: Consecutive slow calls, once there are enough to judge; until then, empty.
+        is_warning_due: Whether the calls that were only a little slow have just reached the limit.
+    """
+
+    is_slow_again: bool
+    slow_calls: list[CallTimes]
+    is_warning_due: bool
 
 
 def payoff_for(function: object, options: tuple[object, ...]) -> Payoff:
@@ -131,11 +145,13 @@ class PayoffMonitor:
         yield from self._keep_caching_if_run_waited(run_time)
 
         if was_costly:
-            # Skipping the cache was a mistake, and we now require more wasted time before doing
-            # so again. Store that threshold, so that later processes are just as careful.
-            store_threshold = self._catalog.set_bypass_threshold(self._payoff.threshold_s)
-            yield from self._api.circuit_breaker.guard(store_threshold)
+            yield from self._share_threshold()
         return value
+
+    def _share_threshold(self) -> Procedure[None]:
+        """Store how much time caching must waste before it stops, for later processes to obey."""
+        store_threshold = self._catalog.set_bypass_threshold(self._payoff.threshold_s)
+        yield from self._api.circuit_breaker.guard(store_threshold)
 
     def _keep_caching_if_run_waited(self, run: RunTime) -> Procedure[None]:
         """Keep a function cached in all processes once it has waited, perhaps for a paid API."""
@@ -162,22 +178,23 @@ class PayoffMonitor:
             return
 
         times = _times_of(call, started_at, key, item_count)
-        with fork_lock():
-            is_slow_again = self._payoff.was_last_check_slow and call.check_s > SLOW_CHECK_S
-
-            # Add this call to the totals. The list is empty until enough calls in a row were slow.
-            slow_calls = self._payoff.collect_slow_calls(times)
-            is_warning_due = self._payoff.add_moderate_check(call.check_s)
-
-        # Before caching can be turned off below, see whether this run mostly waited. The function
-        # may then be calling a paid service, and must stay cached.
-        if is_slow_again and times.run is not None:  # Only a miss has a run.
+        tally = self._add_to_totals(times)
+        if tally.is_slow_again and times.run is not None:  # Only a miss has a run.
             yield from self._keep_caching_if_run_waited(times.run)
 
-        if slow_calls:
-            yield from self._run_best_effort(self._stop_caching_if_slower(call, slow_calls))
-        elif is_warning_due:
+        if tally.slow_calls:
+            yield from self._run_best_effort(self._stop_caching_if_slower(call, tally.slow_calls))
+        elif tally.is_warning_due:
             yield from self._run_best_effort(self._warn_if_check_exceeds_runs(call, item_count))
+
+    def _add_to_totals(self, times: CallTimes) -> _Tally:
+        """Record a call's time for hashing, and return what all the calls so far add up to."""
+        payoff = self._payoff
+        with fork_lock():
+            is_slow_again = payoff.was_last_check_slow and times.check_s > SLOW_CHECK_S
+            slow_calls = payoff.collect_slow_calls(times)
+            is_warning_due = payoff.add_moderate_check(times.check_s)
+        return _Tally(is_slow_again, slow_calls, is_warning_due)
 
     def _run_best_effort(self, procedure: Procedure[None]) -> Procedure[None]:
         with suppress(TierclusterError):
@@ -197,13 +214,16 @@ class PayoffMonitor:
 
         shortest_hashing_s = min(times.check_s for times in slow_calls)
         with fork_lock():
-            self._payoff.compare_with_run_times(shortest_hashing_s, run_times)  # updates its state
-        is_losing_time = self._payoff.state is State.LOSING_TIME
+            self._payoff.compare_with_run_times(shortest_hashing_s, run_times)
 
-        if is_losing_time and self._reason_to_keep_caching() is None:
+        if self._is_losing_time_needlessly():
             yield from self._stop_caching_unless_costly(call)
-
         self._warn_if_kept_at_a_cost(call)
+
+    def _is_losing_time_needlessly(self) -> bool:
+        """Return whether caching slows the function down, and nothing else calls for caching it."""
+        is_losing_time = self._payoff.state is State.LOSING_TIME
+        return is_losing_time and self._reason_to_keep_caching() is None
 
     def _warn_if_kept_at_a_cost(self, call: Call) -> None:
         """Tell the user what it costs that a function with slow inputs has to stay cached."""
@@ -222,16 +242,18 @@ class PayoffMonitor:
         """Return the function's run time for each of these calls; None if any is unknown."""
         run_times = []
         for times in calls:
-            if times.run is not None:  # the call was a miss, so its run was measured
-                run_times.append(times.run)
-                continue
-
-            # The call was a hit. The run time is in the record that describes the cached result.
-            record = yield from self._catalog.read_record(times.key)
-            if record is None:
+            run_time = yield from self._read_run_time(times)
+            if run_time is None:
                 return None
-            run_times.append(_recorded_run_time(record, times.item_count))
+            run_times.append(run_time)
         return run_times
+
+    def _read_run_time(self, times: CallTimes) -> Procedure[RunTime | None]:
+        """Return the measured run time of a miss, or the one stored with the result of a hit."""
+        if times.run is not None:
+            return times.run
+        record = yield from self._catalog.read_record(times.key)
+        return None if record is None else _recorded_run_time(record, times.item_count)
 
     def _stop_caching_unless_costly(self, call: Call) -> Procedure[None]:
         """Stop caching a function whose inputs are slow to hash, unless it was costly elsewhere.
@@ -242,20 +264,22 @@ class PayoffMonitor:
         shared_limits = yield from self._catalog.read_bypass_limits()
         recorded_runs = yield from self._read_recorded_runs(call)
 
-        payoff = self._payoff
         with fork_lock():
-            # Add what the other processes have seen. The slower their runs were, the more time
-            # must be wasted on hashing (the threshold) before caching stops.
-            payoff.is_bypass_forbidden |= shared_limits.is_forbidden
-            payoff.record_runs(recorded_runs)
-            payoff.raise_threshold(shared_limits.threshold_s)
-
-            # Turn caching off if it is still a loss.
-            payoff.bypass_if_losing()
+            self._learn_from_other_processes(shared_limits, recorded_runs)
+            self._payoff.bypass_if_losing()
 
         if self.should_bypass():
             self._warn(_BYPASS_WARNING, call, self.describe_times())
             yield from self._catalog.record_uncached_call(self.describe_times())
+
+    def _learn_from_other_processes(self, limits: BypassLimits, runs: Sequence[RunTime]) -> None:
+        """Become as reluctant to stop caching as the runs in other processes call for.
+
+        The slower those runs were, the more time must be wasted on hashing before caching stops.
+        """
+        self._payoff.is_bypass_forbidden |= limits.is_forbidden
+        self._payoff.record_runs(runs)
+        self._payoff.raise_threshold(limits.threshold_s)
 
     def _warn_if_check_exceeds_runs(self, call: Call, item_count: int) -> Procedure[None]:
         """Warn if checking this call's inputs took longer than the function's average run."""
@@ -299,10 +323,16 @@ class PayoffMonitor:
         assert isinstance(scheme, DefaultKeys)  # with ``key=``, no inputs are hashed
         slowest = scheme.slowest_input(call)
 
-        remedy = _REMEDY_FOR_CODE_OR_FILES if slowest in (CODE, FILES) else _REMEDY_FOR_VALUE
-        if keep_reason is not None:
-            remedy += f". It stays cached because {keep_reason.value}"
+        remedy = _remedy_for_slow_input(slowest, keep_reason)
         caveats.add(Caveat(template, f"{times}. Slowest to check: {slowest}", remedy))
+
+
+def _remedy_for_slow_input(input_name: str, keep_reason: KeepReason | None) -> str:
+    """Tell the user how to speed up the hashing of an input, and why caching goes on anyway."""
+    remedy = _REMEDY_FOR_CODE_OR_FILES if input_name in (CODE, FILES) else _REMEDY_FOR_VALUE
+    if keep_reason is None:
+        return remedy
+    return f"{remedy}. It stays cached because {keep_reason.value}"
 
 
 def _describe_times(check_s: float, run_s: float) -> str:

@@ -92,6 +92,7 @@ from .single_flight import (
     RENEWED_LOCK,
     LockState,
     Outcome,
+    SingleFlightLock,
     Status,
     first_read_deadline,
     load_missing,
@@ -198,33 +199,34 @@ class CachedCalls:
         self._function = function
         self._caching = caching
         self._hits = hits or Hits()
-
-        # The options
         if caching.serializer is not None:
             api = api.with_serializer(caching.serializer)
+
+        self._set_up_options(api, caching)
+        self._set_up_keys(api, caching, caveats)
+        self._set_up_reading(api, caching)
+        self._set_up_explanations(caching)
+        self._set_up_former_names(caching)
+        self._set_up_payoff_monitor(caching)
+        self._set_up_storing(caching)
+
+    def _set_up_options(self, api: Api, caching: Caching) -> None:
+        """Validate the options for expiry, locking and persistence, and apply their defaults."""
         self._ttl_s = api.ttl_of(caching.ttl)
         self._stale_s = period("stale", caching.stale_s)
         self._stored_ttl_s = self._ttl_s  # ``stale=`` keeps a result for longer than its TTL
         if self._ttl_s is not None and self._ttl_s > 0:
             self._stored_ttl_s = self._ttl_s + self._stale_s
+
         self._lock = single_flight_lock(caching.lock)
         persist = checked_persist(caching.persist)
         self._persist = api.options.persist if persist is None else persist
 
-        # Deriving keys
-        self.tracking = tracking_of(
-            function,
-            caching.ignore,
-            caching.hash_by,
-            caching.depends_on,
-            caching.untracked,
-            caching.version,
-        )
-        if caching.key is None:
-            project = api.options
-            self.tracking = with_project_options(self.tracking, project.untracked, project.hash_by)
-        self._keys = FunctionKeys(
-            function,
+    def _set_up_keys(self, api: Api, caching: Caching, caveats: Caveats | None) -> None:
+        """Create the objects that derive the cache key of a call."""
+        self.tracking: Tracking = _inputs_to_track(api, self._function, caching)
+        self._keys: FunctionKeys = FunctionKeys(
+            self._function,
             key=caching.key,
             tags=caching.tags,
             version=caching.version,
@@ -235,46 +237,61 @@ class CachedCalls:
             watch=caching.watch,
             caveats=caveats,
         )
-        self.caveats = self._keys.caveats
+        self.caveats: Caveats = self._keys.caveats
 
-        # Reading results, with a check of the files and variables that they depend on
+    def _set_up_reading(self, api: Api, caching: Caching) -> None:
+        """Create the objects that read results, and check that they are up to date."""
         api = api_for_results(api, self.caveats)
-        trust = self._trust = Trust(api, self._keys, self._stored_ttl_s)
+        self._trust = Trust(api, self._keys, self._stored_ttl_s)
         self._call_tags = CallTags.of_function(self._keys.prefix)
         self.source = Source(
             api,
-            self._keys.name,
-            self._ttl_s,
-            self._stale_s,
-            self._call_tags,
+            name=self._keys.name,
+            ttl_s=self._ttl_s,
+            stale_s=self._stale_s,
+            call_tags=self._call_tags,
             has_tags=bool(caching.tags),
         )
-        find_expired = None if self._ttl_s is None else trust.find_expired
-        api = SourceApi(api.with_trace_check(trust), self.source, find_expired)
+        self._api: SourceApi = self._with_result_checks(api)
+        self._variants = Variants(self._api, self._keys)
+
+    def _with_result_checks(self, api: Api) -> SourceApi:
+        """Return an API that rejects outdated results, and warns if a download is too slow."""
+        find_expired = None if self._ttl_s is None else self._trust.find_expired
+        checked_api = SourceApi(api.with_trace_check(self._trust), self.source, find_expired)
+
         has_no_local_copy = api.store.directory is None and api.options.disk_cache is None
         if has_no_local_copy:
-            api.on_download = partial(warn_about_slow_download, self.caveats)
-        self._api = api
-        self._variants = Variants(api, self._keys)
-        self._explainer = Explainer(api, self._keys, trust, is_batched=caching.batching is not None)
+            checked_api.on_download = partial(warn_about_slow_download, self.caveats)
+        return checked_api
+
+    def _set_up_explanations(self, caching: Caching) -> None:
+        is_batched = caching.batching is not None
+        self._explainer = Explainer(self._api, self._keys, self._trust, is_batched=is_batched)
         self._catalog = self._explainer.catalog
 
+    def _set_up_former_names(self, caching: Caching) -> None:
+        """Prepare to find the results that a script stored before its project was renamed."""
         # A custom key does not contain the name of a script's project, so has no former names.
         script = caching.home if caching.key is None else None
-        self._former_names = FormerNames(api, self._keys, self._catalog, script or Home())
+        self._former_names = FormerNames(self._api, self._keys, self._catalog, script or Home())
         self._by_former_name: dict[Home, Self] = {}
 
-        # Measuring whether the cache saves time
+    def _set_up_payoff_monitor(self, caching: Caching) -> None:
+        """Create the objects that measure whether caching this function saves time."""
         keep_reason = self._reason_to_keep_caching()
         options = (self._catalog.keys, keep_reason, caching.key is None, *self.tracking.hash_by)
-        self._payoff = payoff_for(innermost(function), options)
-        self._monitor = PayoffMonitor(api, self._keys, self._catalog, self._payoff, keep_reason)
+        self._payoff = payoff_for(innermost(self._function), options)
+        self._monitor = PayoffMonitor(
+            self._api, self._keys, self._catalog, self._payoff, keep_reason
+        )
 
-        # Storing results
+    def _set_up_storing(self, caching: Caching) -> None:
+        """Collect the objects that a miss needs in order to log, compute and store a result."""
         context = StoreContext(
-            api=api,
+            api=self._api,
             keys=self._keys,
-            trust=trust,
+            trust=self._trust,
             explainer=self._explainer,
             variants=self._variants,
             source=self.source,
@@ -283,7 +300,7 @@ class CachedCalls:
             hidden_types=tuple(self.tracking.hash_by),
         )
         self._log = CallLog(context)
-        self._decorated = Decorated(function, caching, context, self._log)
+        self._decorated = Decorated(self._function, caching, context, self._log)
 
     def _reason_to_keep_caching(self) -> KeepReason | None:
         """Return why the function must stay cached even if that is slower than running it."""
@@ -295,9 +312,7 @@ class CachedCalls:
         if self._ttl_s is not None:
             return KeepReason.TTL
 
-        # An async function probably calls a service, which may cost money.
-        undecorated = innermost(self._function)
-        if inspect.iscoroutinefunction(self._function) or inspect.iscoroutinefunction(undecorated):
+        if _is_async(self._function):  # it probably calls a service, which may cost money
             return KeepReason.ASYNC
         return None
 
@@ -552,6 +567,13 @@ class CachedCalls:
         if not switches.allows_runs():  # the call will raise `NotCached`, which gives the reason
             return
 
+        self._warn_about_missing_key(error)
+        short_reason = error.brief if isinstance(error, NoKey) else "its files cannot be hashed"
+        log_uncached_call(self._keys.name, short_reason)
+        store_reason = self._catalog.record_uncached_call(short_reason)
+        yield from self._api.circuit_breaker.guard(store_reason)
+
+    def _warn_about_missing_key(self, error: SerializationError) -> None:
         caveat = Caveat(RUNS_UNCACHED, why_uncached(error))
         if isinstance(error, UntestedPython):
             # This affects every cached function, so warn only once for all of them.
@@ -561,48 +583,53 @@ class CachedCalls:
         else:
             self.caveats.add(caveat)
 
-        short_reason = error.brief if isinstance(error, NoKey) else "its files cannot be hashed"
-        log_uncached_call(self._keys.name, short_reason)
-        store_reason = self._catalog.record_uncached_call(short_reason)
-        yield from self._api.circuit_breaker.guard(store_reason)
-
     # --- a miss -----------------------------------------------------------------------------------
 
     def _handle_miss(
         self, call: Call, claim: Claim, started_at: float, deadline: float
     ) -> Procedure[Any]:
         """After a miss, try each other key that the result may have. If all miss, compute it."""
-        # 1. If the function imports modules in its body, its result is stored under a key that
-        # includes their code.
+        # If the function imports modules in its body, its result's key includes their code.
         call_with_imports = yield from self._find_key_with_lazy_imports(call)
         if call_with_imports is not None:
             record_files(call_with_imports.keyed_paths)
             return (yield from self._get_or_compute(call_with_imports, started_at))
 
-        # If our read has reserved (claimed) the key, the call has no stored results at all. Steps 2
-        # and 3 would then find nothing.
-        may_have_other_results = not claim.is_owned
-        if may_have_other_results:
-            # 2. A call may have several results ("variants"), computed from different input files.
-            choice = yield from self._choose_variant(call, claim)
-            if choice.cached is not None:
-                return (yield from self._use_stored_variant(call, choice, started_at))
-            call = choice.call  # This has the key under which a new result is to be stored.
+        # The read has reserved (claimed) the key only if the call has no stored results at all.
+        if claim.is_owned:
+            return (yield from self._use_former_name_or_compute(call, claim, started_at, deadline))
+        return (yield from self._use_variant_or_compute(call, claim, started_at, deadline))
 
-            # 3. If the call has missed because the stored result used another random seed, try the
-            # key that also covers our seed.
-            call_with_seed = self._trust.with_generator_states(call)
-            if call_with_seed is not None:
-                return (yield from self._get_or_compute(call_with_seed, started_at))
+    def _use_variant_or_compute(
+        self, missed_call: Call, claim: Claim, started_at: float, deadline: float
+    ) -> Procedure[Any]:
+        """Return a result stored under one of the call's other keys, or else compute one.
 
-        # 4. A script may have stored the result before its project was renamed.
+        A call has several results (variants) if it was run with different files or random seeds.
+        """
+        choice = yield from self._choose_variant(missed_call, claim)
+        if choice.cached is not None:
+            return (yield from self._use_stored_variant(missed_call, choice, started_at))
+        call = choice.call  # This has the key under which a new result is to be stored.
+
+        # If the stored result used another random seed, try the key that also covers our seed.
+        call_with_seed = self._trust.with_generator_states(call)
+        if call_with_seed is not None:
+            return (yield from self._get_or_compute(call_with_seed, started_at))
+
+        return (yield from self._use_former_name_or_compute(call, claim, started_at, deadline))
+
+    def _use_former_name_or_compute(
+        self, call: Call, claim: Claim, started_at: float, deadline: float
+    ) -> Procedure[Any]:
+        """Return a result from before the script's project was renamed, or else compute one."""
         cached = yield from self._read_under_former_names(call, started_at)
-        if cached is not None:
-            yield from claims.withdraw([claim])
-            self._api.lookups.count(is_hit=True)
-            return cached.value
+        if cached is None:
+            return (yield from self._compute_missing(call, claim, started_at, deadline))
 
-        return (yield from self._compute_missing(call, claim, started_at, deadline))
+        yield from claims.withdraw([claim])
+        self._api.lookups.count(is_hit=True)
+        return cached.value
 
     def _use_stored_variant(
         self, missed_call: Call, choice: Choice, started_at: float
@@ -657,12 +684,8 @@ class CachedCalls:
         # run, which may be expensive.
         self._trust.announce_changes([call])
 
-        # A process that may not run the function must not take the lock. It would fail while
-        # holding it, and all the callers that wait for it would then compute at once.
-        lock = self._lock if switches.allows_runs() else None
-
-        # The read that missed may have reserved (claimed) the key for our result already.
-        owned_claim = claim if claim.is_owned else None
+        lock = self._lock_for_computing()
+        owned_claim = claim if claim.is_owned else None  # if the read has reserved the key for us
         loader = self._new_loader(call, owned_claim, is_miss=True)
         load = load_missing(loader, lock, started_at, deadline)
         outcome = yield from with_lookup_counted(self._api, load)
@@ -671,6 +694,14 @@ class CachedCalls:
 
         self._count_outcome(loader.call, outcome, started_at)
         return outcome.value
+
+    def _lock_for_computing(self) -> SingleFlightLock | None:
+        """Return the function's lock, unless this process is not allowed to run the function.
+
+        Such a process would fail while holding the lock, and all the callers that wait for it
+        would then compute at once.
+        """
+        return self._lock if switches.allows_runs() else None
 
     def _new_loader(
         self,
@@ -713,22 +744,28 @@ class CachedCalls:
         lock = self._lock or RENEWED_LOCK
         cache_lock, lock_state = lock.new_attempt(self._api, loader.encoded_key)
         try:
-            is_granted = yield from self._api.errors.best_effort(
-                cache_lock.acquire(), fallback=0, consequence="the cached value was returned"
-            )
-            if not is_granted:
-                return Outcome(stale.value, Status.ALREADY_CACHED)
-
-            outcome = yield from self._renew_under_lock(stale, loader, lock_state)
-            with suppress(TierclusterError):  # the background thread retries the release
-                yield from cache_lock.release()
-            return outcome
+            return (yield from self._renew_if_lock_is_free(stale, loader, cache_lock, lock_state))
         except Exception:
             yield from self._keep_lock_after_failure(cache_lock, loader.encoded_key, lock.ttl_s)
             raise
         except BaseException:  # cancelled: nothing is wrong with the function
             cache_lock.give_up()
             raise
+
+    def _renew_if_lock_is_free(
+        self, stale: ResultWithTtl, loader: CallLoader, cache_lock: CacheLock, lock_state: LockState
+    ) -> Procedure[Outcome]:
+        """Take the lock, recompute and release it. If it is not granted, keep the stale result."""
+        is_granted = yield from self._api.errors.best_effort(
+            cache_lock.acquire(), fallback=0, consequence="the cached value was returned"
+        )
+        if not is_granted:
+            return Outcome(stale.value, Status.ALREADY_CACHED)
+
+        outcome = yield from self._renew_under_lock(stale, loader, lock_state)
+        with suppress(TierclusterError):  # the background thread retries the release
+            yield from cache_lock.release()
+        return outcome
 
     def _keep_lock_after_failure(
         self, cache_lock: CacheLock, encoded_key: bytes, lock_ttl_s: float
@@ -773,15 +810,18 @@ class CachedCalls:
         if call is None:  # these arguments have no key, so the new result cannot be stored
             return (yield from self._invalidate_and_run_uncached(args, kwargs))
 
-        # If another cached function is calling this one, its result depends on these files too.
-        record_files(call.keyed_paths)
-        outer_run = current_inheritance()
-        if outer_run is not None:
-            yield from self._pass_dependencies_to(outer_run, [call])
+        yield from self._report_to_cached_caller(call)
 
         # A default key changes with the code, so results of older code may exist under other keys.
         # A key from ``key=`` stays the same.
         return (yield from self._recompute(call, delete_other_versions=has_default_key(call)))
+
+    def _report_to_cached_caller(self, call: Call) -> Procedure[None]:
+        """If a cached function is making this call, make its result depend on the call's inputs."""
+        record_files(call.keyed_paths)
+        outer_run = current_inheritance()
+        if outer_run is not None:
+            yield from self._pass_dependencies_to(outer_run, [call])
 
     def _invalidate_and_run_uncached(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -792,16 +832,6 @@ class CachedCalls:
     def _recompute(self, call: Call, *, delete_other_versions: bool = False) -> Procedure[Any]:
         """Run the function for a refresh, and replace the call's cached result.
 
-        The deletions in steps 1 and 3 prevent this race:
-
-        - A slow caller misses, claims its key, and reads the old data.
-        - The data changes, and the user refreshes the call.
-        - The slow caller stores its outdated result, and later calls get that.
-
-        Overwriting or deleting a key ends the slow caller's claim, so that it cannot store. Usually
-        it has the same key as we do. But a key can also depend on files or imports, which may have
-        changed in between.
-
         Args:
             call: The call to refresh.
             delete_other_versions: Also delete the results of other versions of the code.
@@ -811,26 +841,41 @@ class CachedCalls:
             call = call_with_imports
 
         may_have_other_keys = can_key_change(call)
-        arguments_prefix = call.group_prefix  # All keys for these arguments begin with this.
-
-        # 1. Delete the other keys for these arguments, also under the project's former names.
         if delete_other_versions or may_have_other_keys:
-            yield from self._delete_all_versions(arguments_prefix, except_key=call.key)
+            yield from self._delete_other_keys(call)
         yield from self._invalidate_under_former_names(call.args, call.kwargs)
 
-        # 2. Run the function, and overwrite our own key.
+        arguments_prefix = call.group_prefix  # All keys for these arguments begin with this.
+        outcome = yield from self._run_and_overwrite(call)
+
+        # Another caller may have stored an outdated result first, under any key with that prefix.
+        if may_have_other_keys and outcome.status is not Status.STORED:
+            yield from self._delete_all_versions(arguments_prefix)
+        return outcome.value
+
+    def _delete_other_keys(self, call: Call) -> Procedure[None]:
+        """Before a refresh, delete all keys for the call's arguments, except its current one.
+
+        That also prevents this race:
+
+        1. A slow caller misses, claims its key, and reads the old data.
+        2. The data changes, and the user refreshes the call.
+        3. The slow caller stores its outdated result, and later calls get that.
+
+        Overwriting or deleting a key ends the slow caller's claim, so that it cannot store. Usually
+        it has the same key as we do. But a key can also depend on files or imports, which may have
+        changed in between.
+        """
+        yield from self._delete_all_versions(call.group_prefix, except_key=call.key)
+
+    def _run_and_overwrite(self, call: Call) -> Procedure[Outcome]:
+        """Run the function and store its result. If storing fails, delete the old result."""
         self._log.replacement(call, "bypassed: a refresh was requested")
         loader = self._new_loader(call, mode=switches.REFRESH)
         without_lock = LockState()
         outcome = yield from loader.compute_and_store(without_lock)
         yield from self._delete_unreplaced([call], [outcome])
-
-        # 3. If our result was not stored, the slow caller may have stored its result first. That
-        #    can be under any key for these arguments, so delete them all.
-        was_stored = outcome.status is Status.STORED
-        if may_have_other_keys and not was_stored:
-            yield from self._delete_all_versions(arguments_prefix)
-        return outcome.value
+        return outcome
 
     def _delete_unreplaced(
         self, calls: Sequence[Call], outcomes: Sequence[Outcome]
@@ -855,11 +900,18 @@ class CachedCalls:
         if unreplaced_keys:
             # These calls will now miss, so use `_delete_keys`, which records why for `explain`.
             yield from self._delete_keys(unreplaced_keys + other_variant_keys, call_ids)
-            return
+        else:
+            yield from self._delete_without_recording(other_variant_keys, call_ids)
 
-        # All calls have new results and will hit, so there is nothing to record.
-        if other_variant_keys:
-            yield from self._api.errors.or_recompute(self._api.delete_many(other_variant_keys))
+    def _delete_without_recording(
+        self, keys: Sequence[Key], call_ids: Sequence[Key]
+    ) -> Procedure[None]:
+        """Delete keys whose calls will still hit, so that `explain` needs no record of it.
+
+        The results that have used the calls in ``call_ids`` are invalidated too.
+        """
+        if keys:
+            yield from self._api.errors.or_recompute(self._api.delete_many(keys))
         if call_ids:
             invalidate_callers = self._call_tags.invalidate(self._api, call_ids)
             yield from self._api.errors.or_recompute(invalidate_callers)
@@ -887,12 +939,17 @@ class CachedCalls:
             custom_key = self._keys.key(args, kwargs)
             return (yield from self._delete_keys([custom_key], call_ids=[custom_key]))
         except NoKey as error:
-            # The arguments cannot be hashed, so this call has no result to delete. But a cached
-            # function that has made this call may have one, which must be invalidated.
             yield from self._report_missing_key(error)
-            invalidate_callers = self._call_tags.invalidate(self._api, calls=[])
-            yield from self._api.errors.or_miss(invalidate_callers, fallback=None)
+            yield from self._invalidate_callers_of_keyless_calls()
             return False
+
+    def _invalidate_callers_of_keyless_calls(self) -> Procedure[None]:
+        """Invalidate the cached functions that have called this one with unhashable arguments.
+
+        Such a call has no result of its own to delete, but its caller may have one.
+        """
+        invalidate_callers = self._call_tags.invalidate(self._api, calls=[])
+        yield from self._api.errors.or_miss(invalidate_callers, fallback=None)
 
     def _delete_all_versions(
         self, key_prefix: str, except_key: Key = "", *, invalidate_callers: bool = False
@@ -1000,20 +1057,29 @@ class CachedCalls:
         if explanation.reason == "hit":
             return explanation
 
-        # If the stored result used another random seed, try the key that also covers our seed.
-        call_with_seed = self._trust.with_generator_states(call)
-        if call_with_seed is not None:
-            explanation_with_seed = yield from self._explainer.explain(call_with_seed)
-            if explanation_with_seed.reason == "hit":
-                return explanation_with_seed
+        hit = yield from self._explain_hit_with_seed(call)
+        if hit is None:
+            hit = yield from self._explain_hit_under_former_names(args, kwargs)
+        return explanation if hit is None else hit
 
-        # A script may have stored the result before its project was renamed.
+    def _explain_hit_with_seed(self, call: Call) -> Procedure[Explanation | None]:
+        """Explain a hit under the key that also covers our random seed; None if there is none."""
+        call_with_seed = self._trust.with_generator_states(call)
+        if call_with_seed is None:
+            return None
+        explanation = yield from self._explainer.explain(call_with_seed)
+        return explanation if explanation.reason == "hit" else None
+
+    def _explain_hit_under_former_names(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Procedure[Explanation | None]:
+        """Explain a hit on a result from before the project was renamed; None if there is none."""
         former_functions = yield from self._find_under_former_names()
         for former_function in former_functions:
             former_explanation = yield from former_function._explain(args, kwargs)
             if former_explanation.reason == "hit":
                 return former_explanation
-        return explanation
+        return None
 
     def _why_bypassed(self) -> str | None:
         """Return why a call would not even read the cache; None if it would."""
@@ -1106,6 +1172,27 @@ class UncachedCalls:
         raise NoKey(self._name, self.reason)
 
     key_for = invalidate = explain = results = prune = clear = _refuse
+
+
+def _inputs_to_track(api: Api, function: Callable[..., Any], caching: Caching) -> Tracking:
+    """Combine the decorator's and the project's options for which inputs belong in the key."""
+    tracking = tracking_of(
+        function,
+        ignore=caching.ignore,
+        hash_by=caching.hash_by,
+        depends_on=caching.depends_on,
+        untracked=caching.untracked,
+        version=caching.version,
+    )
+    if caching.key is not None:
+        return tracking
+    return with_project_options(tracking, api.options.untracked, api.options.hash_by)
+
+
+def _is_async(function: Callable[..., Any]) -> bool:
+    """Return whether a function, or the one inside its decorators, is an ``async def``."""
+    undecorated = innermost(function)
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(undecorated)
 
 
 def _fail_instead_of_running(step: Compute) -> Procedure[Any]:

@@ -42,7 +42,7 @@ class Decorated(NamedTuple):
     log: CallLog
 
 
-class _TimedResult(NamedTuple):
+class TimedResult(NamedTuple):
     """What a function has returned, and how long it ran.
 
     Attributes:
@@ -125,7 +125,11 @@ class CallLoader:
         if self._is_miss:
             yield from self._decorated.log.miss(self.call)
 
-        # `CacheFill` handles batches of calls, so this call is presented as a batch of one.
+        return (yield from self._fill_cache(lock_state))
+
+    def _fill_cache(self, lock_state: LockState) -> Procedure[Outcome]:
+        """Have `CacheFill`, which handles batches, run and store this call as a batch of one."""
+
         def run_function(metadata_per_call: Sequence[Metadata | None]) -> Procedure[RunResults]:
             (metadata,) = metadata_per_call
             result = yield from self._run_function(lock_state, metadata)
@@ -162,20 +166,23 @@ class CallLoader:
         if not can_key_change(old_call):
             return False
 
-        try:
-            new_call = self._keys.scheme.call(old_call.args, old_call.kwargs)
-            new_call = yield from complete_key(self._keys, new_call)
-            new_call = yield from repeat_earlier_imports(self._keys, self._catalog, new_call)
-        except UncheckableInput, SerializationError:  # there is no new key, so keep the old one
-            return False
-
-        # The last digit of a key selects one of the call's results (its variant). Give the new key
-        # the old key's digit, so that the comparison shows only whether the inputs have changed.
-        new_call = self._keys.scheme.in_variant(new_call, old_call.variant)
-        if new_call.key == old_call.key:
+        new_call = yield from self._derive_key_again(old_call)
+        if new_call is None or new_call.key == old_call.key:
             return False
         self.call = new_call
         return True
+
+    def _derive_key_again(self, old_call: Call) -> Procedure[Call | None]:
+        """Return the call with the key for its current inputs; None if they cannot be hashed."""
+        try:
+            call = self._keys.scheme.call(old_call.args, old_call.kwargs)
+            call = yield from complete_key(self._keys, call)
+            call = yield from repeat_earlier_imports(self._keys, self._catalog, call)
+        except UncheckableInput, SerializationError:
+            return None
+
+        # Keep the key's last digit (its variant), so that only a changed input changes the key.
+        return self._keys.scheme.in_variant(call, old_call.variant)
 
     def _run_function(
         self, lock_state: LockState, metadata: Metadata | None
@@ -198,8 +205,15 @@ class CallLoader:
         if reason is not None:
             return Outcome(timed.value, Status.NOT_STORED, reason)
 
-        # Check that the inputs have not changed during the run. Then list the files and variables
-        # that the function has used (its "trace"), for later hits to check.
+        return (yield from self._attach_used_inputs(run, timed, metadata))
+
+    def _attach_used_inputs(
+        self, run: Run, timed: TimedResult, metadata: Metadata
+    ) -> Procedure[Storable | Outcome]:
+        """Pair a result with the files and variables that its run used, for later hits to check.
+
+        If an input has changed during the run, or cannot be checked, return the reason instead.
+        """
         try:
             call_after_run = yield from self._check_inputs_after_run(run)
             (trace,) = yield from run.build_traces(call_after_run, timed.value)
@@ -210,15 +224,12 @@ class CallLoader:
         metadata = metadata._replace(cost_s=timed.cost_s, busy_s=timed.busy_s, trace=trace)
         return Storable(timed.value, call_after_run, metadata)
 
-    def _run_and_time(self, run: Run, lock_state: LockState) -> Procedure[_TimedResult]:
+    def _run_and_time(self, run: Run, lock_state: LockState) -> Procedure[TimedResult]:
         """Call the user's function, and measure how long it takes."""
         call = self.call
         function = partial(self._decorated.function, *call.args, **call.kwargs)
 
-        # If hashing the inputs was slow, we need a precise run time to decide whether caching saves
-        # time. ``busy_s`` estimates the run time on an idle machine.
-        was_key_slow = call.check_s > NOTICEABLE_CHECK_S
-        stopwatch = Stopwatch(is_thorough=was_key_slow)
+        stopwatch = stopwatch_for_run(hashing_s=call.check_s)
 
         started_at = monotonic()
         with lock_state.while_function_runs():
@@ -227,7 +238,7 @@ class CallLoader:
         busy_s = stopwatch.busy_s(elapsed_s)
 
         call.run_times = elapsed_s, busy_s  # `PayoffMonitor` reads them when the call has ended
-        return _TimedResult(value, cost_s=elapsed_s, busy_s=busy_s)
+        return TimedResult(value, cost_s=elapsed_s, busy_s=busy_s)
 
     def _is_key_still_valid(self, lock_state: LockState) -> bool:
         """Return False if another thread or task has changed an argument since the key was derived.
@@ -247,6 +258,14 @@ class CallLoader:
         except ImportedLate as late:
             yield from run.record_imports(self._catalog, [self.call], self._ttl_s)
             return (yield from run.add_late_imports_to_key(late))
+
+
+def stopwatch_for_run(hashing_s: float) -> Stopwatch:
+    """Start a stopwatch for a run of the function, whose inputs took ``hashing_s`` to hash.
+
+    If hashing was slow, we need a precise run time to decide whether caching saves time.
+    """
+    return Stopwatch(is_thorough=hashing_s > NOTICEABLE_CHECK_S)
 
 
 def has_default_key(call: Call) -> bool:

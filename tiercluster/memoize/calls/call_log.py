@@ -12,6 +12,7 @@ from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.hidden_inputs import untracked_option
 from tiercluster.memoize.keys.call import Call
 from tiercluster.memoize.keys.errors import listed
+from tiercluster.memoize.symbols import Symbol
 from tiercluster.operations.steps import Procedure, with_one_timeout
 
 from .previews import preview_arguments
@@ -83,12 +84,15 @@ class CallLog:
         with suppress(TierclusterError):
             # Compare the globals with those that earlier runs of the program have recorded.
             search = self._context.explainer.find_ever_changing_globals(call)
-            changing = yield from with_one_timeout(search)
-            if changing:
-                names_without_module = [symbol.name.rpartition(".")[2] for symbol in changing]
-                option = untracked_option(names_without_module)
-                remedy = f"If that cannot affect the result, pass {option}"
-                self._context.keys.caveats.add(Caveat(_NEVER_HITS, listed(changing), remedy))
+            changing_globals = yield from with_one_timeout(search)
+            if changing_globals:
+                self._context.keys.caveats.add(_never_hits_warning(changing_globals))
+
+
+def _never_hits_warning(changing_globals: list[Symbol]) -> Caveat:
+    names_without_module = [symbol.name.rpartition(".")[2] for symbol in changing_globals]
+    remedy = f"If that cannot affect the result, pass {untracked_option(names_without_module)}"
+    return Caveat(_NEVER_HITS, listed(changing_globals), remedy)
 
 
 def log_uncached_call(function: str, reason: str) -> None:

@@ -132,9 +132,7 @@ class Claim:
             self.has_failed = True
             raise
         except BaseException:
-            # The caller was interrupted, as by Ctrl-C, so remove the claim entry. The user may
-            # have done that because the cluster hangs, so try only briefly.
-            yield from with_deadline(monotonic() + INTERRUPTED_S, withdraw([self]))
+            yield from self._withdraw_after_interrupt()
             raise
         finally:
             # However the read has ended, ``read.claimed`` has a version if the store has added our
@@ -143,6 +141,13 @@ class Claim:
             claimed_version = read.claimed
             if claimed_version:
                 _record_claimed_versions([self], read, [claimed_version])
+
+    def _withdraw_after_interrupt(self) -> Procedure[None]:
+        """Remove our claim entry after an interruption such as Ctrl-C.
+
+        The user may have interrupted because the cluster hangs, so this tries only briefly.
+        """
+        return with_deadline(monotonic() + INTERRUPTED_S, withdraw([self]))
 
     def move_to(self, key: Key, *, is_exclusive: bool) -> Procedure[bool]:
         """Claim another key instead of the current one, and return whether that succeeded.
@@ -234,19 +239,23 @@ def _take_requested(api: Api, claims: Sequence[Claim], *, is_exclusive: bool) ->
         if not pending:
             return
 
-        # 1. An empty key has no version, so add a small claim entry there. This fails for the keys
-        # that have an entry already, and their claims stay REQUESTED.
-        yield from _write_claim_entries(Mode.ADD, pending)
-        with_existing_entry = _in_state(State.REQUESTED, pending)
+        with_existing_entry = yield from _claim_empty_keys(pending)
         if not with_existing_entry:
             return
 
-        # 2. Claim the other keys by the versions of the entries that they have.
         if is_exclusive:
             # We have read these keys under the lock, and missed. So their entries are unusable.
             yield from _claim_unusable_entries(with_existing_entry)
         else:
             yield from _claim_existing_entries(api, with_existing_entry)
+
+
+def _claim_empty_keys(
+    claims: Sequence[Claim], *, may_suspend: bool = False
+) -> Procedure[list[Claim]]:
+    """Add a claim entry under each key that is empty, and return the claims of the other keys."""
+    yield from _write_claim_entries(Mode.ADD, claims, may_suspend=may_suspend)
+    return _in_state(State.REQUESTED, claims)
 
 
 class EarlyClaims:
@@ -280,8 +289,7 @@ class EarlyClaims:
 
     def _take_requested(self, claims: Sequence[Claim], *, may_suspend: bool) -> Procedure[None]:
         # The two steps must not share one timeout, because a slow batch may run between them.
-        yield from _write_claim_entries(Mode.ADD, claims, may_suspend=may_suspend)
-        with_existing_entry = _in_state(State.REQUESTED, claims)
+        with_existing_entry = yield from _claim_empty_keys(claims, may_suspend=may_suspend)
         if with_existing_entry:
             yield from _claim_existing_entries(self._api, with_existing_entry)
 
@@ -298,11 +306,16 @@ class EarlyClaims:
         batch_size = len(keys)
         early_claims = self.unused[:batch_size]
         are_keys_unchanged = [claim.key for claim in early_claims] == keys
-        if are_keys_unchanged:
-            del self.unused[:batch_size]
-            return early_claims
+        if not are_keys_unchanged:
+            return self._hand_over_matching(keys)
 
-        unmatched_by_key = {claim.key: claim for claim in early_claims}
+        del self.unused[:batch_size]
+        return early_claims
+
+    def _hand_over_matching(self, keys: Sequence[Key]) -> list[Claim]:
+        """Return the early claim for each key of the next batch that has one, or a new claim."""
+        batch_size = len(keys)
+        unmatched_by_key = {claim.key: claim for claim in self.unused[:batch_size]}
         batch_claims = []
         for key in keys:
             if key in unmatched_by_key:
@@ -334,23 +347,20 @@ def _take_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
     """
     remaining = claims
     for _ in range(CLAIM_TRIES):
-        # 1. Look for free keys. A claim that finds one becomes REQUESTED.
         yield from _choose_free_variants(api, remaining)
         with_free_key = _in_state(State.REQUESTED, remaining)
+        if not with_free_key:
+            return
 
-        # 2. Add the claim entries. A claim whose entry is added becomes OWNED.
-        if with_free_key:
-            yield from _write_claim_entries(Mode.ADD, with_free_key)
-
-        # A claim is still REQUESTED if another caller took its key between the steps. Try again.
-        remaining = _in_state(State.REQUESTED, remaining)
+        # Another caller may have taken some of the chosen keys meanwhile. Try those claims again.
+        remaining = yield from _claim_empty_keys(with_free_key)
         if not remaining:
             return
         _set_state(State.UNCLAIMED, remaining)
 
 
 def _choose_free_variants(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
-    """Point each claim at the first unused key of its call, if there is one."""
+    """Point each claim at the first unused key of its call, if any, and make it REQUESTED."""
     peek = PeekOp([key for claim in claims for key in variant_keys(claim.encoded_key)])
     yield peek
     used_keys = {key for key, version in zip(peek.keys, peek.versions, strict=True) if version}
@@ -433,8 +443,6 @@ def _claim_existing_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None
 
     damaged = []
     for index, claim in enumerate(claims):
-        # If a large result has lost parts to eviction, its entry is useless. Do not rely on the
-        # version of such an entry if it may expire while we compute.
         is_damaged = yield from _is_expiring_with_lost_parts(api, claim.key, peek, index)
         if is_damaged:
             damaged.append(claim)
@@ -552,28 +560,33 @@ def _split_by_size(entries: Sequence[Entry], indexes: list[int]) -> Iterator[lis
     There are limits on the number of entries, on the size of their data, and on the size of their
     attached records. Either all of these entries have a record, or none has.
     """
-    # Hot path: a binary search in running totals is quicker than adding up sizes in a loop.
-    # ``data_offsets[n]`` is the size of the first n entries: sizes 5, 3, 4 give 0, 5, 8, 12.
     data_sizes = [len(entries[index].data) for index in indexes]
-    data_offsets = list(accumulate(data_sizes, initial=0))
+    limits = [_SizeLimit(data_sizes, MAX_VALUE_BYTES)]
 
     records = filter(None, [entries[index].record for index in indexes])
     record_sizes = [len(record.value) for record in records]
-    record_offsets = list(accumulate(record_sizes, initial=0))
+    if record_sizes:
+        limits.append(_SizeLimit(record_sizes, MAX_ATTACHED_BYTES))
 
-    # Find where each limit would end the group that begins at ``start``, and take the earliest end.
-    # The entry that reaches a size limit is the last one in its group, so no group is empty.
     start = 0
     while start < len(indexes):
-        end_by_count = start + MAX_BULK_KEYS
-        end_by_data = bisect_left(data_offsets, data_offsets[start] + MAX_VALUE_BYTES)
-        end = min(end_by_count, end_by_data)
-        if record_sizes:
-            end_by_records = bisect_left(record_offsets, record_offsets[start] + MAX_ATTACHED_BYTES)
-            end = min(end, end_by_records)
-
+        end_by_size = min([limit.end_of_group(start) for limit in limits])
+        end = min(end_by_size, start + MAX_BULK_KEYS)
         yield indexes[start:end]
         start = end
+
+
+class _SizeLimit:
+    """Finds how many consecutive entries it takes to reach a total size."""
+
+    def __init__(self, sizes: Sequence[int], max_bytes: int) -> None:
+        # Hot path: a binary search in running totals is quicker than adding up sizes in a loop.
+        self._offsets = list(accumulate(sizes, initial=0))  # sizes 5, 3, 4 give 0, 5, 8, 12
+        self._max_bytes = max_bytes
+
+    def end_of_group(self, start: int) -> int:
+        """Return the index after the entry that reaches the limit, so that no group is empty."""
+        return bisect_left(self._offsets, self._offsets[start] + self._max_bytes)
 
 
 def store(
@@ -602,24 +615,31 @@ def store(
         Unavailable: The store has no room, or cannot be reached.
     """
     first = entries[0]
-    if not isinstance(first.data, Large):
-        write = _build_result_write(entries, ttl_s)
-        write.cost_s = cost_s
-        write.may_sync_later = may_sync_later
-        write.may_return_early = may_suspend
-        yield from _send_results(write, [entry.claim for entry in entries])
+    if isinstance(first.data, Large):  # it is always alone in its request
+        yield from _store_large(api, first, ttl_s, may_sync_later=may_sync_later)
         return
 
-    # A large entry is always alone in its request.
-    claim = first.claim
+    write = _build_result_write(entries, ttl_s)
+    write.cost_s = cost_s
+    write.may_sync_later = may_sync_later
+    write.may_return_early = may_suspend
+    yield from _send_results(write, [entry.claim for entry in entries])
+
+
+def _store_large(
+    api: Api, entry: Entry, ttl_s: float | None, *, may_sync_later: bool
+) -> Procedure[None]:
+    """Store one large result if its key is unchanged, and mark its claim as stored or rejected."""
+    assert isinstance(entry.data, Large)
+    claim = entry.claim
     new_version = yield from api.store_large_if(
         Mode.CAS,
         claim.encoded_key,
-        first.data,
-        first.flags,
+        entry.data,
+        entry.flags,
         ttl_s,
         expected=claim.version,
-        attachment=first.record,
+        attachment=entry.record,
         may_sync_later=may_sync_later,
     )
     claim.state = State.STORED if new_version else State.REJECTED

@@ -21,6 +21,7 @@ import random
 import re
 import sys
 from collections.abc import Collection, Set
+from enum import Enum, auto
 from functools import lru_cache
 from types import BuiltinMethodType, MethodType
 from typing import Final, NamedTuple, cast
@@ -60,6 +61,15 @@ class Draws(NamedTuple):
     hidden_inputs: list[HiddenInput]
 
 
+class _Use(Enum):
+    """How a run has used a global random generator."""
+
+    NONE = auto()
+    OWN_SEED = auto()  # it begins with ``random.seed(0)``, so a hit may find any state
+    PAUSES = auto()  # only to vary the pauses between retries, so a hit may find any state
+    AFFECTS_RESULT = auto()  # a hit must find the state that the run found
+
+
 class DrawDetector:
     """Compares the global generators before and after one run. Create it right before the run."""
 
@@ -92,29 +102,30 @@ class DrawDetector:
         used_without_change = {*used_by_hits, *_generators_used_without_change(call)}
 
         for name, after in self._after.items():
-            before = self._before.get(name)  # None if the run has imported the generator's module
-            sets_own_seed = _is_seeded_by_function(call, name)  # as by ``random.seed(0)``
-            is_used = sets_own_seed or name in used_without_change or _has_moved(before, after)
-            if not is_used:
+            use = self._classify_use(call, name, used_without_change, used_network=used_network)
+            if use is _Use.NONE:
                 continue
 
-            # 1. The state that a hit must find. Any will do if the function sets its own seed.
-            start_hash = None
-            if not sets_own_seed:
-                start_hash = _hash_of_state(before)
-
-                # Any will also do if the numbers only vary the pauses between retries (jitter).
-                may_be_jitter = name not in used_without_change
-                is_jitter = may_be_jitter and _is_only_for_pauses(call, name, used_network)
-                if not is_jitter:
-                    _require_start_state(draws, name, start_hash, after, is_batch=is_batch)
-
-            # 2. The state that a hit must leave behind. There is none for an unseeded generator,
-            #    whose state is arbitrary. Nor is there in a batch, whose items hit separately.
-            end_state = after.pack()  # empty if the state cannot be saved
-            if end_state and after.is_seeded() and not is_batch:
-                draws.changes.append(GeneratorChange(name, start_hash, end_state))
+            start_hash = None if use is _Use.OWN_SEED else _hash_of_state(self._before.get(name))
+            if use is _Use.AFFECTS_RESULT:
+                assert start_hash is not None
+                _require_start_state(draws, name, start_hash, after, is_batch=is_batch)
+            _require_end_state(draws, name, start_hash, after, is_batch=is_batch)
         return draws
+
+    def _classify_use(
+        self, call: Call, generator: str, used_without_change: Set[str], *, used_network: bool
+    ) -> _Use:
+        """Say how the run has used one global random generator."""
+        if _is_seeded_by_function(call, generator):
+            return _Use.OWN_SEED
+        if generator in used_without_change:
+            return _Use.AFFECTS_RESULT
+        if not _has_moved(self._before.get(generator), self._after[generator]):
+            return _Use.NONE
+        if _is_only_for_pauses(call, generator, used_network):
+            return _Use.PAUSES
+        return _Use.AFFECTS_RESULT
 
 
 def _is_seeded_by_function(call: Call, generator: str) -> bool:
@@ -162,28 +173,46 @@ def _require_start_state(
         draws.hidden_inputs.append(_describe_unrepeatable_draw(generator))
 
 
+def _require_end_state(
+    draws: Draws, generator: str, start: bytes | None, after: Snapshot, *, is_batch: bool
+) -> None:
+    """Add to ``draws`` that a hit must leave a generator in the state that the run left.
+
+    That does not apply to an unseeded generator, whose state is arbitrary. Nor does it apply to a
+    batch, whose items hit separately.
+    """
+    end_state = after.pack()  # empty if the state cannot be saved
+    if end_state and after.is_seeded() and not is_batch:
+        draws.changes.append(GeneratorChange(generator, start, end_state))
+
+
 def _is_only_for_pauses(call: Call, generator: str, used_network: bool) -> bool:
     """Return whether a run has used a random generator only to vary its pauses (jitter).
 
     An example is ``time.sleep(random.random())`` before a retry. Such numbers do not affect the
     result, so the generator's state need not prevent a hit. If in doubt, the answer is False.
     """
-    # The numbers matter if the user's code uses them, or a library such as pandas takes samples.
     packages = call.library_packages
-    uses_sampling_library = not packages.isdisjoint(_SAMPLERS.get(generator, ()))
-    if _has_own_draws(call, generator) or uses_sampling_library:
+    if _has_own_draws(call, generator) or _uses_sampling_library(packages, generator):
         return False
 
-    has_random_pause_in_code = any(
-        generator in code.random_use.pausing_generators for code in call.reachable_code
-    )
     if generator != "random":  # Libraries do not use other generators, like numpy's, for pauses.
-        return has_random_pause_in_code
+        return _has_random_pause(call, generator)
 
     # Network clients and retry libraries take their pauses from Python's module `random`.
     uses_retry_library = not RETRY_LIBRARIES.isdisjoint(packages)
-    may_have_paused = has_random_pause_in_code or used_network or uses_retry_library
+    may_have_paused = _has_random_pause(call, generator) or used_network or uses_retry_library
     return may_have_paused and not _may_any_library_sample(packages)
+
+
+def _uses_sampling_library(packages: Set[str], generator: str) -> bool:
+    """Return whether one of these packages takes samples from a generator, as pandas does."""
+    return not packages.isdisjoint(_SAMPLERS.get(generator, ()))
+
+
+def _has_random_pause(call: Call, generator: str) -> bool:
+    """Return whether the user's code takes the length of a pause from this generator."""
+    return any(generator in code.random_use.pausing_generators for code in call.reachable_code)
 
 
 def _may_any_library_sample(packages: Set[str]) -> bool:

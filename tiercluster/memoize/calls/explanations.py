@@ -108,13 +108,6 @@ class Explainer:
         Call this before the result is written. If the record's time were later than the result's, a
         result that has expired normally would seem to have vanished early.
         """
-        # Keep the current tokens of the result's tags, to tell later whether a tag was invalidated.
-        # They are encoded like a stored value that has these tags, but no content.
-        if metadata.tokens:
-            tag_tokens = in_envelope(b"", RAW, Metadata(metadata.tokens))
-        else:
-            tag_tokens = NO_TOKENS
-
         return Record(
             namespace=self._api.space.name,
             function=self._keys.prefix.removesuffix(":"),
@@ -125,7 +118,7 @@ class Explainer:
             stored_at=time.time(),
             cost_s=metadata.cost_s,
             ttl_s=ttl_s,
-            tokens=tag_tokens,
+            tokens=_encode_tag_tokens(metadata),
             inputs=shorten_digests(call.inputs),
             busy_s=metadata.busy_s,
             pattern=self._keys.pattern,
@@ -183,19 +176,20 @@ class Explainer:
         entries = yield from self._read_stored_results(call)
         for encoded_key, entry in entries.items():
             is_usable = yield from self._is_usable(call, encoded_key, entry)
-            if not is_usable:
-                continue
-
-            # A call can have several results ("variants"), but real calls normally read only the
-            # first. So make them read all variants if we have found a later one. Otherwise
-            # `explain` would report a hit, and the real call would miss.
-            is_first_variant = encoded_key == self._api.space.encode_key(call.key)
-            if not is_first_variant:
-                self._keys.scheme.searches_all_variants = True
-
-            is_from_network = _keeps_network_answer(entry.metadata)
-            return Hit(self._api.space.text(encoded_key), is_from_network, entry.metadata.trace)
+            if is_usable:
+                self._let_real_calls_find(call, encoded_key)
+                is_from_network = _keeps_network_answer(entry.metadata)
+                return Hit(self._api.space.text(encoded_key), is_from_network, entry.metadata.trace)
         return None
+
+    def _let_real_calls_find(self, call: Call, encoded_key: bytes) -> None:
+        """Make sure that a real call reads the key under which `explain` has found its result.
+
+        A call can have several results (variants), but normally reads only the first.
+        """
+        is_first_variant = encoded_key == self._api.space.encode_key(call.key)
+        if not is_first_variant:
+            self._keys.scheme.searches_all_variants = True
 
     def explain_hits(self, hits: Iterable[Hit], detail: str) -> Explanation:
         """Explain a call that would hit, and say if it keeps the answer of a server for ever."""
@@ -270,35 +264,50 @@ class Explainer:
         """Explain why a call has no usable result, using the most direct evidence there is."""
         entries = yield from self._read_stored_results(call)
 
-        # This process may have seen the cause itself, when it tried to load or store the result.
-        load_failure = self._take_load_failure(entries.keys())
+        explanation = self._explain_own_failure(call, entries.keys())
+        if explanation is not None:
+            return explanation
+
+        explanation = yield from self._explain_outdated_result(call, entries)
+        if explanation is not None:
+            return explanation
+
+        from_records = yield from self._explain_from_records(call)
+        has_direct_evidence = bool(entries) or from_records.reason in ("invalidated", "expired")
+        if has_direct_evidence:
+            return from_records
+
+        # We have merely found nothing. If a node is down, that is the more likely cause.
+        return (yield from self._prefer_outage(from_records))
+
+    def _explain_own_failure(self, call: Call, encoded_keys: Iterable[bytes]) -> Explanation | None:
+        """Explain a miss if this process has itself failed to load or to store the result."""
+        load_failure = self._take_load_failure(encoded_keys)
         if load_failure:
             return self.explanation("unreadable", load_failure)
 
         not_stored_reason = self._not_stored_reasons.get(self._first_variant_key(call))
         if not_stored_reason:
             return self.explanation("not stored", not_stored_reason)
+        return None
 
-        # A result may be stored, but outdated by a change of a file or variable that it read.
+    def _explain_outdated_result(
+        self, call: Call, entries: Mapping[bytes, Envelope]
+    ) -> Procedure[Explanation | None]:
+        """Explain a miss if a stored result is too old, or used a file or variable that changed."""
         changed = yield from self._find_fewest_changed_inputs(call, entries.values())
         if changed:
-            return self.explanation("changed", listed(changed), changed)
+            return self._explain_change(changed)
 
         # The user may have shortened ``ttl=`` since the result was stored.
         traces = {encoded_key: entry.metadata.trace for encoded_key, entry in entries.items()}
         if (yield from self._trust.find_expired(traces)):
             return self.explanation("expired", "it is older than the function's present ttl")
+        return None
 
-        # Otherwise, consult the records that the catalog keeps of earlier results.
-        explanation = yield from self._explain_from_records(call)
-        has_stored_result = bool(entries)
-        has_direct_evidence = has_stored_result or explanation.reason in ("invalidated", "expired")
-        if has_direct_evidence:
-            return explanation
-
-        # A reason such as "never computed" only means that we have found nothing. If a node is
-        # down, that is the more likely cause.
-        return (yield from self._prefer_outage(explanation))
+    def _explain_change(self, changed: list[str]) -> Explanation:
+        """Build the explanation that the inputs with these names have changed."""
+        return self.explanation("changed", detail=listed(changed), changed=changed)
 
     def find_ever_changing_globals(self, call: Call) -> Procedure[list[Symbol]]:
         """Return the globals that had another value in each run, if the function has never hit.
@@ -315,16 +324,17 @@ class Explainer:
         if not earlier_versions:
             return []
 
-        hashes_by_run = [current_hashes]
-        for version in earlier_versions:
-            earlier_hashes = yield from self.catalog.read_symbols(version)
-            hashes_by_run.append(dict(earlier_hashes or ()))
+        earlier_hashes = yield from self._read_hashes_of_versions(earlier_versions)
+        hashes_by_run = [current_hashes, *earlier_hashes]
+        return [symbol for symbol in global_symbols if _differs_in_each_run(symbol, hashes_by_run)]
 
-        def differs_in_each_run(symbol: Symbol) -> bool:
-            distinct_hashes = {hashes[symbol] for hashes in hashes_by_run if symbol in hashes}
-            return len(distinct_hashes) == len(hashes_by_run)
-
-        return [symbol for symbol in global_symbols if differs_in_each_run(symbol)]
+    def _read_hashes_of_versions(self, versions: list[str]) -> Procedure[list[dict[str, bytes]]]:
+        """Return for each code version the hashes of its functions and globals, by name."""
+        hashes_by_version = []
+        for version in versions:
+            hashes = yield from self.catalog.read_symbols(version)
+            hashes_by_version.append(dict(hashes or ()))
+        return hashes_by_version
 
     def _find_versions_without_hits(self, call: Call) -> Procedure[list[str]]:
         """Return the earlier code versions that have run this call, if the function has never hit.
@@ -363,29 +373,33 @@ class Explainer:
         """Explain a miss from the records of earlier results for the same arguments."""
         related = yield from self.catalog.read_related_records(call.key, MAX_COMPARED)
 
-        # A batched function stores most of its results without records, unless it has ``key=``.
-        has_custom_key = call.version == NO_VERSION
-        may_lack_records = self._is_batched and not has_custom_key
-        if may_lack_records and not related.records:
+        if not related.records and self._may_lack_records(call):
             explanation = yield from self._explain_from_stored_rows(call)
             if explanation is not None:
                 return explanation
 
         if related.is_invalidated:
             return self.explanation("invalidated")
+        if related.records:
+            return (yield from self._explain_from_earlier_results(call, related.records))
+        return (yield from self._explain_new_arguments(call))
 
-        # A record with our own key shows that the result was stored once, but is now gone.
-        for record in related.records:
+    def _may_lack_records(self, call: Call) -> bool:
+        """Return whether most results have no record, as in a batched function without ``key=``."""
+        has_custom_key = call.version == NO_VERSION
+        return self._is_batched and not has_custom_key
+
+    def _explain_from_earlier_results(
+        self, call: Call, records: Sequence[Record]
+    ) -> Procedure[Explanation]:
+        """Explain a miss of a call whose arguments have had a result before."""
+        for record in records:
             if record.key == encode_key(call.key):
                 return (yield from self._explain_vanished_result(record))
 
-        # Any remaining records have other keys, so the code or another input must have changed.
-        if related.records:
-            changed = yield from self._compare_with_most_similar(call, related.records)
-            changed = changed or ["its inputs"]  # if the comparison could not name any
-            return self.explanation("changed", listed(changed), changed)
-
-        return (yield from self._explain_new_arguments(call))
+        # All the records have other keys, so the code or another input must have changed.
+        changed = yield from self._compare_with_most_similar(call, records)
+        return self._explain_change(changed or ["its inputs"])
 
     def _explain_from_stored_rows(self, call: Call) -> Procedure[Explanation | None]:
         """Explain why one item of a batched function misses. Return None if it was never stored.
@@ -398,12 +412,10 @@ class Explainer:
         result_keys = yield from scans.all_keys(self._api, call.group_prefix, MAX_COMPARED)
         results = yield from peek_stored_results(self._api, result_keys)
 
-        # Keys that differ only in their last digit (the "variant") have the same code and inputs.
-        current_key = without_variant(self._api.space.encode_key(call.key))
+        current_key = self._api.space.encode_key(call.key)
         outdated_keys = []
         for result in results:
-            has_current_key = without_variant(result.encoded_key) == current_key
-            if not has_current_key:
+            if not _have_same_code_and_inputs(result.encoded_key, current_key):
                 outdated_keys.append(result.encoded_key)
             elif result.is_invalidated:
                 return self.explanation("invalidated", _BY_TAG)
@@ -426,7 +438,7 @@ class Explainer:
 
         # The other items' arguments differ from ours, of course, so that is not reported.
         changed = _without_kind(SymbolKind.ARGUMENT, changed) or ["its code or inputs"]
-        return self.explanation("changed", listed(changed), changed)
+        return self._explain_change(changed)
 
     def _explain_vanished_result(self, record: Record) -> Procedure[Explanation]:
         """Explain why a result that has a record is no longer stored."""
@@ -458,9 +470,10 @@ class Explainer:
                 return (yield from self._explain_first_call())
 
         changed = yield from self._compare_with_most_similar(call, list(self._recent_records))
+        return self._explain_never_computed(changed)
 
-        # "Never computed" may be wrong for a batched function, since most of its results have no
-        # record.
+    def _explain_never_computed(self, changed: list[str]) -> Explanation:
+        """Build the explanation for new arguments, given how the most similar call differs."""
         details = []
         if any(record.is_sample for record in self._recent_records):
             details.append(
@@ -500,19 +513,15 @@ class Explainer:
         """
         python = python_release_of(call.version)
         records_best_first = _sort_for_comparison(records, python)
-        code_changes_by_version = yield from self._find_code_changes(call, records_best_first)
+        code_changes = yield from self._find_code_changes(call, records_best_first)
         input_hashes = shorten_digests(call.inputs)
 
-        fewest_changes: list[str] | None = None
-        for record in records_best_first:
-            code_changes = code_changes_by_version.get(record.version)
-            if code_changes is None:  # only a limited number of code versions is compared
-                continue
-
-            changes = _changed_call_inputs(record, input_hashes, python) + code_changes
-            if fewest_changes is None or len(changes) < len(fewest_changes):
-                fewest_changes = changes
-        return fewest_changes or []
+        changes_per_record = [
+            _changed_call_inputs(record, input_hashes, python) + code_changes[record.version]
+            for record in records_best_first
+            if record.version in code_changes  # only a limited number of versions is compared
+        ]
+        return min(changes_per_record, key=len, default=[])
 
     def _find_code_changes(
         self, call: Call, records: Sequence[Record]
@@ -530,16 +539,10 @@ class Explainer:
             if record.version in changes_by_version:
                 continue
 
-            # Under another Python, all hashes of code differ, so there is no use in comparing them.
-            old_python = python_release_of(record.version)
-            are_both_known = python and old_python
-            if are_both_known and old_python != python:
-                python_change = f"the version of Python (from {old_python} to {python})"
+            python_change = _describe_python_change(record.version, python)
+            if python_change is not None:  # All hashes of code then differ, so do not compare them.
                 changes_by_version[record.version] = [python_change]
-                continue
-
-            is_within_limit = len(changes_by_version) <= MAX_COMPARED_VERSIONS
-            if is_within_limit:
+            elif len(changes_by_version) <= MAX_COMPARED_VERSIONS:
                 changes = yield from self._compare_code_with(record.version, current_hashes)
                 changes_by_version[record.version] = changes
         return changes_by_version
@@ -577,6 +580,34 @@ def _sort_for_comparison(records: Iterable[Record], python: str | None) -> list[
         return is_same_python, record.stored_at
 
     return sorted(records, key=preference, reverse=True)
+
+
+def _encode_tag_tokens(metadata: Metadata) -> bytes:
+    """Encode the current state of a result's tags, to tell later whether one was invalidated.
+
+    The format is that of a stored value which has these tags, but no content.
+    """
+    if not metadata.tokens:
+        return NO_TOKENS
+    return in_envelope(b"", RAW, Metadata(metadata.tokens))
+
+
+def _have_same_code_and_inputs(encoded_key: bytes, other_key: bytes) -> bool:
+    """Return whether two keys differ at most in their last digit, which numbers the variants."""
+    return without_variant(encoded_key) == without_variant(other_key)
+
+
+def _differs_in_each_run(symbol: Symbol, hashes_by_run: Sequence[Mapping[str, bytes]]) -> bool:
+    distinct_hashes = {hashes[symbol] for hashes in hashes_by_run if symbol in hashes}
+    return len(distinct_hashes) == len(hashes_by_run)
+
+
+def _describe_python_change(old_version: str, python: str | None) -> str | None:
+    """Describe the change of Python since a code version was stored; None if none is known."""
+    old_python = python_release_of(old_version)
+    if not python or not old_python or old_python == python:
+        return None
+    return f"the version of Python (from {old_python} to {python})"
 
 
 def _describe_invalidation(record: Record) -> str:

@@ -12,7 +12,7 @@ any case after `MAX_WAIT_S`, since the function may even send a request to its o
 from __future__ import annotations
 
 import os
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum, auto
@@ -95,23 +95,33 @@ class Flight:
         Return None if we give up, because waiting would cause a deadlock or the run seems to be
         stuck.
         """
-        # The caller may be inside cached functions that are flights themselves. If ``a()`` calls
-        # ``b()`` in one thread, and ``b()`` calls ``a()`` in another, each would wait for the
-        # other. To detect that, every flight lists the flights that it is waiting for.
-        callers_flights = _enclosing_flights()
-        with fork_lock():
-            would_deadlock = any(self._waits_for(flight) for flight in callers_flights)
-            if would_deadlock:
-                return None
-            for flight in callers_flights:
-                flight._awaited_flights.append(self)
+        callers_flights = _enclosing_flights()  # the runs of the cached functions that call us
+        if not self._try_adding_waiters(callers_flights):
+            return None
 
         try:
             yield from self._poll_until_ended()
         finally:
-            for flight in callers_flights:
-                flight._awaited_flights.remove(self)
+            self._remove_waiters(callers_flights)
         return self.ending
+
+    def _try_adding_waiters(self, waiters: Sequence[Flight]) -> bool:
+        """Note that other runs are waiting for this one. Return False if that would deadlock.
+
+        If ``a()`` calls ``b()`` in one thread, and ``b()`` calls ``a()`` in another, each would
+        wait for the other.
+        """
+        with fork_lock():
+            would_deadlock = any(self._waits_for(waiter) for waiter in waiters)
+            if would_deadlock:
+                return False
+            for waiter in waiters:
+                waiter._awaited_flights.append(self)
+        return True
+
+    def _remove_waiters(self, waiters: Sequence[Flight]) -> None:
+        for waiter in waiters:
+            waiter._awaited_flights.remove(self)
 
     def _poll_until_ended(self) -> Procedure[None]:
         """Pause until this flight has ended, seems to be stuck, or has taken too long.

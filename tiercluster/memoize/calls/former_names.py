@@ -69,9 +69,7 @@ class FormerNames:
         except TierclusterError:
             return []
 
-        with suppress(TierclusterError):  # the client may have read-only credentials
-            deadline = monotonic() + MAX_WRITE_S
-            yield from with_deadline(deadline, self._register_current_name(entries))
+        yield from self._try_registering_current_name(entries)
 
         # Remember if there are none, so that later misses need no request.
         former_names = self._names_owned_by_this_copy(entries)
@@ -94,17 +92,19 @@ class FormerNames:
         if not self._script.path:
             return False
 
-        # Each copy of the script (a path on a machine) is identified by a random token. The cache
-        # also records the token of the first copy that used each project name.
+        if (yield from self._has_other_copy_used_our_name()):
+            return False  # The copies agree on the name, so that is not the problem.
+        return (yield from self._has_other_copy())
+
+    def _has_other_copy_used_our_name(self) -> Procedure[bool]:
+        """Return whether another copy of the script has used the project's current name."""
         entries = yield from self._read_ownership()
         our_token = entries[self._token_key]
-        first_user_of_our_name = entries[self._current_owner_key]
+        owner_of_our_name = entries[self._current_owner_key]
+        return owner_of_our_name not in (None, our_token)
 
-        has_other_copy_used_our_name = first_user_of_our_name not in (None, our_token)
-        if has_other_copy_used_our_name:
-            return False  # The copies agree on the name, so that is not the problem.
-
-        # If there is any other copy, it must therefore have a different name.
+    def _has_other_copy(self) -> Procedure[bool]:
+        """Return whether the script has also run at another path, or on another machine."""
         token_keys = yield from self._catalog.list_copy_tokens(limit=2)  # one may be our own
         return any(key != self._token_key for key in token_keys)
 
@@ -189,6 +189,12 @@ class FormerNames:
             return []
         return [name for name, key in self._former_owner_keys.items() if entries[key] == token]
 
+    def _try_registering_current_name(self, entries: _Entries) -> Procedure[None]:
+        """Register the name if that is quick and allowed. The client may be read-only."""
+        with suppress(TierclusterError):
+            deadline = monotonic() + MAX_WRITE_S
+            yield from with_deadline(deadline, self._register_current_name(entries))
+
     def _register_current_name(self, entries: _Entries) -> Procedure[None]:
         """Record that this copy of the script stores results under the project's current name.
 
@@ -197,21 +203,22 @@ class FormerNames:
         proves that the results under the old name are this copy's own.
         """
         name_key = self._current_owner_key
-        token_under_name = entries[name_key]
-        if token_under_name == _SHARED:
+        owner = entries[name_key]
+        if owner == _SHARED:
             return
 
-        # Create the two entries if they are missing. Another process may do so first.
-        our_token = entries[self._token_key]
-        if not our_token:
-            our_token = yield from _set_default(self._token_key, os.urandom(TOKEN_BYTES))
-        if not token_under_name:
-            token_under_name = yield from _set_default(name_key, our_token)
+        our_token = yield from self._get_or_create_token(entries)
+        if not owner:
+            owner = yield from _set_default(name_key, our_token)  # another copy may be quicker
+        if owner != our_token:
+            yield from _mark_name_as_shared(name_key)
 
-        # If another copy was first, the results under this name are a mix of both. Mark the name
-        # as shared, so that neither copy uses those results after a rename.
-        if token_under_name != our_token:
-            yield StoreOp(Mode.SET, (name_key,), (_SHARED,), _FLAGS, LAST_USE_TTL_S)
+    def _get_or_create_token(self, entries: _Entries) -> Procedure[bytes]:
+        """Return the random value that identifies this copy of the script."""
+        token = entries[self._token_key]
+        if token:
+            return token
+        return (yield from _set_default(self._token_key, os.urandom(TOKEN_BYTES)))
 
 
 @lru_cache(MAX_HOMES)
@@ -232,6 +239,11 @@ def _delete_seemingly_absent(entries: _Entries) -> Procedure[None]:
     absent_keys = [key for key, data in entries.items() if data is None]
     if absent_keys:
         yield DeleteOp(absent_keys)
+
+
+def _mark_name_as_shared(name_key: bytes) -> Procedure[None]:
+    """Record that several copies have results under a name, so none uses them after a rename."""
+    yield StoreOp(Mode.SET, (name_key,), (_SHARED,), _FLAGS, LAST_USE_TTL_S)
 
 
 def _set_default(key: bytes, data: bytes) -> Procedure[bytes]:

@@ -104,19 +104,21 @@ class ValueLoader:
         if self._caller is not None:
             yield from self._caller.read_tokens(self._source, [self._tags], calls=None)
 
-        # On a miss, `Claim.fetch` also reserves the key for our value, which saves a request. With
-        # a lock that would be premature, since another caller may get to compute.
+        # Reserve the key if the read misses, unless a lock may let another caller compute.
         fetch = None if lock else self._claim.fetch
         cached = yield from self.api.cached(self.encoded_key, fetch)
         if cached is not None:
             self.api.lookups.count(is_hit=True)
             return cached.value
 
-        # However the load ends, release the key if it is still reserved.
-        load = self._load(lock, started_at, deadline)
+        outcome = yield from self._release_key_after(self._load(lock, started_at, deadline))
+        return outcome.value
+
+    def _release_key_after(self, load: Procedure[Outcome]) -> Procedure[Outcome]:
+        """Run ``load``. However it ends, release the key if it is still reserved."""
         outcome = yield from claims.withdraw_on_error([self._claim], load)
         yield from claims.withdraw([self._claim])
-        return outcome.value
+        return outcome
 
     def _load(
         self, lock: SingleFlightLock | None, started_at: float, deadline: float
@@ -136,31 +138,40 @@ class ValueLoader:
 
         # If the function uses other cached results, the value inherits their tags and TTLs.
         inheritance = Inheritance(self._source, is_untracked=None)
-        value = self._value_or_function
-        cost_s = 0.0
-        if callable(value):
-            value, cost_s = yield from inheritance.run(lock_state.compute_timed(value))
-
-        # Without the current state of all its tags, we could not notice an invalidation of the
-        # value. So do not store it if reading its own tags, or the inherited ones, has failed.
+        value, cost_s = yield from self._compute(lock_state, inheritance)
         if metadata is None:
             return Outcome(value, Status.UNPREPARED)
-        inherited_tags = yield from inheritance.finish(own_tag_count=len(metadata.tokens))
-        if not inheritance.is_complete:
-            return Outcome(value, Status.UNPREPARED)
 
-        # Do not store a value that a hit could not check, for example because it has too many tags.
-        if inheritance.hidden_inputs:
+        metadata = metadata._replace(cost_s=cost_s)
+        status = yield from self._store_if_safe(value, metadata, inheritance, lock_state)
+        return Outcome(value, status)
+
+    def _compute(
+        self, lock_state: LockState, inheritance: Inheritance
+    ) -> Procedure[tuple[Any, float]]:
+        """Return the value and the seconds that it took to compute, which is 0 for a ready one."""
+        if not callable(self._value_or_function):
+            return self._value_or_function, 0.0
+        return (yield from inheritance.run(lock_state.compute_timed(self._value_or_function)))
+
+    def _store_if_safe(
+        self, value: Any, metadata: Metadata, inheritance: Inheritance, lock_state: LockState
+    ) -> Procedure[Status]:
+        """Store a value with its inherited tags, unless we could overlook their invalidation."""
+        inherited_tags = yield from inheritance.finish(own_tag_count=len(metadata.tokens))
+        if not inheritance.is_complete:  # reading the state of a tag has failed
+            return Status.UNPREPARED
+
+        if inheritance.hidden_inputs:  # for example, there are too many tags
             error = SerializationError(inheritance.hidden_inputs[0].reason)
             self.api.swallowed.note(error, NOT_CACHED)
-            return Outcome(value, Status.NOT_STORED)
+            return Status.NOT_STORED
 
-        metadata = add_inherited(inherited_tags, metadata._replace(cost_s=cost_s))
+        metadata = add_inherited(inherited_tags, metadata)
         ttl_s = inheritance.limit_ttl(self._source.ttl_s)
         store_once = partial(self._store, value, metadata, ttl_s)
-        store = lock_state.store_with_retries(self.api, store_once, cost_s)
-        status = yield from self.api.errors.best_effort(store, fallback=Status.NOT_STORED)
-        return Outcome(value, status)
+        store = lock_state.store_with_retries(self.api, store_once, metadata.cost_s)
+        return (yield from self.api.errors.best_effort(store, fallback=Status.NOT_STORED))
 
     def can_prepare(self) -> Procedure[bool]:
         metadata = yield from self._prepare(LockState())

@@ -151,12 +151,15 @@ class Inheritance:
             with suppress(ValueError):  # an abandoned task is closed in another context
                 _current.reset(context_token)
 
-            # The outer result must not outlive the results that we have used, or our own result.
             if outer is not None:
-                outer.add_tokens(self._source, self._tokens.items(), self.is_complete)
-                inherited_ttl_s = self._expires_at - monotonic()
-                outer.add_expiry(self._source, inherited_ttl_s)
-                outer.add_expiry(self._source, self._source.ttl_s)
+                self._pass_on_to(outer)
+
+    def _pass_on_to(self, outer: Inheritance) -> None:
+        """Keep the calling function's result from outliving ours, or the results that we used."""
+        outer.add_tokens(self._source, self._tokens.items(), is_complete=self.is_complete)
+        inherited_ttl_s = self._expires_at - monotonic()
+        outer.add_expiry(self._source, inherited_ttl_s)
+        outer.add_expiry(self._source, self._source.ttl_s)
 
     def read_tokens(
         self, source: Source, tags: Iterable[Sequence[Key]], calls: Sequence[Key] | None
@@ -182,17 +185,23 @@ class Inheritance:
         if not self._can_inherit_from(source):
             return
 
+        unread_ids = self._find_unread_tags(source, tags, calls)
+        if unread_ids and not self._has_too_many_tags():
+            yield from self._read_and_add_tokens(source, unread_ids)
+
+    def _find_unread_tags(
+        self, source: Source, tags: Iterable[Sequence[Key]], calls: Sequence[Key] | None
+    ) -> list[bytes]:
+        """Return the ids of those tags of some inner calls that the run has not inherited yet."""
         # Besides the user's tags, there are automatic ones, which ``price.invalidate()`` changes.
         needed_ids = [tag_id for tags_of_call in tags for tag_id in tag_ids(tags_of_call)]
         if source.call_tags is not None:
             needed_ids += self._choose_call_tags(source.call_tags, calls)
+        return [tag_id for tag_id in dict.fromkeys(needed_ids) if not self._has_token(tag_id)]
 
-        unread_ids = [tag_id for tag_id in dict.fromkeys(needed_ids) if not self._has_token(tag_id)]
-        if not unread_ids or self._has_too_many_tags():
-            return
-
+    def _read_and_add_tokens(self, source: Source, ids: list[bytes]) -> Procedure[None]:
         # Limit the size of the request. A result with even more tags could not be stored anyway.
-        ids_to_read = unread_ids[: 2 * MAX_TAGS]
+        ids_to_read = ids[: 2 * MAX_TAGS]
         tokens = yield from self._read_current_tokens(ids_to_read)  # None if that fails
         self.add_tokens(source, tokens or (), is_complete=tokens is not None)
 
@@ -299,15 +308,20 @@ class Inheritance:
         if len(self._tokens) > room:
             yield from self._make_room(room)
 
+        if self._has_used_expired_result():
+            self._report_expired_result()
+        return tuple(self._tokens.items())[:room]
+
+    def _has_used_expired_result(self) -> bool:
         # With ``stale=``, our result may be served for that long after an inner result expires.
         usable_until = self._expires_at + self._source.stale_s
-        has_expired_input = usable_until <= monotonic()
-        if has_expired_input:
-            function = self._first_function_to_expire
-            reason = f"a result of {function} has expired during its run"
-            remedy = "If that happens often, lengthen the ttl= of that function"
-            self.add_hidden_input(HiddenInput(reason, remedy, f"expiry:{function}"))
-        return tuple(self._tokens.items())[:room]
+        return usable_until <= monotonic()
+
+    def _report_expired_result(self) -> None:
+        function = self._first_function_to_expire
+        reason = f"a result of {function} has expired during its run"
+        remedy = "If that happens often, lengthen the ttl= of that function"
+        self.add_hidden_input(HiddenInput(reason, remedy, f"expiry:{function}"))
 
     def _make_room(self, room: int) -> Procedure[None]:
         """Try to reduce the inherited tags to this number, and report if that is impossible."""
@@ -345,30 +359,34 @@ class Inheritance:
         For example, the tags for ``price("a")`` and ``price("b")`` are replaced by the tag for any
         call of ``price``. A tag's token is a random value that changes when it is invalidated.
         """
-        # Select the automatic tags for calls. The user's own tags cannot be merged.
-        old_tokens = {
-            tag_id: token for tag_id, token in self._tokens.items() if CallTags.containing(tag_id)
-        }
-
-        # 1. Read the token of each function's tag for any call.
+        old_tokens = self._tokens_of_automatic_tags()  # The user's own tags cannot be merged.
         new_tokens = yield from self._read_current_tokens(_any_call_tag_ids(old_tokens))
         if new_tokens is None:
             self.is_complete = False  # this keeps the result from being stored
             return
 
-        # 2. The new tokens show only later invalidations, so check that the old tokens are still
-        #    current. If they are not, or the cluster cannot tell, the result is not stored.
+        # The new tokens show only later invalidations, so rule out any earlier invalidation.
+        yield from self._require_current(old_tokens)
+
+        self._replace_tokens(old_tokens.keys(), new_tokens)
+        if self.is_complete:
+            self._replace_tokens_in_helpers(old_tokens.keys(), new_tokens)
+
+    def _tokens_of_automatic_tags(self) -> dict[bytes, bytes]:
+        return {
+            tag_id: token for tag_id, token in self._tokens.items() if CallTags.containing(tag_id)
+        }
+
+    def _require_current(self, tokens: dict[bytes, bytes]) -> Procedure[None]:
+        """Let the result be stored only if the cluster confirms that these tokens are current."""
         self.is_complete = False
         with suppress(TierclusterError):
-            self.is_complete = yield from self._source.api.tags.are_current(old_tokens)
+            self.is_complete = yield from self._source.api.tags.are_current(tokens)
 
-        # 3. Replace the old tags.
-        for tag_id in old_tokens:
+    def _replace_tokens(self, old_ids: Collection[bytes], new_tokens: Tokens) -> None:
+        for tag_id in old_ids:
             del self._tokens[tag_id]
         self._tokens.update(new_tokens)
-
-        if self.is_complete:  # Also update the copies that are kept for `functools.cache` helpers.
-            self._replace_tokens_in_helpers(old_tokens.keys(), new_tokens)
 
     def _replace_tokens_in_helpers(self, old_ids: Collection[bytes], new_tokens: Tokens) -> None:
         """Merge the tags that helpers under `functools.cache` remember for later runs.

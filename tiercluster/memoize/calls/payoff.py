@@ -147,27 +147,30 @@ class Payoff:
         return slow_calls
 
     def _update_slow_calls(self, times: CallTimes) -> None:
-        """Keep the list of consecutive calls that were slow to hash (check) their inputs.
-
-        A slow call is appended to the list, and a quick call empties it.
-        """
+        """Keep the list of consecutive calls that were slow to hash (check) their inputs."""
         if times.check_s <= SLOW_CHECK_S:
-            self.was_last_check_slow = False
-            self._slow_calls = []
-            return
-
-        # The first slow call is not counted. It may have hashed a large value whose hash is now
-        # remembered, so that later calls will be quick.
-        if not self.was_last_check_slow:
-            self.was_last_check_slow = True
-            self._first_slow_check_ended_at = times.ended_at
-            self._slow_calls = []
-            return
-
-        # A call that overlapped the first one could not use that hash yet, so skip it too.
-        has_overlapped_first = times.started_at < self._first_slow_check_ended_at
-        if not has_overlapped_first:
+            self._end_slow_streak()
+        elif not self.was_last_check_slow:
+            self._begin_slow_streak(first_call=times)
+        elif not self._overlaps_first_slow_call(times):
             self._slow_calls.append(times)
+
+    def _end_slow_streak(self) -> None:
+        self.was_last_check_slow = False
+        self._slow_calls = []
+
+    def _begin_slow_streak(self, first_call: CallTimes) -> None:
+        """Start counting slow calls, but leave out the first.
+
+        It may have hashed a large value. Later calls can reuse that hash, and be quick.
+        """
+        self.was_last_check_slow = True
+        self._first_slow_check_ended_at = first_call.ended_at
+        self._slow_calls = []
+
+    def _overlaps_first_slow_call(self, times: CallTimes) -> bool:
+        """Return whether a call began too early to reuse the hashes of the first slow call."""
+        return times.started_at < self._first_slow_check_ended_at
 
     def _has_enough_slow_calls(self) -> bool:
         are_all_very_slow = all(times.check_s > VERY_SLOW_CHECK_S for times in self._slow_calls)
@@ -257,16 +260,19 @@ class Payoff:
         hit_would_have_saved_s = run.seconds - self.check_s
         is_costly = hit_would_have_saved_s >= COSTLY_S
 
-        cost_of_caching_s = CHECKS_PER_MISS * self.check_s
-        is_slower_than_caching = run.seconds > cost_of_caching_s
-        may_have_cost_money = run.has_waited  # perhaps for a paid service
-        if is_costly or is_slower_than_caching or may_have_cost_money:
+        if is_costly or self._should_have_been_cached(run):
             self._resume_caching(run)
 
         # Risk another such run only once caching has wasted many times what this one has cost.
         if is_costly:
             self.raise_threshold(COSTLY_RUN_FACTOR * hit_would_have_saved_s)
         return is_costly
+
+    def _should_have_been_cached(self, run: RunTime) -> bool:
+        """Return whether a run took longer than caching it would, or may have cost money."""
+        cost_of_caching_s = CHECKS_PER_MISS * self.check_s
+        may_have_called_paid_service = run.has_waited
+        return run.seconds > cost_of_caching_s or may_have_called_paid_service
 
     def _resume_caching(self, run: RunTime) -> None:
         """End a bypass, and back off. If many threads report a slow run, only the first does."""
